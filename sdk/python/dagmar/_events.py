@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Sequence
-from typing import IO, Any
+import subprocess
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import closing
+from typing import Any
 
 from dagmar import _program
 
@@ -38,33 +40,34 @@ class Reader:
         return known.removesuffix(" + "), json.loads(text)
 
 
-async def stream(words: Sequence[str], given: IO[str]) -> AsyncIterator[Any]:
-    """Runs the program. Yields the events of all steps, each behind the path of its step, and
-    last its exit code and its answer."""
+async def stream(
+    words: Sequence[str], sent: str, ended: Callable[[int, Any], object], with_source: bool
+) -> AsyncIterator[Any]:
+    """Runs the program, and yields the events of all steps. `ended` gets its exit code and its
+    answer."""
     import asyncio
 
-    child = await asyncio.create_subprocess_exec(
-        *words,
-        stdin=given,
-        stdout=asyncio.subprocess.PIPE,
-        env=_program.environment(),
-        limit=_LINE_BYTES_MAX,
-    )
-    assert child.stdout is not None
+    # A process of asyncio complains if its loop ends first, as it may after `break`.
+    with _program.file_of(sent) as given:
+        environment = _program.environment()
+        child = subprocess.Popen(words, stdin=given, stdout=subprocess.PIPE, env=environment)
+    loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(_LINE_BYTES_MAX)
     reader, answer = Reader(), ""
     try:
-        async for line in child.stdout:
-            text = line.decode("utf-8", "replace")
-            # The run log follows the output of the steps.
-            if text == "{\n":
-                answer = text + (await child.stdout.read()).decode()
-                break
-            event = reader.read(text)
-            if event is not None:
-                yield event
-        yield await child.wait(), answer
+        protocol = asyncio.StreamReaderProtocol(lines)
+        pipe, _ = await loop.connect_read_pipe(lambda: protocol, child.stdout)
+        with closing(pipe):
+            async for line in lines:
+                text = line.decode("utf-8", "replace")
+                # The run log follows the output of the steps.
+                if text == "{\n":
+                    answer = text + (await lines.read()).decode()
+                elif (event := reader.read(text)) is not None:
+                    yield event if with_source else event[1]
+    except BaseException:
+        # The caller has left before the end, which cancels the run.
+        child.terminate()
+        raise
     finally:
-        # The reader has left before the end.
-        if child.returncode is None:
-            child.terminate()
-            await child.wait()
+        code = await asyncio.shield(loop.run_in_executor(None, child.wait))
+    ended(*_program.read(code, answer))

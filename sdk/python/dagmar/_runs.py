@@ -239,19 +239,14 @@ def submit(pipeline: Pipeline, options: RunOptions) -> Run:
     return Run(answer["run_id"], None, options.get("on", ""))
 
 
-async def stream(
+def stream(
     pipeline: Pipeline, options: RunOptions, with_source: bool = False
 ) -> AsyncIterator[Any]:
     """Runs a pipeline, and yields the events of its steps."""
     from dagmar import _events
 
     words = [_program.path(), *_words(options), "--logs"]
-    with _program.file_of(_sent(pipeline, options)) as given:
-        async for source, event in _events.stream(words, given):
-            if isinstance(source, int):
-                ended(*_program.read(source, event))
-            else:
-                yield (source, event) if with_source else event
+    return _events.stream(words, _sent(pipeline, options), ended, with_source)
 
 
 def text_of(pipeline: Pipeline) -> str:
