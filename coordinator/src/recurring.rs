@@ -228,8 +228,11 @@ impl Needs {
             self.tell("schedule.missed", &format!("{run} was missed: it could not begin in time"));
             return Ok(());
         }
-        if !message.overlaps && self.still_runs(name)? {
-            self.tell("schedule.missed", &format!("{run} is left out: the run before goes on"));
+        if !message.overlaps
+            && let Some(earlier) = self.still_running(name)?
+        {
+            let text = format!("{run} is left out: {earlier} goes on; try: dagmar why {earlier}");
+            self.tell("schedule.missed", &text);
             return Ok(());
         }
         let request = message.submission.unwrap_or_default();
@@ -251,15 +254,16 @@ impl Needs {
         Ok(())
     }
 
-    /// Whether an earlier run of this schedule goes on.
-    fn still_runs(&self, name: &str) -> Result<bool, Problem> {
+    /// An earlier run of this schedule that goes on.
+    fn still_running(&self, name: &str) -> Result<Option<RunId>, Problem> {
         let beginning = format!("{name}-");
         let look = move |state: &State| {
-            state.runs().any(|run| {
+            let found = state.runs().find(|run| {
                 let rest = run.run_id().as_str().strip_prefix(&*beginning);
                 rest.is_some_and(|rest| rest.len() == STAMP_BYTES)
                     && run.record().status == RunStatus::Running
-            })
+            });
+            found.map(|run| run.run_id().clone())
         };
         let found = self.driver.read(look);
         found.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
