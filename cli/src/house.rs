@@ -67,10 +67,11 @@ impl Wiring for House {
             environment: &source.environment,
             arguments: &source.arguments,
             values: Some(&source.values),
+            is_for_later: source.is_for_later,
         };
         // If the parameters file cannot be read, missing values cannot be told from unread ones.
         let are_read = source.parameters_file.is_none() || file.is_some();
-        let declared = compiled.declarations.filter(|_| are_read && !source.is_for_later);
+        let declared = compiled.declarations.filter(|_| are_read);
         let initial = declared.map(|declared| initial_values(&declared, &given));
         let diagnostics = diagnostics.and(compiled.diagnostics);
         let (values, faults) = initial.map(|it| (it.values, it.diagnostics)).unwrap_or_default();

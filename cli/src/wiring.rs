@@ -104,7 +104,7 @@ pub struct PipelineSource {
     /// Variables `*_PRM_*`: names and texts.
     pub environment: Vec<(String, String)>,
     pub configuration: ConfigurationSource,
-    /// Whether only the graph is wanted, without values of parameters.
+    /// Whether only the graph is wanted. Values of parameters are checked, and may be missing.
     pub is_for_later: bool,
     /// Resources of the worker that will run the pipeline, if it is the one of a local run.
     pub room: Option<Room>,

@@ -66,3 +66,11 @@ fn a_python_program_is_no_pipeline_file() {
     assert_eq!((refused.code, refused.out.as_str()), (Some(2), ""));
     assert!(refused.err.starts_with(expected), "{}", refused.err);
 }
+
+#[test]
+fn a_pipeline_is_checked_and_drawn_without_values_for_its_parameters() {
+    let room = Room::with(&PIPELINE.replace("text", "integer"));
+    assert_eq!(room.dagmar(&["lint"]).out, "pipeline.yaml: 1 step, no errors\n");
+    assert!(room.dagmar(&["graph", "pipeline.yaml"]).out.contains("greet"));
+    assert_eq!(room.dagmar(&["lint", "-p", "name=Ada"]).code, Some(2), "a given value is checked");
+}

@@ -15,6 +15,7 @@ use super::{Session, source, stdout};
 pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
     let mut source = source::of(session, "lint", arguments.file.as_deref(), &arguments.parameters)?;
     source.with_color = session.out.has_color;
+    source.is_for_later = true;
     let file = source.file.display().to_string();
     let (findings, steps) = match session.wires.compile(&source) {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count)),

@@ -28,7 +28,8 @@ pub fn graph(session: &Session, arguments: &GraphArguments) -> Done {
     let file = Path::new(&arguments.what);
     let mut out = stdout();
     if session.project.root().join(file).is_file() {
-        let source = source::of(session, "graph", Some(file), &arguments.parameters)?;
+        let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
+        source.is_for_later = true;
         let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
         let fault = |error| Problem::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(fault)?;

@@ -37,6 +37,8 @@ pub struct Given<'a> {
     pub arguments: &'a [String],
     /// Values from a program, which keep their types.
     pub values: Option<&'a Map<String, Json>>,
+    /// Whether a later run may give the values that are missing.
+    pub is_for_later: bool,
 }
 
 /// The result of merging all values.
@@ -70,7 +72,7 @@ pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial
     sources::from_program(given.values, declared, &mut values, &mut report);
     // A parameter whose value was refused is not reported as missing, too.
     let had_errors = report.has_errors();
-    for parameter in parameters.iter().filter(|_| !had_errors) {
+    for parameter in parameters.iter().filter(|_| !had_errors && !given.is_for_later) {
         if !values.contains_key(parameter.name.as_str()) {
             let name = &parameter.name;
             let message = format!("parameter {name} has no value{}", declared.place_of(name));

@@ -29,7 +29,7 @@ fn initial(
         file: (!file.is_empty()).then_some(("values.yaml", file)),
         environment: &environment,
         arguments: &arguments,
-        values: None,
+        ..Given::default()
     };
     initial_values(&compiled.declarations.unwrap(), &given)
 }
