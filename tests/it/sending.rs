@@ -81,3 +81,20 @@ fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
     assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
 }
+
+#[test]
+fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
+    let steps =
+        "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
+    let (room, cluster) = (Room::with(steps), Cluster::within(Room::new()));
+    room.write("a.txt", "old");
+    room.write("b.txt", "same");
+    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    room.write("a.txt", "new");
+    room.write("c.txt", "there");
+    assert_eq!(room.dagmar(&["send", "r", &cluster.address]).code, Some(0));
+    let plan = room.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
+    for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
+        assert!(plan.contains(fate), "{plan}");
+    }
+}

@@ -123,7 +123,7 @@ pub fn tell_changed(session: &Session, story: Story, code: Option<Digest>) -> Re
         return Ok(());
     }
     let now = match code {
-        Some(code) => Sources::of(&Manifest::decode(&files.content(code)?)?),
+        Some(code) => project(session, code)?,
         None => Sources::read(session.project.root(), graph.tasks.iter(), &given, &then),
     };
     let changes = files.compare([&then, &now], (given, code.is_some()), |comparison| {
@@ -138,6 +138,11 @@ pub fn tell_changed(session: &Session, story: Story, code: Option<Digest>) -> Re
         session.hint(&format!("  and {}", words::format_count(more as u64, "more file")));
     }
     Ok(())
+}
+
+/// The files of the project that has this manifest.
+pub fn project(session: &Session, manifest: Digest) -> Result<Sources, Problem> {
+    Ok(Sources::of(&Manifest::decode(&Files::open(session)?.content(manifest)?)?))
 }
 
 /// The task at a path, in whatever items it lies.

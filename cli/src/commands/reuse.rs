@@ -68,21 +68,15 @@ pub fn plan(
     let decoded = graph::decode(&submission.graph);
     let changed = decoded.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
     let store = Store::open(&session.project.catalog())?;
-    let project =
-        |context: &Value| blobs::project(&context.to_json(), &|blob: Digest| store.content(blob));
     // Runs of a cluster have noted nothing but the files of their project.
-    let noted = archive.sources()?;
-    let has_noted = !noted.is_empty();
-    let read = |context: &Value| Ok(project(context)?.unwrap_or_default());
-    let mut then = Projects::of(archive, &read)?;
-    // Steps without copies have noted their files themselves, those of all generations.
-    then.all[0].after(noted);
+    let has_noted = !archive.sources()?.is_empty();
+    let then = projects(archive, &store)?;
     let places = [session.project.root(), session.project.dagmar()];
     let record = &archive.manifest.record;
     let values = submission.parameters.iter();
     let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
     let given = sources::given(places, &changed, &submission.context, values)?;
-    let own = project(&submission.context)?;
+    let own = project(&submission.context, &store)?;
     let own = own.map(|own| if has_noted { own.with_facts(&given) } else { own });
     let given = if own.is_some() { given.with_copies() } else { given };
     let now = match &own {
@@ -105,6 +99,19 @@ pub fn plan(
     let plan = plan_changed(archive, submission, &differing, is_new)?;
     check_files(&record.run_id, &plan, &store)?;
     Ok(plan)
+}
+
+/// The files with which the steps of an ended run got their results.
+pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Problem> {
+    let read = |context: &Value| Ok(project(context, store)?.unwrap_or_default());
+    let mut then = Projects::of(archive, &read)?;
+    // Steps without copies have noted their files themselves, those of all generations.
+    then.all[0].after(archive.sources()?);
+    Ok(then)
+}
+
+fn project(context: &Value, store: &Store) -> Result<Option<Sources>, Problem> {
+    blobs::project(&context.to_json(), &|blob| store.content(blob))
 }
 
 /// The results that a run begins with. Its files are put where the steps have left them.

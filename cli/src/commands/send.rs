@@ -1,5 +1,7 @@
 //! `dagmar send`: lets a run of this directory go on on a cluster.
 
+use std::collections::BTreeSet;
+
 use dagmar_catalog::Store;
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
@@ -7,7 +9,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::taken;
+use dagmar_coordinator::history::retry::{EDITED, taken};
 use dagmar_coordinator::services::Runs;
 use dagmar_coordinator_core::retry::Wanted;
 
@@ -19,7 +21,7 @@ use crate::render::text::escaped;
 
 use super::find::find;
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, finish, own, pause, remote, retry, reuse, run};
+use super::{Session, cancel, causes, finish, own, pause, remote, retry, reuse, run};
 
 pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let Some(cluster) = &session.cluster else {
@@ -45,11 +47,16 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     if let Some(changed) = own::changed_file(here, &context) {
         changed.tell(session, &name);
     }
-    context[run::CODE] = run::copy_project(session, verbosity)?.to_string().into();
+    let (code, store) =
+        (run::copy_project(session, verbosity)?, Store::open(&here.project.catalog())?);
+    context[run::CODE] = code.to_string().into();
+    let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
+    let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
+    context[EDITED] = edited.into_iter().collect();
     let given = record.parameters_at_start.iter();
     let given = given.flat_map(|(name, value)| large::blobs_of(name, value));
     let blobs: Vec<Digest> = plan.blobs().map(|(blob, ..)| blob).chain(given).collect();
-    cluster.send_blobs(&Store::open(&here.project.catalog())?, blobs.into_iter())?;
+    cluster.send_blobs(&store, blobs.into_iter())?;
 
     let mut submission = Submission::again(record, archive.graph()?, cancel::request()?);
     submission.context = Value::from_json(&context);

@@ -168,6 +168,20 @@ impl Sources {
         self.0.extend(earlier.0);
     }
 
+    /// The files that are still there, and not the same any more.
+    pub fn edited<'s>(&'s self, now: &'s Sources) -> impl Iterator<Item = &'s str> {
+        self.0.iter().filter_map(|(name, then)| {
+            let is_same = then.zip(*now.0.get(name)?).is_some_and(|(then, now)| then.is_same(&now));
+            (!is_same).then_some(name.as_str())
+        })
+    }
+
+    /// Marks files as changed while their run went on.
+    pub fn with_edited<'n>(mut self, names: impl Iterator<Item = &'n str>) -> Sources {
+        self.0.extend(names.map(|name| (name.to_owned(), None)));
+        self
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

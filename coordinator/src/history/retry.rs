@@ -22,6 +22,9 @@ use dagmar_coordinator_core::retry::{
 use super::archive::Archive;
 use super::blobs;
 
+/// The key under which the context of a sent run names the files that were edited after its steps
+/// had run. The cluster has no archive of the generations before.
+pub const EDITED: &str = "edited_before_send";
 /// Missing results that are named.
 const NAMED_MAX: usize = 5;
 /// The times of files lag behind the clock by up to this many microseconds.
@@ -66,15 +69,24 @@ impl Projects {
             (vec![read(&newest.context)?], BTreeMap::<_, BTreeSet<_>>::new());
         let code = |record: &RunRecord| blobs::manifest_of(&record.context.to_json());
         // The time from which each project counts, newest first.
-        let mut since = vec![(newest.submitted, 0)];
-        for older in archive.earlier()? {
-            let record = &older.manifest.record;
-            if code(record) == code(newest) {
-                since.push((record.submitted, 0));
-            } else {
-                since.push((record.submitted, all.len()));
+        let mut since = Vec::new();
+        let older = archive.earlier()?;
+        let older = older.iter().map(|older| &older.manifest.record);
+        let mut records = std::iter::once(newest).chain(older).peekable();
+        while let Some(record) = records.next() {
+            let place = if code(record) == code(newest) { 0 } else { all.len() };
+            if place > 0 {
                 // Against a project that is gone everything has changed.
                 all.push(read(&record.context).unwrap_or_default());
+            }
+            since.push((record.submitted, place));
+            let before = records.peek();
+            let was_sent = before.map_or(0, |before| before.generation + 1) < record.generation;
+            if was_sent && let Some(edited) = record.context.to_json()[EDITED].as_array() {
+                since.push((before.and_then(|it| it.ended).unwrap_or(WallTime(0)), all.len()));
+                all.push(
+                    all[place].clone().with_edited(edited.iter().filter_map(|it| it.as_str())),
+                );
             }
         }
         if all.len() == 1 {
