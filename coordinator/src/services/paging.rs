@@ -119,7 +119,9 @@ fn drop_listed(live: &mut Vec<RunSummary>, history: &History, length: u64) -> Re
     let mut lines = 0;
     index::back(history, length, &mut |listed| {
         lines += 1;
-        live.retain(|run| run.status == RunStatus::Running || run.run_id != listed.run_id);
+        let is_listed =
+            |run: &RunSummary| run.run_id == listed.run_id && run.generation <= listed.generation;
+        live.retain(|run| run.status == RunStatus::Running || !is_listed(run));
         lines < HELD_MAX
     })?;
     Ok(())
@@ -259,5 +261,15 @@ mod tests {
             let question = ListQuestion { after: after.into(), ..question.clone() };
             assert!(page(Vec::new(), &history, &question).is_err(), "{after}");
         }
+    }
+
+    #[test]
+    fn a_retry_is_listed_between_its_archive_and_its_line_in_the_index() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        index::append(&history, &run(1, RunStatus::Failed)).unwrap();
+        std::fs::create_dir_all(history.runs().join("r0001/1")).unwrap();
+        let live = [RunSummary { generation: 1, ..run(1, RunStatus::Succeeded) }];
+        assert_eq!(pages(&live, &history, &ListQuestion::default()).concat(), ["r0001"]);
     }
 }
