@@ -53,6 +53,7 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
         assert_eq!((back.code, &*back.out, &*back.err), (Some(0), "r\n", ""), "{times}");
     }
     assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
+    assert_eq!(room.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
     room.write("done", "");
     let ended = room.dagmar(&["retry", "r"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");

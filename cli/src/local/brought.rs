@@ -1,8 +1,9 @@
 //! A run of a cluster as an archive of this directory, with its output and its files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::iter::Peekable;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,14 +15,15 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{LogPiece, LogQuestion, LogText};
 use dagmar_common::record::{RunStatus, StoryEntry};
+use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
 use dagmar_coordinator::history::{blobs, index};
 use dagmar_coordinator::services::{Entries, Runs};
 use dagmar_worker::logs::segments::Segments;
 
-use super::Project;
 use super::client::Client;
+use super::{Project, logs};
 
 /// Files that one request asks for.
 const FILES_MAX: usize = 10_000;
@@ -50,6 +52,10 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
             segments,
             attempts: 0,
             lost: lost.clone(),
+            before: Archive::newest(&history, run)?
+                .map(Before::of)
+                .transpose()?
+                .unwrap_or_default(),
         };
         story.entries = located(story.entries, output);
         let context = record.context.to_json();
@@ -114,6 +120,27 @@ struct Output {
     segments: Segments,
     attempts: u64,
     lost: Arc<AtomicU64>,
+    before: Before,
+}
+
+/// The output that stayed in this directory when the run was sent.
+#[derive(Default)]
+struct Before {
+    directory: PathBuf,
+    /// By the path of a step and the beginning of its attempt.
+    places: BTreeMap<(Arc<str>, WallTime), LogPlace>,
+}
+
+impl Before {
+    fn of(archive: Archive) -> Result<Before, Problem> {
+        let mut places = BTreeMap::new();
+        for entry in archive.entries() {
+            let StoryEntry::Node(node) = entry? else { continue };
+            let attempts = node.attempts.iter();
+            places.extend(attempts.filter_map(|it| Some(((node.path.clone(), it.began), it.log?))));
+        }
+        Ok(Before { directory: archive.logs(), places })
+    }
 }
 
 /// Gives attempts the places of their output in segments of this directory.
@@ -122,8 +149,11 @@ fn located(entries: Entries, mut output: Output) -> Entries {
         let mut entry = entry?;
         // Equal frames have written nothing, or their places would differ.
         if let StoryEntry::Node(node) = &mut entry {
-            for attempt in node.attempts.iter_mut().filter(|attempt| attempt.log.is_some()) {
-                attempt.log = output.take(&node.path, attempt.number);
+            for attempt in &mut node.attempts {
+                attempt.log = match attempt.log {
+                    Some(_) => output.take(&node.path, attempt.number),
+                    None => output.copy(&(node.path.clone(), attempt.began)),
+                };
             }
         }
         Ok(entry)
@@ -133,9 +163,7 @@ fn located(entries: Entries, mut output: Output) -> Entries {
 impl Output {
     /// Writes the output of the next attempt, and returns its place.
     fn take(&mut self, path: &str, attempt: u32) -> Option<LogPlace> {
-        self.attempts += 1;
-        let fence = Fence(self.attempts);
-        self.segments.begin(fence);
+        let fence = self.begin();
         let is_next = |piece: &Result<LogPiece, Problem>| {
             piece.as_ref().is_ok_and(|piece| (&*piece.path, piece.attempt) == (path, attempt))
         };
@@ -155,5 +183,24 @@ impl Output {
         let place = self.segments.finish(fence, omitted + end.dropped, false).place;
         self.segments.write();
         place
+    }
+
+    /// Writes the output of an attempt that ran in this directory, and returns its place.
+    fn copy(&mut self, attempt: &(Arc<str>, WallTime)) -> Option<LogPlace> {
+        let (place, fence) = (*self.before.places.get(attempt)?, self.begin());
+        let read = logs::read(&self.before.directory, &place, &mut |text| {
+            self.segments.append(fence, text);
+            true
+        });
+        self.lost.fetch_add(read.is_err().into(), Ordering::Relaxed);
+        let place = self.segments.finish(fence, place.dropped, false).place;
+        self.segments.write();
+        place
+    }
+
+    fn begin(&mut self) -> Fence {
+        self.attempts += 1;
+        self.segments.begin(Fence(self.attempts));
+        Fence(self.attempts)
     }
 }
