@@ -17,12 +17,16 @@ use dagmar_common::ids::Digest;
 use crate::handed::Written;
 use crate::manifest::{Content, Manifest};
 use crate::named::{Given, Named};
-use crate::spelled::leads_out;
+use crate::spelled::{leads_out, resolved};
 use crate::store::hash;
 
 const VERSION: u16 = 2;
 /// Larger files are known by their size and the time of their last change.
 const HASHED_BYTES_MAX: u64 = 4 << 20;
+/// Links that lead to links are followed so far.
+const LINKS_IN_A_ROW_MAX: usize = 4;
+/// Links of a project are followed to this many files; others count under their own names alone.
+const LINKED_MAX: usize = 400_000;
 /// The beginning of a fact, which is no file.
 pub(crate) const FACT: char = '/';
 /// The beginnings of facts, before a name.
@@ -72,7 +76,9 @@ impl Source {
         let is_program = Some(metadata.mode() & 0o111 != 0);
         let source = Source { hash: None, size: metadata.len(), changed, is_program };
         let is_known = |known: &&Source| (known.size, known.changed) == (source.size, changed);
-        if let Some(known) = known.filter(is_known) {
+        // A link may lead to another file now, of the same size and time.
+        let is_real = |_: &&Source| fs::canonicalize(path).is_ok_and(|real| real == path);
+        if let Some(known) = known.filter(is_known).filter(is_real) {
             return Ok(Source { is_program, ..*known });
         }
         if source.size > HASHED_BYTES_MAX {
@@ -138,7 +144,30 @@ impl Sources {
             }
             Content::Link { .. } => None,
         };
-        Sources(manifest.entries().iter().filter_map(file).collect())
+        let mut all = Sources(manifest.entries().iter().filter_map(file).collect());
+        let mut room = LINKED_MAX;
+        for entry in (0..LINKS_IN_A_ROW_MAX).flat_map(|_| manifest.entries()) {
+            if let Content::Link { target } = &entry.content {
+                room -= all.add_linked(&entry.path, target, room);
+            }
+        }
+        all
+    }
+
+    /// Adds the names that a link gives to files, `most` of them. Returns their number.
+    fn add_linked(&mut self, link: &Path, target: &Path, most: usize) -> usize {
+        let target = resolved("", &link.with_file_name(target).to_string_lossy());
+        if link.starts_with(&target) {
+            return 0;
+        }
+        let folder = format!("{target}/");
+        let inside = self.0.range(folder.clone()..).take_while(|(it, _)| it.starts_with(&folder));
+        let found = self.0.get_key_value(&target).into_iter().chain(inside).take(most);
+        let renamed = |name: &str| format!("{}{}", link.display(), &name[target.len()..]);
+        let found: Vec<_> = found.map(|(name, source)| (renamed(name), *source)).collect();
+        let count = found.len();
+        self.0.extend(found);
+        count
     }
 
     /// Adds what steps may find beside copies of a project.
