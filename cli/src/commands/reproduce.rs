@@ -41,6 +41,9 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
             .try_this(format!("dagmar wait {earlier}"))
             .into());
     }
+    if story.record.generation > 0 {
+        session.hint(&format!("{earlier} was mended: all steps get the files of its last part"));
+    }
     let mut again = Submission::again(story.record, story.graph, cancel::request()?);
     run::change(&mut again.graph, |graph| {
         // A result that is taken proves nothing.
@@ -57,6 +60,9 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
         None => here(session, asked, again)?,
     };
     let sides = [side_of(found)?, side_of(find(session, next.as_str())?)?];
+    if outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
+        session.hint("only states are compared: no step hands on a value or `put`s a file");
+    }
     compare(&sides, arguments.verbose)
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use crate::code;
 use crate::data::{self, DataFile, Pattern};
 use crate::graph::{Graph, NodeKind};
+use crate::metrics;
 use crate::value::Value;
 
 use super::described::{self, KIND, ORDER, Parts};
@@ -194,7 +195,7 @@ pub fn outputs(one: &Side, other: &Side) -> Vec<(Arc<str>, Outputs)> {
     in_order(one, other).into_iter().map(step).collect()
 }
 
-/// Whether `value NAME` or `file PATH` is one of these outputs.
+/// Whether `value NAME`, `metric NAME` or `file PATH` is one of these outputs.
 fn is_among(outputs: &[Pattern], name: &str) -> bool {
     let own = name.split_once(' ').map_or("", |(_, own)| own);
     outputs.iter().any(|output| output.matches(own))
@@ -248,6 +249,13 @@ fn spelled(values: &[(Arc<str>, Value)], kind: &str) -> Texts {
 fn result(node: Option<&NodeRecord>) -> Texts {
     let Some(node) = node else { return Texts::new() };
     let mut texts = spelled(&node.outputs, "value ");
+    for (output, value) in &node.outputs {
+        // A returned metric is a value, too.
+        let is_alone = |name| !texts.contains_key(&format!("value {name}"));
+        if metrics::name_of(output).is_some_and(is_alone) {
+            texts.insert(output.to_string(), value.spelled().to_owned());
+        }
+    }
     texts.insert("state".to_owned(), words::node_status(node.status).to_owned());
     texts
 }
