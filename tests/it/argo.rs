@@ -372,3 +372,57 @@ steps:
         assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
     }
 }
+
+#[test]
+fn parameters_arrive_as_they_were_written() {
+    let pipeline = r#"
+parameters: {my-p: 1, quoted: '"a"', typed: {type: text, default: '"b"'}, digits: '7'}
+steps: {a: {command: 'true'}}
+"#;
+    assert_eq!(check_same(pipeline, &[("my-p", "2")]), Phase::Succeeded);
+}
+
+#[test]
+fn a_pod_that_is_stopped_leaves_its_output_and_closing_steps_get_their_secrets() {
+    let room = room(
+        "
+steps:
+  a:
+    idempotent: false
+    command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60
+  tell: {command: 'echo ${#KEY}', secrets: [KEY], container: mail, when: always()}
+",
+    );
+    let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
+    room.write("argo.yaml", &room.read("argo.yaml").replace("image", &format!("{secret}, image")));
+    export(&room);
+    assert!(room.read("workflow.yaml").contains("image: mail"));
+    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    controller.secrets = [("s/k".to_owned(), "canary".to_owned())].into();
+    assert_eq!(controller.run(), Phase::Failed);
+    room.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let output = ["r/a", "r/tell"].map(|step| room.dagmar(&["logs", step]).out);
+    assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
+    assert_eq!(room.record("r").expect("it is there")["status"], "CANCELLED");
+}
+
+#[test]
+fn an_iteration_whose_pod_is_lost_is_not_repeated() {
+    let room = room(
+        "
+parameters: {done: false}
+steps:
+  rounds:
+    type: loop
+    max_iterations: 1
+    break_on: done
+    branch:
+      steps:
+        a: {idempotent: false, command: \"kill -9 $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60\"}
+",
+    );
+    export(&room);
+    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    assert_eq!(controller.run(), Phase::Failed);
+    assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, never, select};
-use dagmar_common::graph::{self, CompositeMode, Graph, SecretSource};
+use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::lease::TrialName;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, LogPiece, LogQuestion, Stream};
@@ -24,7 +24,7 @@ use crate::local::{check_run_id, logs};
 use crate::wiring::PipelineSource;
 
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, finish, own, source};
+use super::{Session, cancel, finish, own, signals, source};
 
 /// How long the last output of a step is waited for.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
@@ -38,6 +38,7 @@ struct Exported<'a> {
     submission: Submission,
     graph: Graph,
     plan: Plan,
+    masked: &'a [String],
 }
 
 pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
@@ -50,13 +51,9 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     if arguments.step.is_some() {
         leave_limits(&mut graph);
     }
-    for task in &mut graph.tasks {
-        let source = SecretSource::Environment { prefix: String::new(), suffix: String::new() };
-        task.secrets.others.push((source, arguments.masked.clone()));
-    }
     submission.graph = graph::encode(&graph).into();
-    let exported = Exported { session, depot, submission, graph, plan };
-    let records = Records::fetch(&exported.depot, &exported.submission.run)?;
+    let exported = Exported { session, depot, submission, graph, plan, masked: &arguments.masked };
+    let mut records = Records::fetch(&exported.depot, &exported.submission.run)?;
     match &arguments.step {
         Some(path) if arguments.frames.is_some() || arguments.frames_name.is_some() => {
             let frames = format!("{:?}", exported.open(path, records)?);
@@ -71,8 +68,8 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
         }
         Some(path) => {
             // A process that was killed after it had stored its record is started again.
-            let node = match records.get(path) {
-                Some(known) => known.clone(),
+            let node = match records.take_result(path) {
+                Some(known) => known,
                 None => exported.execute(path, records)?,
             };
             Ok(exported.tell(&node))
@@ -119,8 +116,6 @@ fn leave_limits(graph: &mut Graph) {
     for task in &mut graph.tasks {
         (task.placement, task.resources) = Default::default();
         task.mutex = None;
-        // This process runs in the container already.
-        task.surroundings.container = None;
     }
 }
 
@@ -128,7 +123,7 @@ impl Exported<'_> {
     /// Finds out which frames of a composite run now: all items, one branch, or one iteration.
     fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Problem> {
         loop {
-            let place = (&self.session.project, &self.depot);
+            let place = (&self.session.project, &self.depot, self.masked);
             let part = Part::begin(place, &self.submission, (&mut records, false), |_| false)?;
             let found = self.frames(&part, path);
             part.end()?;
@@ -161,6 +156,10 @@ impl Exported<'_> {
                     }
                     let Some(frame) = self.graph.frame_in(path, &other) else { continue };
                     if !self.graph.is_map(path) {
+                        // A loop is opened again after each iteration, which must not be repeated.
+                        if has_begun(&self.depot, &self.submission.run, &other)? {
+                            return Ok(Err(other));
+                        }
                         return Ok(Ok(vec![frame]));
                     }
                     return Ok(Ok((0..self.record(part, path)?.node.frames).collect()));
@@ -173,12 +172,13 @@ impl Exported<'_> {
     fn execute(&self, path: &str, mut records: Records) -> Result<NodeRecord, Problem> {
         let run = &self.submission.run;
         note_begun(&self.depot, run, path)?;
+        let stops = signals::listen();
         loop {
-            let place = (&self.session.project, &self.depot);
+            let place = (&self.session.project, &self.depot, self.masked);
             let own: Arc<str> = path.into();
             let has = move |trial: &TrialName| trial.path == own;
             let part = Part::begin(place, &self.submission, (&mut records, false), has)?;
-            let ended = self.follow(&part, path);
+            let ended = self.follow(&part, path, &stops);
             part.end()?;
             match ended? {
                 Ok(record) => {
@@ -194,16 +194,25 @@ impl Exported<'_> {
 
     /// Waits for the end of a step, and shows its output meanwhile. The inner error is the path of
     /// a step before it that has left no record.
-    fn follow(&self, part: &Part, path: &str) -> Result<Result<StepRecord, Arc<str>>, Problem> {
+    fn follow(
+        &self,
+        part: &Part,
+        path: &str,
+        stops: &Receiver<()>,
+    ) -> Result<Result<StepRecord, Arc<str>>, Problem> {
         let run = &self.submission.run;
         let question =
             LogQuestion { path: Some(path.into()), follow: true, ..LogQuestion::default() };
         let (mut pieces, mut printed) = (part.engine.runs().logs(run, question)?, 0);
+        let (mut stops, mut is_stopped) = (stops.clone(), false);
         loop {
             select! {
                 recv(part.changes) -> change => match change {
                     Ok(Change::Step(step)) if *step.path == *path && step.status.has_ended() => {
-                        let record = self.record(part, path)?;
+                        let mut record = self.record(part, path)?;
+                        if is_stopped && record.node.status == NodeStatus::Cancelled {
+                            record.node.status = NodeStatus::Waiting;
+                        }
                         let has_output = |attempt: &&AttemptRecord| attempt.log.is_some();
                         let last = record.node.attempts.iter().rfind(has_output);
                         print_until(&pieces, printed, last.map_or(0, |last| last.number));
@@ -223,6 +232,13 @@ impl Exported<'_> {
                     if let Some(other) = other.ok().filter(|it| self.graph.precedes(it, path)) {
                         return Ok(Err(other));
                     }
+                },
+                recv(stops) -> stop => {
+                    let runs = part.engine.runs();
+                    // The run may have ended meanwhile, and refuses then.
+                    is_stopped =
+                        stop.is_ok() && runs.cancel(run, cancel::request()?, STOPPED).is_ok();
+                    stops = never();
                 },
                 recv(pieces) -> piece => match piece {
                     Ok(Ok(piece)) => printed = print(&piece).max(printed),
@@ -265,12 +281,13 @@ impl Exported<'_> {
         );
         let mut is_stopped = false;
         let ending = loop {
-            let place = (&self.session.project, &self.depot);
+            let place = (&self.session.project, &self.depot, self.masked);
             let graph = self.graph.clone();
             let has = move |trial: &TrialName| graph.closes(&trial.path);
             let part = Part::begin(place, &self.submission, (&mut records, true), has)?;
             if is_stopped {
-                part.engine.runs().cancel(run, cancel::request()?, STOPPED)?;
+                let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
+                part.engine.runs().cancel(run, cancel::request()?, &format!("{limit}{STOPPED}"))?;
             }
             match self.until_end(&part, is_stopped)? {
                 None => {
@@ -283,7 +300,7 @@ impl Exported<'_> {
                 }
                 Some(other) => {
                     part.end()?;
-                    match has_begun(&self.depot, run, &other)? {
+                    match has_begun(&self.depot, run, &other)? && !records.was_stopped(&other) {
                         true => records.lose(&self.depot, run, other)?,
                         false => is_stopped = true,
                     }
@@ -315,6 +332,8 @@ impl Exported<'_> {
             NodeStatus::Succeeded => ("succeeded", Exit::Success),
             NodeStatus::Skipped => ("is skipped", Exit::Success),
             NodeStatus::Cancelled => ("was cancelled", Exit::Failed),
+            // With this code the engine starts another pod, unless the whole workflow ends.
+            NodeStatus::Waiting => ("was stopped", Exit::Interrupted),
             _ => ("failed", Exit::Failed),
         };
         let last = node.attempts.last().filter(|_| exit != Exit::Success);

@@ -30,7 +30,7 @@ impl Part {
     /// Begins the run with the records of all steps that have ended. Only trials for which `has`
     /// is true run here. For an archive, the output of all steps is brought, too.
     pub fn begin(
-        (project, depot): (&Project, &Depot),
+        (project, depot, masked): (&Project, &Depot, &[String]),
         submission: &Submission,
         (records, is_for_archive): (&mut Records, bool),
         has: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
@@ -44,7 +44,12 @@ impl Part {
             records.place_logs(depot, &live.logs())?;
         }
         let (sender, others): (Sender<Arc<str>>, _) = unbounded();
-        let share = Share { depot: depot.clone(), has: Arc::new(has), others: sender };
+        let share = Share {
+            depot: depot.clone(),
+            has: Arc::new(has),
+            others: sender,
+            masked: masked.to_vec(),
+        };
         let engine = house::open(&live, Opening::New, Some(share))?;
         let begun = engine.follow(Detail::Everything).and_then(|changes| {
             engine.import(submission, 0, &records.to_import()?).map(|_| changes)

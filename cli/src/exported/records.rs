@@ -2,7 +2,7 @@
 //!
 //! A record is a segment of an archive, and the output of the step is a log segment. Both are
 //! blobs. An empty file in `steps/RUN`, whose name has both hashes, says that they belong to the
-//! run.
+//! run. A process that is stopped leaves a record of a waiting step, with its attempts and output.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -79,7 +79,9 @@ impl Records {
             let bytes = depot.here.content(digest)?;
             let name = SegmentName { digest, bytes: bytes.len() as u64, entries: 1 };
             let read = read_segment(&name, &bytes, &mut |entry| {
-                if let StoryEntry::Node(node) = entry {
+                if let StoryEntry::Node(node) = entry
+                    && (node.status.has_ended() || !records.steps.contains_key(&node.path))
+                {
                     records.steps.insert(node.path.clone(), StepRecord { node, log });
                 }
                 Ok::<(), Unreadable>(())
@@ -89,8 +91,13 @@ impl Records {
         Ok(records)
     }
 
-    pub fn get(&self, path: &str) -> Option<&NodeRecord> {
-        self.steps.get(path).map(|step| &step.node)
+    /// Takes out the record of a step, and returns it if the step has ended.
+    pub fn take_result(&mut self, path: &str) -> Option<NodeRecord> {
+        self.steps.remove(path).map(|step| step.node).filter(|node| node.status.has_ended())
+    }
+
+    pub fn was_stopped(&self, path: &str) -> bool {
+        self.steps.get(path).is_some_and(|step| !step.node.status.has_ended())
     }
 
     /// The time at which the first step began.
@@ -102,17 +109,19 @@ impl Records {
     /// Notes that a step ended without a record, because its process was killed. Every process that
     /// notices this stores the same bytes.
     pub fn lose(&mut self, depot: &Depot, run: &RunId, path: Arc<str>) -> Result<(), Problem> {
+        let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
+        let (attempts, log) = stopped.unwrap_or_default();
         let node = NodeRecord {
             path: path.clone(),
             status: NodeStatus::Failed,
             reason: "its process was killed before it could store a result".into(),
-            attempts: Vec::new(),
+            attempts,
             ended: None,
             outputs: Vec::new(),
             exported: Vec::new(),
             frames: 0,
         };
-        let record = StepRecord { node, log: None };
+        let record = StepRecord { node, log };
         record.send(depot, run)?;
         self.steps.insert(path, record);
         Ok(())

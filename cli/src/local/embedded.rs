@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::graph::SecretSource;
 use dagmar_common::graph::{ANY, GPUS, Room};
 use dagmar_common::ids::{Fence, Incarnation, RunId, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{HeldFence, LogPlace, Numbered, PROTOCOL, Start, ToWorker, TrialName};
@@ -58,6 +59,8 @@ pub struct Share {
     pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Gets the paths of steps that are ready, and that this process does not have.
     pub others: Sender<Arc<str>>,
+    /// Variables of this process whose values are masked in all that steps write.
+    pub masked: Vec<String>,
 }
 
 impl Share {
@@ -71,6 +74,12 @@ impl Share {
             }
             is_own
         });
+        for start in starts {
+            let task = Arc::make_mut(&mut start.task);
+            task.secrets.others.push((SecretSource::default(), self.masked.clone()));
+            // This process runs in the container already.
+            task.surroundings.container = None;
+        }
     }
 }
 

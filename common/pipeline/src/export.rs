@@ -68,7 +68,11 @@ impl Elsewhere {
             };
             section.nodes().filter_map(of_node).collect::<Vec<_>>()
         };
-        approvals.chain(graph.sections.iter().flat_map(of_section)).collect()
+        let closing = match self {
+            Elsewhere::Argo(argo) => argo::unsaid_closing(argo, graph),
+            Elsewhere::StepFunctions(_) => Vec::new(),
+        };
+        approvals.chain(graph.sections.iter().flat_map(of_section)).chain(closing).collect()
     }
 
     /// The name of the engine for people.

@@ -181,7 +181,11 @@ impl<'a> Controller<'a> {
             let secret = &variable["valueFrom"]["secretKeyRef"];
             let value = match secret["name"].as_str() {
                 Some(name) => self.secrets[&format!("{name}/{}", text(&secret["key"]))].clone(),
-                None => filled(&text(&variable["value"]), &scope),
+                None => {
+                    let field = text(&variable["valueFrom"]["fieldRef"]["fieldPath"]);
+                    let name = field.split('\'').nth(1).expect("the field is an annotation");
+                    filled(&text(&template["metadata"]["annotations"][name]), &scope)
+                }
             };
             command.env(text(&variable["name"]), value);
         }

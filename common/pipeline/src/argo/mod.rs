@@ -16,6 +16,7 @@ use dagmar_common::value::Value;
 use serde_json::{Value as Json, json};
 
 use crate::configuration::Argo;
+use crate::export::Unsaid;
 use crate::yaml;
 
 /// The data of a run that its steps find in the shared store.
@@ -40,7 +41,10 @@ pub fn workflow(
     // A failed step must not end the workflow before its closing steps: its end says how it went.
     let goes_on = json!({ "failed": true, "error": true });
     let all = json!({ "name": "steps", "template": steps, "continueOn": goes_on });
-    writer.templates.insert(0, json!({ "name": "run", "steps": [[all]] }));
+    // A terminated workflow has no end. It fails at this step, and would else count as succeeded.
+    let last = json!({ "name": "not-terminated", "template": "pause" });
+    writer.templates.insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
+    writer.templates.push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
     let end = writer.pod("end", None);
     writer.templates.push(end);
     let mut spec = json!({
@@ -86,6 +90,26 @@ pub fn unsaid(argo: &Argo, task: &Task) -> Option<(&'static str, &'static str)> 
     lacks_secret.then_some(("needs a secret that no pod has", help))
 }
 
+/// The closing steps that want another pod than the first one. All of them share one.
+pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsaid> {
+    let pod = |task: &Task| {
+        (task.surroundings.container.clone(), task.mutex.clone(), argo.chosen_by(task))
+    };
+    let first = closing(graph).next().map(|(_, task)| pod(task));
+    let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
+    let unsaid = |(path, _): (String, _)| Unsaid {
+        step: path.rsplit('.').next().unwrap_or_default().to_owned(),
+        why: "wants another pod than the other closing steps",
+        help: "the same `container`, `mutex` and `overrides` for all closing steps",
+    };
+    others.map(unsaid).collect()
+}
+
+/// The tasks that run when the workflow has ended, with their paths.
+fn closing(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
+    graph.steps().filter(|(path, _)| graph.closes(path.split('.').next().unwrap_or_default()))
+}
+
 struct Writer<'a> {
     graph: &'a Graph,
     argo: &'a Argo,
@@ -119,9 +143,10 @@ impl Writer<'_> {
 }
 
 /// The shortest text that is read as this value again.
-fn as_text(kind: ParameterKind, value: &Value) -> String {
+pub(crate) fn as_text(kind: ParameterKind, value: &Value) -> String {
     let bare = value.bare();
-    let is_same = kind == ParameterKind::Text || Value::from_loose(&bare).is_same(value);
+    let is_same =
+        kind == ParameterKind::Text && !bare.starts_with('"') || Value::from_loose(&bare) == *value;
     if bare.contains("{{") {
         // Argo would replace what stands between such braces.
         return value.spelled().replace("{{", "{\\u007b");

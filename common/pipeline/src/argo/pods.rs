@@ -5,13 +5,15 @@ use dagmar_common::ids::TaskNo;
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::Writer;
+use super::{Writer, closing};
 
 /// The volume for the program and the files of a step.
 const VOLUME: &str = "dagmar";
 const MOUNTED: &str = "/dagmar";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
 const FRAMES: &str = "frames.json";
+/// The beginning of the annotations that carry the values of parameters.
+const INPUT: &str = "dagmar-parameter-";
 
 /// Variables that come with the credentials of a store, and that anybody may read.
 const OPEN: [&str; 4] =
@@ -70,6 +72,10 @@ impl Writer<'_> {
                     "lastRetry.status == 'Error' || !(asInt(lastRetry.exitCode) in [1, 3])",
             });
         }
+        // The pod that ends the run has all closing steps.
+        let tasks =
+            task.map_or_else(|| closing(self.graph).map(|(_, it)| it).collect(), |it| vec![it]);
+        let task = tasks.first().copied();
         if let Some(mutex) = task.and_then(|task| task.mutex.as_ref()) {
             template["synchronization"] = json!({ "mutexes": [{ "name": mutex }] });
         }
@@ -91,7 +97,7 @@ impl Writer<'_> {
             "command": [format!("{MOUNTED}/dagmar"), "execute-step"],
             "args": args,
             "workingDir": MOUNTED,
-            "env": self.environment(task),
+            "env": self.environment(&tasks),
             "volumeMounts": mounts,
         });
         for (field, value) in &self.argo.container {
@@ -109,6 +115,7 @@ impl Writer<'_> {
             }
         }
         template["container"] = container;
+        template["metadata"] = json!({ "annotations": self.annotations() });
         template
     }
 
@@ -121,16 +128,24 @@ impl Writer<'_> {
         std::iter::once(own).chain(claims).collect()
     }
 
+    /// The values of parameters. Kubernetes would change `$$` and `$(NAME)` in them if they stood
+    /// in the variables themselves.
+    fn annotations(&self) -> Json {
+        let values =
+            self.inputs().map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
+        values.enumerate().map(|(place, value)| (format!("{INPUT}{place}"), value)).collect()
+    }
+
     /// The parameters that were given to the workflow, and secrets. A secret that steps name is
     /// only for these; all others are for everyone, such as credentials of the store.
-    fn environment(&self, task: Option<&Task>) -> Vec<Json> {
-        let value = |name: &str| format!("{{{{workflow.parameters.{name}}}}}");
-        let given = self
-            .inputs()
-            .map(|input| json!({ "name": variable(&input.name), "value": value(&input.name) }));
+    fn environment(&self, tasks: &[&Task]) -> Vec<Json> {
+        let given = self.inputs().enumerate().map(|(place, input)| {
+            let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT}{place}']") });
+            json!({ "name": variable(&input.name), "valueFrom": { "fieldRef": field } })
+        });
         let names = |task: &Task, name: &str| task.secrets.variables().iter().any(|it| it == name);
         let is_for = |name: &str| {
-            task.is_some_and(|task| names(task, name))
+            tasks.iter().any(|task| names(task, name))
                 || !self.graph.tasks.iter().any(|task| names(task, name))
         };
         let secrets = self.argo.secrets.iter().filter(|secret| is_for(&secret.variable));

@@ -15,7 +15,7 @@ use dagmar_common::graph::{Graph, Parameter, Task};
 use dagmar_common::ids::SectionNo;
 use serde_json::{Map as Members, Value as Json, json};
 
-use crate::argo::Shipped;
+use crate::argo::{Shipped, as_text};
 use crate::configuration::StepFunctions;
 
 /// Writes the definition of a state machine, in the Amazon States Language.
@@ -27,8 +27,10 @@ pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) ->
     let ended = writer.container(None);
     let mut texts = Members::new();
     for parameter in writer.inputs() {
-        let default = parameter.default.as_ref().map_or_else(String::new, |value| value.bare());
-        texts.insert(parameter.name.clone(), default.into());
+        // An execution that lacks a parameter without a default fails before its first container.
+        if let Some(default) = &parameter.default {
+            texts.insert(parameter.name.clone(), as_text(parameter.kind, default).into());
+        }
     }
     let merged = "States.JsonMerge($.defaults, $.given, false)";
     let states = json!({
@@ -84,7 +86,7 @@ const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        let is_name = |one: char| one.is_ascii_alphanumeric() || one == '_';
+        let is_name = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
         self.graph.parameters.iter().filter(move |it| it.name.chars().all(is_name))
     }
 

@@ -95,7 +95,9 @@ impl Writer<'_> {
             words.extend([quoted("--"), path.clone()]);
         }
         let given = self.inputs().map(|input| {
-            let value = format!("States.Format('{{}}', $.parameters.{})", input.name);
+            let name = &input.name;
+            let field = if name.contains('-') { format!("['{name}']") } else { format!(".{name}") };
+            let value = format!("States.Format('{{}}', $.parameters{field})");
             json!({ "Name": variable(&input.name), "Value.$": value })
         });
         let given: Vec<Json> = given.collect();
