@@ -23,6 +23,7 @@ mod graphs;
 mod hosts;
 mod kills;
 mod local_runs;
+mod mending;
 mod mistakes;
 mod mutexes;
 mod newer;

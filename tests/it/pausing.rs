@@ -57,6 +57,8 @@ fn a_paused_run_goes_on_with_a_changed_pipeline() {
     let room = Room::with(STEPS);
     let run = room.start(&["run", "--run-id", "r"]);
     pause(&room, &|arguments| room.dagmar(arguments));
+    assert_eq!(room.dagmar(&["amend", "r", "none.yaml"]).code, Some(2));
+    assert!(!room.dagmar(&["ls"]).out.contains("cancelled"), "a refusal changes nothing");
     room.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
     let amended = room.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{amended:?}");

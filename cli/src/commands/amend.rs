@@ -4,43 +4,47 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_common::parameter;
+use dagmar_common::record::Submission;
 use dagmar_common::record::again::Earlier;
-use dagmar_common::record::{RunRecord, Submission};
 use dagmar_coordinator::services::{Runs, Story};
 
 use crate::arguments::{AmendArguments, RunArguments};
 use crate::failure::{Done, Failure};
 use crate::local::client::Client;
 use crate::local::live::Live;
+use crate::reference::Reference;
 
 use super::find::{find, taken_over};
 use super::follow::{Verbosity, View};
 use super::{Session, finish, own, pause, remote, retry, reuse, run, source};
 
 pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
+    Reference::parse_run("amend", &arguments.run)?;
     let verbosity = Verbosity::of(arguments.amount);
     let view = View { answer: arguments.output, ..View::of(verbosity) };
-    {
+    let submission = {
         // The process of a run ends only after its last client.
         let found = find(session, &arguments.run)?;
+        // A mistake in the changed pipeline leaves a paused run as it is.
+        let submission = submission(session, arguments, found.runs.story(&found.run)?, verbosity)?;
         if !found.is_interrupted {
             pause::cancel(&*found.runs, &found.run)?;
         }
-    }
+        submission
+    };
     if let Some(cluster) = &session.cluster {
-        return elsewhere(session, cluster, arguments, view);
+        return elsewhere(session, cluster, submission, view);
     }
     finish::clean_up(&session.project)?;
-    let archive = reuse::ended(session, "amend", &arguments.run)?;
+    let archive = reuse::ended(session, "amend", submission.run.as_str())?;
     let record = &archive.manifest.record;
     let (run, generation) = (record.run_id.clone(), record.generation + 1);
-    let submission = submission(session, arguments, archive.story()?, verbosity)?;
-    let plan = reuse::plan(session, &archive, &submission, false)?;
+    let plan = reuse::plan_to_begin(session, &archive, &submission, false)?;
     let Some(live) = Live::claim_next(&session.project, &run, generation)? else {
         return Err(taken_over(&run).into());
     };
     retry::hand_on(&archive, &live)?;
-    live.note_jobs(jobs(record))?;
+    live.note_jobs(run::jobs(record))?;
     if verbosity != Verbosity::Quiet {
         reuse::tell_amended(session, &run, (plan.kept(), &plan.told()));
     }
@@ -49,16 +53,8 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
 }
 
 /// Continues a run on a cluster, with the files that are here now.
-fn elsewhere(
-    session: &Session,
-    cluster: &Arc<Client>,
-    arguments: &AmendArguments,
-    view: View,
-) -> Done {
-    let earlier = reuse::earlier(session, "amend", &arguments.run)?;
-    let earlier = Earlier { goes_on: true, ..earlier };
-    let story = cluster.story(&earlier.run)?;
-    let submission = submission(session, arguments, story, view.verbosity)?;
+fn elsewhere(session: &Session, cluster: &Arc<Client>, submission: Submission, view: View) -> Done {
+    let earlier = Earlier { run: submission.run.clone(), goes_on: true, only_plan: false };
     let planned = cluster.submit_after(submission, &earlier)?;
     if view.verbosity != Verbosity::Quiet {
         reuse::tell_amended(session, &planned.run, (planned.kept, &planned.steps));
@@ -67,7 +63,7 @@ fn elsewhere(
     remote::tell_end(session, &**cluster, &planned.run, view)
 }
 
-/// The changed pipeline, with the values that the run was given at first.
+/// The changed pipeline, with the configuration and the values that the run was given at first.
 fn submission(
     session: &Session,
     arguments: &AmendArguments,
@@ -76,39 +72,38 @@ fn submission(
 ) -> Result<Submission, Failure> {
     let (earlier, record) = (story.decode_graph()?, story.record);
     let context = record.context.to_json();
-    let own = context["pipeline_file"].as_str().map(PathBuf::from);
-    let file = arguments.file.clone().or(own);
-    let mut source = source::of(session, "amend", file.as_deref(), &arguments.parameters)?;
-    if arguments.parameters.params.is_none() {
-        let default = |name: &str| {
-            let declared = earlier.parameters.iter().find(|declared| declared.name == name);
-            declared.and_then(|declared| declared.default.as_ref())
-        };
-        let given = record.parameters_at_start.iter();
-        let names = context[run::GIVEN].as_array();
-        let is_given = |name: &str| names.is_some_and(|it| it.iter().any(|given| given == name));
-        let given = given.filter(|(name, value)| is_given(name) || default(name) != Some(value));
-        let given = given.map(|(name, value)| (parameter::variable(name), value.spelled().into()));
-        // The later one of two variables with one name counts.
-        source.environment.splice(0..0, given);
-    }
+    let own = |key: &str| context[key].as_str().filter(|it| !it.is_empty()).map(PathBuf::from);
+    let file = arguments.file.clone().or(own("pipeline_file"));
+    let mut parameters = arguments.parameters.clone();
+    parameters.config = parameters.config.or(own("configuration_file"));
+    let mut source = source::of(session, "amend", file.as_deref(), &parameters)?;
+    let default = |name: &str| {
+        let declared = earlier.parameters.iter().find(|declared| declared.name == name);
+        declared.and_then(|declared| declared.default.as_ref())
+    };
+    let names = context[run::GIVEN].as_array();
+    let is_given = |name: &str| names.is_some_and(|it| it.iter().any(|given| given == name));
+    // A file of parameters takes the place of the first one.
+    let has_file = source.parameters_file.is_some();
+    let given = record.parameters_at_start.iter();
+    let given = given.filter(|(name, it)| is_given(name) || !has_file && default(name) != Some(it));
+    let given = given.map(|(name, value)| (parameter::variable(name), value.spelled().into()));
+    // The later one of two variables with one name counts.
+    source.environment.splice(0..0, given);
     let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
     if verbosity != Verbosity::Quiet && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }
     let has_copies = session.cluster.is_some() || context[run::CODE].is_string();
-    let code = has_copies.then(|| run::copy_project(session, verbosity)).transpose()?;
+    let code =
+        has_copies.then(|| run::copy_project(session, &compiled.graph, verbosity)).transpose()?;
     let like = RunArguments {
         tag: record.tag.clone(),
-        jobs: jobs(&record),
+        jobs: run::jobs(&record),
         amount: arguments.amount,
         ..RunArguments::default()
     };
     let name = Some(record.run_id.clone());
     let submission = run::submission(session, (&source, compiled), &name, &like, code)?;
     Ok(Submission { run: record.run_id, ..submission })
-}
-
-fn jobs(record: &RunRecord) -> Option<u32> {
-    record.context.to_json()[run::JOBS].as_u64().and_then(|jobs| jobs.try_into().ok())
 }

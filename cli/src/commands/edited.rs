@@ -10,7 +10,7 @@ use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word, shown};
-use dagmar_common::record::{NodeStatus, StoryEntry, spread};
+use dagmar_common::record::{NodeStatus, RunRecord, StoryEntry, spread};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::services::Entries;
@@ -29,13 +29,31 @@ pub fn replaced(project: &Project, task: &Task, there: &Files) -> Vec<(Arc<str>,
     let directory = directory_of(task, project.root());
     // A file that no step has put is an error of the step itself.
     let files = choose(&task.catalog, there, &|_| true).unwrap_or_default().into_iter();
+    let files = files.filter(|file| !is_object(&file.path));
+    files.filter_map(|file| replaced_by(project, &file, &directory)).collect()
+}
+
+fn replaced_by(
+    project: &Project,
+    file: &DataFile,
+    directory: &Path,
+) -> Option<(Arc<str>, PathBuf)> {
     let is_kept = |blob: Digest| project.catalog().join(blob.to_string()).exists();
-    let files = files.filter(|file| !is_object(&file.path)).filter_map(|file| {
-        let place = directory.join(&*file.path);
-        let found = File::open(&place).and_then(hash).ok()?;
-        (found != file.blob && !is_kept(found)).then_some((file.path, place))
-    });
-    files.collect()
+    let place = directory.join(&*file.path);
+    let found = File::open(&place).and_then(hash).ok()?;
+    (found != file.blob && !is_kept(found)).then(|| (file.path.clone(), place))
+}
+
+/// Refuses to put files of an ended run into directories where they were edited after its end.
+pub fn check_restored(
+    project: &Project,
+    record: &RunRecord,
+    files: &[(&DataFile, PathBuf)],
+) -> Result<(), Problem> {
+    let mut written =
+        files.iter().filter(|(file, at)| changed_at(&at.join(&*file.path)) > record.ended);
+    let edited = written.find_map(|(file, directory)| replaced_by(project, file, directory));
+    edited.map_or(Ok(()), |(name, _)| Err(refusal(&name, "the kept result", &record.run_id)))
 }
 
 /// Refuses a retry whose steps would replace files that were edited after the end of the run.
@@ -86,15 +104,17 @@ fn check(
     since: WallTime,
 ) -> Result<(), Problem> {
     let was_edited = |(_, place): &(Arc<str>, PathBuf)| changed_at(place) > Some(since);
-    let Some((name, _)) = replaced(project, task, there).into_iter().find(was_edited) else {
-        return Ok(());
-    };
-    let message = format!("{} was edited, and the retry would replace it", shown(&name));
-    let word = shell_word(&name);
-    Err(Problem::new(Code::Usage, message)
+    let edited = replaced(project, task, there).into_iter().find(was_edited);
+    edited.map_or(Ok(()), |(name, _)| Err(refusal(&name, "the retry", run)))
+}
+
+fn refusal(name: &str, replacing: &str, run: &RunId) -> Problem {
+    let message = format!("{} was edited, and {replacing} would replace it", shown(name));
+    let word = shell_word(name);
+    Problem::new(Code::Usage, message)
         .because(format!("steps get the files that earlier steps of {run} have handed on"))
-        .try_this(format!("mv {word} {word}.mine    keeps what you have written; then retry"))
-        .try_this("dagmar run FILE --step NAME    runs a step with the files that lie here"))
+        .try_this(format!("mv {word} {word}.mine    keeps what you have written; then try again"))
+        .try_this("dagmar run FILE --step NAME    runs a step with the files that lie here")
 }
 
 fn changed_at(place: &Path) -> Option<WallTime> {

@@ -132,7 +132,8 @@ fn plan(
 ) -> Result<Plan, Problem> {
     session.project.prepare()?;
     code::check_modules(&session.project, &compiled.graph)?;
-    let snapshot = CodeSnapshot::take(&session.project)?;
+    let secrets = code::secrets(&session.project, &compiled.graph)?;
+    let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
     if let Some(left_out) = snapshot.left_out() {
         session.hint(&left_out);
     }

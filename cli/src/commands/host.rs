@@ -40,7 +40,7 @@ pub fn begin(
     let mut submission = submission;
     let plan = earlier.map(|earlier| {
         reuse::note(&mut submission, &earlier.manifest.record.run_id);
-        reuse::plan(session, &earlier, &submission, true).map(|plan| (earlier, plan))
+        reuse::plan_to_begin(session, &earlier, &submission, true).map(|plan| (earlier, plan))
     });
     let plan = plan.transpose()?;
     let is_generated = asked.is_none();

@@ -131,7 +131,7 @@ fn add_project(session: &Session, archive: &mut Archive) -> Result<(), Problem> 
     {
         return Ok(());
     }
-    match run::copy_project(session, Verbosity::Quiet) {
+    match run::copy_project(session, &archive.graph()?, Verbosity::Quiet) {
         Ok(project) => {
             context[blobs::EXPORTED] = project.to_string().into();
             causes::tell_changed(session, archive.story()?, Some(project))?;

@@ -24,7 +24,8 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
     let source = source::of(session, "plan", arguments.file.as_deref(), &arguments.parameters)?;
     let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
     let code = session.cluster.is_some() && arguments.use_cached.is_some();
-    let code = code.then(|| run::copy_project(session, Verbosity::Quiet)).transpose()?;
+    let code =
+        code.then(|| run::copy_project(session, &compiled.graph, Verbosity::Quiet)).transpose()?;
     let like = RunArguments::default();
     let submission = run::submission(session, (&source, compiled), &None, &like, code)?;
     let places = match &session.cluster {

@@ -49,7 +49,7 @@ fn add(
         Problem::new(Code::Usage, format!("{shown} does not say when it runs"))
             .try_this("schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days")
     })?;
-    let code = run::copy_project(session, super::follow::Verbosity::Normal)?;
+    let code = run::copy_project(session, &compiled.graph, super::follow::Verbosity::Normal)?;
     let arguments = RunArguments::default();
     let submission = run::submission(session, (&source, compiled), &None, &arguments, Some(code))?;
     let stem = source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();

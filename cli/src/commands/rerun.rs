@@ -1,7 +1,6 @@
 //! `dagmar rerun`: a new run of what an earlier run was: its graph and its parameters.
 
 use dagmar_common::record::Submission;
-use dagmar_common::value::Value;
 
 use crate::arguments::{RerunArguments, RunArguments};
 use crate::failure::Done;
@@ -11,35 +10,30 @@ use crate::reference::Reference;
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::{self, First};
-use super::{Session, cancel, finish, remote, run};
+use super::{Session, cancel, finish, remote, retry, run};
 
 pub fn perform(session: &Session, arguments: &RerunArguments) -> Done {
     Reference::parse_run("rerun", &arguments.run)?;
     let earlier = find(session, &arguments.run)?;
     let asked = arguments.run_id.as_deref().map(check_run_id).transpose()?;
     let story = earlier.runs.story(&earlier.run)?;
-    let mut context = story.record.context.to_json();
+    let (context, jobs) = (story.record.context.to_json(), run::jobs(&story.record));
+    let mut submission = Submission::again(story.record, story.graph, cancel::request()?);
     if let Some(cluster) = &session.cluster {
-        let submission = Submission::again(story.record, story.graph, cancel::request()?);
         let follow = RunArguments { amount: arguments.amount, ..RunArguments::default() };
         return remote::run(session, cluster, asked, submission, &follow);
     }
     finish::clean_up(&session.project)?;
     let verbosity = Verbosity::of(arguments.amount);
-    if context[run::CODE].is_string() {
-        // Steps get copies of the files that are there now.
-        context[run::CODE] = run::copy_project(session, verbosity)?.to_string().into();
-    }
+    retry::choose_project(session, &mut submission, verbosity)?;
     let live = own::claim(&session.project, asked)?;
-    live.note_jobs(context[run::JOBS].as_u64().and_then(|jobs| jobs.try_into().ok()))?;
+    live.note_jobs(jobs)?;
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{}  repeats {}", live.run(), earlier.run));
         if let Some(changed) = own::changed_file(session, &context) {
             changed.tell(session, live.run());
         }
     }
-    let again = Submission::again(story.record, story.graph, cancel::request()?);
-    let (run, context) = (live.run().clone(), Value::from_json(&context));
-    let submission = Submission { run, context, ..again };
+    submission.run = live.run().clone();
     own::run_to_end(session, live, First::Submit(submission), View::of(verbosity))
 }

@@ -78,26 +78,37 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
         }
     }
     let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
-    let mut context = submission.context.to_json();
-    live.note_jobs(context[run::JOBS].as_u64().and_then(|jobs| jobs.try_into().ok()))?;
+    let code = choose_project(session, &mut submission, verbosity)?;
+    live.note_jobs(run::jobs(&record))?;
+    if verbosity != Verbosity::Quiet {
+        causes::tell_changed(session, archive.story()?, code)?;
+    }
+    let first = First::Import { submission, generation, steps: steps(&plan, LEVEL)? };
+    own::run_to_end(session, live, first, View { answer: arguments.output, ..View::of(verbosity) })
+}
+
+/// Chooses the files for a submission that runs again here: those that are here now, or in a
+/// directory without its project those that it had. Returns the project that steps get copies of.
+pub fn choose_project(
+    session: &Session,
+    again: &mut Submission,
+    verbosity: Verbosity,
+) -> Result<Option<Digest>, Problem> {
+    let (run, mut context) = (&again.run, again.context.to_json());
     let is_here = own::is_project_of(session, &context);
     let kept = code_of(&context).or(blobs::exported(&context)).filter(|_| !is_here);
-    let kept = kept.filter(|kept| reproduce::check_copies(session, &run, *kept).is_ok());
+    let kept = kept.filter(|kept| reproduce::check_copies(session, run, *kept).is_ok());
     if let Some(kept) = kept {
         context[run::CODE] = kept.to_string().into();
         if verbosity != Verbosity::Quiet {
             session.hint(&format!("  its project is not here: steps get the files that {run} had"));
         }
     } else if code_of(&context).is_some() {
-        // Steps get copies of the files that are there now.
-        context[run::CODE] = run::copy_project(session, verbosity)?.to_string().into();
+        context[run::CODE] =
+            run::copy_project(session, &again.graph, verbosity)?.to_string().into();
     }
-    submission.context = Value::from_json(&context);
-    if verbosity != Verbosity::Quiet {
-        causes::tell_changed(session, archive.story()?, code_of(&context))?;
-    }
-    let first = First::Import { submission, generation, steps: steps(&plan, LEVEL)? };
-    own::run_to_end(session, live, first, View { answer: arguments.output, ..View::of(verbosity) })
+    again.context = Value::from_json(&context);
+    Ok(code_of(&context))
 }
 
 /// Plans the next generation of a run of this directory.
@@ -141,7 +152,9 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
     let changed = own::changed_file(session, &context);
     let is_here = own::is_project_of(session, &context);
     let code = match code_of(&context).filter(|_| is_here) {
-        Some(then) => Some(run::copy_project(session, verbosity)?).filter(|now| *now != then),
+        Some(then) => {
+            Some(run::copy_project(session, &story.graph, verbosity)?).filter(|now| *now != then)
+        }
         None => None,
     };
     let kept = cluster.retry(&found.run, cancel::request()?, wanted, code)?;

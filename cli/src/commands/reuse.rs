@@ -1,6 +1,9 @@
 //! The results that a pipeline takes over from an ended run of this directory.
 
+use std::path::PathBuf;
+
 use dagmar_catalog::{Comparison, HandedOn, Sources, Store};
+use dagmar_common::data::DataFile;
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::problem::{Code, Problem};
@@ -22,7 +25,7 @@ use crate::render::text::escaped;
 use super::causes::task_at;
 use super::find::{choose, gone, interrupted, settled};
 use super::own::First;
-use super::{Session, retry, run};
+use super::{Session, edited, retry, run};
 
 /// Steps that are named after `run` and `amend`; `plan` names all.
 const NAMED_MAX: usize = 10;
@@ -95,9 +98,23 @@ pub fn plan(
         let is_handed_on = |file: &str| handed.reaches(file, path, task);
         then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on))
     };
-    let differing = Differing { read: &read, lost };
+    let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
+    let differing = Differing { read: &read, reads_list, lost };
     let plan = plan_changed(archive, submission, &differing, is_new)?;
     check_files(&record.run_id, &plan, &store)?;
+    Ok(plan)
+}
+
+/// Plans for a run that is about to begin, and refuses one that would replace edited files.
+pub fn plan_to_begin(
+    session: &Session,
+    archive: &Archive,
+    submission: &Submission,
+    is_new: bool,
+) -> Result<Plan, Problem> {
+    let plan = plan(session, archive, submission, is_new)?;
+    let files = restored(session, submission, &plan)?;
+    edited::check_restored(&session.project, &archive.manifest.record, &files)?;
     Ok(plan)
 }
 
@@ -125,23 +142,31 @@ pub fn begin(
     Ok(First::Import { submission, generation, steps: steps(plan, LEVEL)? })
 }
 
-/// Puts the files of kept steps where these have left them, as a fresh run would. Steps with copies
-/// of the project get them by themselves.
+/// Puts the files of kept steps where these have left them, as a fresh run would.
 pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Result<(), Problem> {
+    let store = Store::open(&session.project.catalog())?;
+    let files = restored(session, submission, plan)?;
+    files.iter().try_for_each(|(file, directory)| place(&store, file, directory, Fence(0)))
+}
+
+/// The files of kept steps, each with the directory of its step. None for steps with copies of the
+/// project, which get files by themselves.
+fn restored<'p>(
+    session: &Session,
+    submission: &Submission,
+    plan: &'p Plan,
+) -> Result<Vec<(&'p DataFile, PathBuf)>, Problem> {
     let files = plan.files();
     if files.is_empty() || submission.context.to_json()[run::CODE].is_string() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let graph = graph::decode(&submission.graph);
     let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
-    let store = Store::open(&session.project.catalog())?;
-    for (step, file) in files {
-        let task = task_at(&graph, step);
-        let own = task.and_then(|task| task.surroundings.working_dir.as_deref());
-        let directory = session.project.root().join(own.unwrap_or_default());
-        place(&store, file, &directory, Fence(0))?;
-    }
-    Ok(())
+    let files = files.into_iter().map(|(step, file)| {
+        let own = task_at(&graph, step).and_then(|task| task.surroundings.working_dir.as_deref());
+        (file, session.project.root().join(own.unwrap_or_default()))
+    });
+    Ok(files.collect())
 }
 
 /// One line for each task: `each[*].ask  runs: command`.

@@ -55,7 +55,7 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
 }
 
 /// Removes runs of this directory, and returns the number of files that went with them.
-fn remove(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<u64, Problem> {
+pub fn remove(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<u64, Problem> {
     let left = Left::of(session, known, chosen);
     session.project.history().remove(chosen)?;
     chosen.iter().for_each(|run| live::forget_kept(&session.project, run));

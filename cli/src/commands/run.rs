@@ -10,7 +10,7 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{Submission, words};
+use dagmar_common::record::{RunRecord, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 pub use dagmar_coordinator::history::blobs::PROJECT as CODE;
@@ -103,6 +103,11 @@ pub fn perform(session: &Session, arguments: &RunArguments) -> Done {
     own::run_to_end(session, live, first, view)
 }
 
+/// The limit of `--jobs` with which a run began.
+pub fn jobs(record: &RunRecord) -> Option<u32> {
+    record.context.to_json()[JOBS].as_u64().and_then(|jobs| jobs.try_into().ok())
+}
+
 fn no_jobs() -> Problem {
     Problem::new(Code::Usage, "--jobs is for runs on this machine")
         .because("on a cluster, each worker has its own number of cpus")
@@ -118,7 +123,7 @@ fn take_over(
 ) -> Result<First, Problem> {
     let earlier = &archive.manifest.record.run_id;
     reuse::note(&mut submission, earlier);
-    let plan = reuse::plan(session, archive, &submission, true)?;
+    let plan = reuse::plan_to_begin(session, archive, &submission, true)?;
     if verbosity != Verbosity::Quiet {
         reuse::tell_taken(session, &submission.run, earlier, (plan.kept(), &plan.told()));
     }
@@ -150,7 +155,7 @@ fn copy_for(
     if source.text.is_some() {
         code::check_modules(&session.project, &compiled.graph)?;
     }
-    copy_project(session, verbosity)
+    copy_project(session, &compiled.graph, verbosity)
 }
 
 /// Attempts at sending a project whose files change.
@@ -158,8 +163,13 @@ const SNAPSHOTS_MAX: usize = 4;
 
 /// Stores the files of the project where its steps get copies of them, and returns the hash that
 /// names them in a submission.
-pub fn copy_project(session: &Session, verbosity: Verbosity) -> Result<Digest, Problem> {
-    let mut code = CodeSnapshot::take(&session.project)?;
+pub fn copy_project(
+    session: &Session,
+    graph: &[u8],
+    verbosity: Verbosity,
+) -> Result<Digest, Problem> {
+    let secrets = code::secrets(&session.project, graph)?;
+    let mut code = CodeSnapshot::take(&session.project, &secrets)?;
     if let Some(left_out) = code.left_out().filter(|_| verbosity != Verbosity::Quiet) {
         session.hint(&left_out);
     }
@@ -168,7 +178,7 @@ pub fn copy_project(session: &Session, verbosity: Verbosity) -> Result<Digest, P
         match cluster.send_code(session.project.root(), &code.manifest) {
             // A file was written meanwhile.
             Err(problem) if problem.code == Code::BadProject => {
-                code = CodeSnapshot::take(&session.project)?;
+                code = CodeSnapshot::take(&session.project, &secrets)?;
             }
             sent => return sent,
         }

@@ -47,8 +47,10 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     if let Some(changed) = own::changed_file(here, &context) {
         changed.tell(session, &name);
     }
-    let (code, store) =
-        (run::copy_project(session, verbosity)?, Store::open(&here.project.catalog())?);
+    let (code, store) = (
+        run::copy_project(session, &archive.graph()?, verbosity)?,
+        Store::open(&here.project.catalog())?,
+    );
     context[run::CODE] = code.to_string().into();
     let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();

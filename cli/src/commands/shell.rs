@@ -23,16 +23,17 @@ use dagmar_worker::container;
 use serde_json::Value as Json;
 
 use crate::arguments::ShellArguments;
+use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::brought;
 use crate::local::live::Live;
 use crate::reference::bracketed;
 use crate::render::Screen;
 
-use super::find::find;
+use super::find::{find, known};
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, cancel, finish, own, reproduce, run};
+use super::{Session, alone, cancel, finish, own, reproduce, rm, run};
 
 /// The folder in a live directory through which step and shell meet.
 const FOLDER: &str = "shell";
@@ -65,19 +66,30 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     }
     context[run::CODE] = match arguments.in_place {
         true => Json::Null,
-        false => code(&here, &run, &path, &context)?.to_string().into(),
+        false => code(&here, (&run, &path), &graph, &context)?.to_string().into(),
     };
     let live = own::claim(&here.project, None)?;
     live.note_terminal(Some(&begin(&live)?))?;
     let again = Submission::again(record, graph, cancel::request()?);
     let (run, context) = (live.run().clone(), Value::from_json(&context));
-    let submission = Submission { run, context, parameters, ..again };
-    own::run_to_end(&here, live, First::Submit(submission), View::of(Verbosity::Quiet))
+    let submission = Submission { run: run.clone(), context, parameters, ..again };
+    let exit = own::run_to_end(&here, live, First::Submit(submission), View::of(Verbosity::Quiet))?;
+    // The session has values and files of the earlier run, which must not outlive that run. The
+    // record of a failed session stays, since it says why no shell began.
+    if exit != Exit::Failed {
+        rm::remove(&here, &known(&here)?, &[run].into())?;
+    }
+    Ok(exit)
 }
 
 /// The files of the project that the step gets. A run in place has kept none, so these are the
 /// files as they lie here now.
-fn code(here: &Session, run: &RunId, path: &str, context: &Json) -> Result<Digest, Problem> {
+fn code(
+    here: &Session,
+    (run, path): (&RunId, &str),
+    graph: &[u8],
+    context: &Json,
+) -> Result<Digest, Problem> {
     let exported = || blobs::exported(context).filter(|_| !own::is_project_of(here, context));
     if let Some(manifest) = blobs::manifest_of(context).or_else(exported) {
         reproduce::check_copies(here, run, manifest)?;
@@ -85,7 +97,7 @@ fn code(here: &Session, run: &RunId, path: &str, context: &Json) -> Result<Diges
         return Ok(manifest);
     }
     let step = shell_word(&format!("{run}/{}", bracketed(path)));
-    let code = run::copy_project(here, Verbosity::Normal).map_err(|problem| {
+    let code = run::copy_project(here, graph, Verbosity::Normal).map_err(|problem| {
         problem.try_this(format!("dagmar shell --in-place {step}    starts it in this directory"))
     })?;
     here.hint(&format!(

@@ -1,7 +1,7 @@
 //! The code snapshot of a project: the files that travel with a run to a cluster.
 //!
 //! In a git repository these are the files that git tracks or does not ignore, elsewhere all but
-//! hidden ones.
+//! hidden ones. Files of secrets and exported runs travel only if git tracks them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -16,7 +16,7 @@ use git2::{ErrorCode, Repository, Status, StatusOptions};
 use dagmar_catalog::{
     Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
 };
-use dagmar_common::graph::{self, Function, TaskCommand};
+use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem, shell_word};
 
@@ -36,10 +36,11 @@ pub struct CodeSnapshot {
 }
 
 impl CodeSnapshot {
-    /// Reads all files of the project.
-    pub fn take(project: &Project) -> Result<CodeSnapshot, Problem> {
+    /// Reads all files of the project but those with [`secrets`].
+    pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Problem> {
         let root = project.root();
-        let mut listing = Listing { project, files: BTreeSet::new(), left_out: BTreeSet::new() };
+        let mut listing =
+            Listing { project, secrets, files: BTreeSet::new(), left_out: BTreeSet::new() };
         match repository_of(root).map_err(|error| no_listing(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
@@ -93,6 +94,22 @@ impl CodeSnapshot {
         let text = format!("its steps get this project without {}{more}", names.join(", "));
         (!names.is_empty()).then_some(text)
     }
+}
+
+/// The files and folders in which the steps of a graph look up their secrets.
+pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Problem> {
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
+    let places = all.filter_map(|(source, name)| match source {
+        SecretSource::Dotenv { file } => Some(project.root().join(file)),
+        SecretSource::Files { folder } if !folder.is_empty() => {
+            let folder = project.root().join(folder);
+            Some(if project.root().starts_with(&folder) { folder.join(name) } else { folder })
+        }
+        _ => None,
+    });
+    Ok(places.collect())
 }
 
 /// Refuses a graph whose functions lie beside a program outside of the project, for steps that get
@@ -159,6 +176,7 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<C
 /// The paths of a project, relative to it.
 struct Listing<'a> {
     project: &'a Project,
+    secrets: &'a BTreeSet<PathBuf>,
     files: BTreeSet<PathBuf>,
     left_out: BTreeSet<PathBuf>,
 }
@@ -182,6 +200,8 @@ impl Listing<'_> {
                 // Git lists the content of a directory that ignores itself.
                 let parent = path.parent().filter(|it| *it != directory && is_left_out(it));
                 self.leave_out(parent.unwrap_or(&path));
+            } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
+                self.leave_out(&path);
             } else if !path.is_dir() || path.is_symlink() {
                 self.add(&path);
             } else if let Ok(inner) = Repository::open(&path) {
@@ -200,7 +220,7 @@ impl Listing<'_> {
             let entry = entry.map_err(fault)?;
             let (path, kind) = (entry.path(), entry.file_type().map_err(fault)?);
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
-            if is_hidden || kind.is_dir() && is_left_out(&path) {
+            if is_hidden || self.is_private(&path) || kind.is_dir() && is_left_out(&path) {
                 self.leave_out(&path);
             } else if kind.is_dir() {
                 self.add_visible(&path)?;
@@ -209,6 +229,14 @@ impl Listing<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a file has secrets, or is the export of a run of this directory.
+    fn is_private(&self, path: &Path) -> bool {
+        let is_run = |name| self.project.history().runs().join(name).is_dir();
+        self.secrets.iter().any(|secrets| path.starts_with(secrets))
+            || path.extension().is_some_and(|it| it == "tar")
+                && path.file_stem().is_some_and(is_run)
     }
 
     fn add(&mut self, path: &Path) {
@@ -244,7 +272,7 @@ mod tests {
 
     #[track_caller]
     fn check(root: &Path, files: &[&str], left_out: &str) {
-        let code = CodeSnapshot::take(&Project::at(root)).unwrap();
+        let code = CodeSnapshot::take(&Project::at(root), &BTreeSet::new()).unwrap();
         let paths: Vec<&str> =
             code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
         assert_eq!(paths, files);

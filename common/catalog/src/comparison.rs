@@ -16,6 +16,9 @@ use crate::spelled::seen_by;
 /// Follows the name of a file that may have had several contents for one run.
 pub const WRITTEN_MEANWHILE: &str = ", which was written while that run went on";
 
+/// Signs of code that gets parameters without naming them.
+const TAKING_ALL: [&str; 5] = ["DAGMAR_LISTS", "get_parameter", "**", "Namespace", "dagmar-call"];
+
 /// Something that a task reads, and that was not the same for two runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
@@ -116,6 +119,26 @@ impl<'a> Comparison<'a> {
             let before = word.strip_suffix(parameter);
             before.is_some_and(|before| before.is_empty() || before.ends_with('_'))
         })
+    }
+
+    /// Whether a task in a map may read the list of the map, which is in none of its variables.
+    pub fn reads_list(&self, task: &Task, list: &str) -> bool {
+        let text = |path: &String| (self.text)(path, self.now.0.get(path).copied()??.hash);
+        let mut texts: Vec<String> = self.read_by(task).into_iter().filter_map(text).collect();
+        match &task.function {
+            Function::Process(TaskCommand::Script { text, .. }) => texts.push(text.clone()),
+            Function::Process(TaskCommand::Words(words)) => texts.extend(words.clone()),
+            Function::Process(TaskCommand::Python(function)) => {
+                // The arguments of a function outside of the project are not known.
+                let name = function.path.rsplit(['.', ':']).next().unwrap_or_default();
+                if !texts.iter().any(|text| text.contains(&format!("def {name}("))) {
+                    return true;
+                }
+            }
+            Function::Process(TaskCommand::Notebook(_)) | Function::Noop => return true,
+        }
+        let takes_all = |text: &String| TAKING_ALL.iter().any(|sign| text.contains(sign));
+        self.names(task, list) || texts.iter().any(takes_all)
     }
 
     /// The files and facts that a task reads.

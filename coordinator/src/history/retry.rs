@@ -16,7 +16,7 @@ use dagmar_common::record::{RunRecord, RunStatus, StoryEntry, Submission, spread
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{
-    Changes, NoRetry, Plan, Planner, Surroundings, Wanted, Written,
+    Changes, ListEdit, NoRetry, Plan, Planner, Surroundings, Wanted, Written,
 };
 
 use super::archive::Archive;
@@ -45,6 +45,8 @@ pub fn plan(
 pub struct Differing<'a> {
     /// Names what the task at a path reads and what is not the same any more.
     pub read: &'a dyn Fn(&str, &Task) -> Vec<String>,
+    /// Whether a task in a map may read the whole list of this name.
+    pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
     /// Files that are gone or changed, with the times of their last changes.
     pub lost: Vec<(String, WallTime)>,
 }
@@ -134,10 +136,6 @@ pub fn plan_changed(
     };
     let record = &archive.manifest.record;
     let (earlier, changed) = (decode(&archive.graph()?)?, decode(&submission.graph)?);
-    let given = [&record.parameters_at_start, &submission.parameters];
-    let given = given.map(|all| all.iter().cloned().collect::<BTreeMap<_, _>>());
-    let names: BTreeSet<&Arc<str>> = given.iter().flat_map(BTreeMap::keys).collect();
-    let names = names.into_iter().filter(|name| given[0].get(*name) != given[1].get(*name));
     let writers = writers(archive, &differing.lost);
     let files = |path: &str, task: &Task| {
         let mut found = (differing.read)(path, task);
@@ -148,7 +146,8 @@ pub fn plan_changed(
         found
     };
     let surroundings = Surroundings {
-        given: names.map(|name| format!("parameter {name}")).collect(),
+        given: changed_parameters([&record.parameters_at_start, &submission.parameters]),
+        reads_list: differing.reads_list,
         files: &files,
         has_stand_ins: is_new,
         written: &|| written(archive),
@@ -174,6 +173,19 @@ pub fn plan_changed(
             .try_this(format!("dagmar rerun {run}    runs all of it again")));
     }
     Ok(plan)
+}
+
+/// The parameters that are not the same for two runs, with the edits of those that are lists.
+fn changed_parameters(given: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Option<ListEdit>> {
+    let [then, now] = given.map(|all| all.iter().cloned().collect::<BTreeMap<_, _>>());
+    let items = |list: &Value| -> Option<Vec<String>> {
+        Some(list.to_json().as_array()?.iter().map(ToString::to_string).collect())
+    };
+    let edit =
+        |name: &str| Some(ListEdit::between(&items(then.get(name)?)?, &items(now.get(name)?)?));
+    let names: BTreeSet<&Arc<str>> = then.keys().chain(now.keys()).collect();
+    let names = names.into_iter().filter(|name| then.get(*name) != now.get(*name));
+    names.map(|name| (name.clone(), edit(name))).collect()
 }
 
 /// The steps that ran when files were changed, which have written them as far as one can know.

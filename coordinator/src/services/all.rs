@@ -132,8 +132,9 @@ impl Runs for AllRuns {
             let is_handed_on = |file: &str| handed.reaches(file, path, task);
             then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on))
         };
+        let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
         // Steps have changed nothing but copies.
-        let differing = Differing { read: &read, lost: Vec::new() };
+        let differing = Differing { read: &read, reads_list, lost: Vec::new() };
         let plan = retry::plan_changed(&archive, &submission, &differing, !earlier.goes_on)?;
         let mut planned = Planned { run: run.clone(), kept: plan.kept(), steps: plan.told() };
         if !earlier.only_plan {

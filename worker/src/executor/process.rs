@@ -307,16 +307,15 @@ impl Processes {
         }
         let project = self.base(workspace.as_ref());
         let words = self.words(start, command, project)?;
-        let secrets = secrets::look_up(&start.task, &self.environment, &self.vault, project)
+        let places = [project, &self.project];
+        let secrets = secrets::look_up(&start.task, &self.environment, &self.vault, places)
             .map_err(|why| NotAsked::never(fence, &why, Errno::NOKEY))?;
         if !trials.gpus.take(fence, &start.task) {
             return Err(NotAsked::Returned(None));
         }
         let lock = self.lock_of(start)?;
-        let mut waiting = std::mem::take(&mut trials.waiting);
-        let own = &secrets.variables;
-        let prepared = trials.environments.prepare(start, words.tells_exports, own, &mut waiting);
-        trials.waiting = waiting;
+        let (own, waiting) = (&secrets.variables, &mut trials.waiting);
+        let prepared = trials.environments.prepare(start, words.tells_exports, own, waiting);
         let prepared = prepared.map_err(|error| NotAsked::without_parameters(fence, &error))?;
         let Prepared { key, number, mut additions, output } = prepared;
         trials.gpus.add_variable(start, &mut additions);

@@ -35,7 +35,7 @@ pub fn facts<'t>(
             let source = task.secrets.source.clone();
             let secrets = Secrets { names: vec![name.clone()], source, ..Secrets::default() };
             let alone = Task { secrets, ..Task::default() };
-            let found = secrets::look_up(&alone, environment, vault, root).ok();
+            let found = secrets::look_up(&alone, environment, vault, [root; 2]).ok();
             let found = found.and_then(|known| Some(salted(&known.variables.first()?.1)));
             facts.insert(format!("{SECRET}{name}"), found);
         }

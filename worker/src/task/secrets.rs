@@ -81,18 +81,19 @@ fn folder_of_owner(variables: &[(OsString, OsString)]) -> PathBuf {
     variable(variables, SYSTEMD_FOLDER).map_or(USUAL_FOLDER.into(), PathBuf::from)
 }
 
-/// Looks up the secrets of a task in `directory`. The error says which one is missing.
+/// Looks up the secrets of a task. Their files lie in its copy of the project, or else in the
+/// project itself: these are the `places`. The error says which secret is missing.
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
     vault: &Vault,
-    directory: &Path,
+    places: [&Path; 2],
 ) -> Result<Known, String> {
     let (secrets, mut known) = (&task.secrets, Known::default());
     if secrets.is_empty() {
         return Ok(known);
     }
-    let source = Source::open(&secrets.source, environment, vault, directory);
+    let source = Source::open(&secrets.source, environment, vault, places);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
             return Err(format!("its secret `{name}` is missing: {}", source.where_missing(name)));
@@ -108,7 +109,7 @@ pub fn look_up(
     }
     let own = secrets.masked.iter().filter_map(|name| source.find(name));
     let others = secrets.others.iter().flat_map(|(other, names)| {
-        let source = Source::open(other, environment, vault, directory);
+        let source = Source::open(other, environment, vault, places);
         names.iter().filter_map(move |name| source.find(name))
     });
     own.chain(others).for_each(|value| {
@@ -174,20 +175,21 @@ impl<'a> Source<'a> {
         source: &'a SecretSource,
         variables: &'a [(OsString, OsString)],
         vault: &'a Vault,
-        directory: &Path,
+        [copy, project]: [&Path; 2],
     ) -> Source<'a> {
+        let path = |name: &str| if copy.join(name).exists() { copy } else { project }.join(name);
         match source {
             SecretSource::Environment { prefix, suffix } => {
                 Source::Environment { variables, prefix, suffix }
             }
             SecretSource::Dotenv { file } => {
-                let text = vault.read(&directory.join(file));
+                let text = vault.read(&path(file));
                 Source::Dotenv(file, text.and_then(|text| String::from_utf8(text).ok()))
             }
             SecretSource::Files { folder } if folder.is_empty() => {
                 Source::Files(folder_of_owner(variables))
             }
-            SecretSource::Files { folder } => Source::NamedFiles(directory.join(folder), vault),
+            SecretSource::Files { folder } => Source::NamedFiles(path(folder), vault),
             SecretSource::Command { .. }
             | SecretSource::Program { .. }
             | SecretSource::Aws { .. } => Source::Asked(vault, source),
@@ -244,7 +246,7 @@ fn no_file(path: &str) -> String {
         return format!("`{path}` cannot be read; on a cluster, each worker needs this file");
     }
     format!(
-        "`{path}` cannot be read; on a cluster, hidden files and those that git ignores do not \
+        "`{path}` cannot be read; on a cluster, files of secrets that git does not track do not \
          travel with the project: put the file on each worker, and name it there, such as \
          `location: /etc/app.env`, or look secrets up elsewhere, such as `secrets: {{type: env}}`"
     )
@@ -298,7 +300,7 @@ mod tests {
         task.secrets.names = names.iter().map(|name| name.to_string()).collect();
         task.secrets.masked = vec!["GONE".to_owned(), "TWICE".to_owned()];
         task.secrets.source = source;
-        match (look_up(&task, &environment, &Vault::default(), directory.path()), expected) {
+        match (look_up(&task, &environment, &Vault::default(), [directory.path(); 2]), expected) {
             (Ok(known), Ok(expected)) => {
                 let values =
                     known.variables.iter().map(|(_, value)| String::from_utf8_lossy(value));

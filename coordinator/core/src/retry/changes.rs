@@ -13,14 +13,32 @@ use dagmar_common::view::Rank;
 
 /// The changes outside of the graph.
 pub struct Surroundings<'a> {
-    /// Differences that every step sees, such as `parameter region`.
-    pub given: Vec<String>,
+    /// The parameters that are not the same, each with its edit if it is a list in both runs.
+    pub given: BTreeMap<Arc<str>, Option<ListEdit>>,
+    /// Whether a task in a map may read the whole list of this name, beside its item.
+    pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
     /// Names what a task at a path reads and what is not the same any more, such as `file a.csv`.
     pub files: &'a dyn Fn(&str, &Task) -> Vec<String>,
     /// A stub stands for the step that the earlier run had in its place.
     pub has_stand_ins: bool,
     /// Collects what the steps of the earlier run wrote. Called only if steps have changed places.
     pub written: &'a dyn Fn() -> Written,
+}
+
+/// The difference between two lists.
+#[derive(Clone, Debug)]
+pub struct ListEdit {
+    /// The places of the earlier list that have another item now, or none.
+    changed: BTreeSet<usize>,
+    /// The items that the list has gained, or lost if negative.
+    pub(super) growth: i64,
+}
+
+impl ListEdit {
+    pub fn between<T: PartialEq>(earlier: &[T], now: &[T]) -> ListEdit {
+        let changed = (0..earlier.len()).filter(|at| earlier.get(*at) != now.get(*at)).collect();
+        ListEdit { changed, growth: now.len() as i64 - earlier.len() as i64 }
+    }
 }
 
 /// The names of the values that steps wrote, by path with `*` for numbers of frames.
@@ -42,6 +60,8 @@ pub struct Changes {
     pub(super) reasons: BTreeMap<String, Vec<String>>,
     /// Steps that hold others, of which only some have changed.
     partly: BTreeSet<String>,
+    /// Maps whose unchanged items keep their results, each with the name of its list and the edit.
+    lists: BTreeMap<String, (Arc<str>, ListEdit)>,
     /// The paths of all tasks, in order of declaration.
     pub(super) tasks: Vec<String>,
 }
@@ -80,9 +100,23 @@ impl Changes {
 
     /// Whether the step, or one that holds it, has to run again, or is there no more.
     pub(super) fn contains(&self, path: &str) -> bool {
-        let path = general(path);
-        let mut steps = way_to(&path).map(|step| self.reasons.get(step));
+        let general = general(path);
+        let mut steps = way_to(&general).map(|step| self.reasons.get(step));
         steps.any(|reasons| reasons.is_none_or(|reasons| !reasons.is_empty()))
+            || self.has_other_item(path)
+    }
+
+    /// Whether a step lies in an item that its list does not have at this place any more.
+    pub(super) fn has_other_item(&self, path: &str) -> bool {
+        let Some(place) = path.split('.').nth(1).and_then(|key| key.parse().ok()) else {
+            return false;
+        };
+        self.list_around(&general(path)).is_some_and(|(_, edit)| edit.changed.contains(&place))
+    }
+
+    /// The edited list in whose items a step lies.
+    pub(super) fn list_around(&self, general: &str) -> Option<&(Arc<str>, ListEdit)> {
+        self.lists.get(general.split_once(".*.")?.0)
     }
 }
 
@@ -228,9 +262,27 @@ impl Comparison<'_> {
         let variables =
             names.into_iter().filter(|name| value(&before.env, name) != value(&now.env, name));
         found.extend(variables.map(|name| format!("variable {name}")));
-        found.extend(self.surroundings.given.iter().cloned());
+        let list = self.changes.list_around(path).map(|(name, _)| name);
+        let unseen = list.filter(|list| !(self.surroundings.reads_list)(task, list));
+        let given = self.surroundings.given.keys().filter(|name| Some(*name) != unseen);
+        found.extend(given.map(|name| format!("parameter {name}")));
         found.extend((self.surroundings.files)(path, task));
         found
+    }
+
+    /// The edited list of a map of the pipeline itself. None if conditions or composites in its
+    /// items could look at the whole list.
+    fn edited_list(&self, path: &str, mode: &CompositeMode) -> Option<(Arc<str>, ListEdit)> {
+        let CompositeMode::Map { iterate_on, body, .. } = mode else { return None };
+        let (name, edit) = self.surroundings.given.get_key_value(iterate_on.as_str())?;
+        let (graph, section) = (self.graphs[1], self.graphs[1].section(*body));
+        let is_plain = |node| {
+            !matches!(section.kind(node), NodeKind::Composite(_))
+                && graph.condition(*body, node).is_none()
+        };
+        let edit =
+            edit.as_ref().filter(|_| !path.contains('.') && section.nodes().all(is_plain))?;
+        Some((name.clone(), edit.clone()))
     }
 
     fn composite(
@@ -242,7 +294,9 @@ impl Comparison<'_> {
         let [graph, changed] = self.graphs;
         let earlier = earlier.map(|earlier| graph.composite(earlier));
         let composite = changed.composite(composite);
-        let (mut differs, mut known) = (false, BTreeMap::new());
+        let list = self.edited_list(path, &composite.mode);
+        let (mut differs, mut known) = (list.is_some(), BTreeMap::new());
+        self.changes.lists.extend(list.map(|list| (path.to_owned(), list)));
         if let Some(earlier) = earlier {
             let sections = earlier.sections().into_iter().enumerate();
             known.extend(sections.map(|(frame, body)| (earlier.key(frame as u32, body), body)));

@@ -20,7 +20,7 @@ use dagmar_common::record::{Alike, NodeRecord, NodeStatus, StoryEntry, spread};
 
 use crate::state::imported::alike_key;
 use crate::stored::encode_steps;
-pub use changes::{Changes, Surroundings, Written};
+pub use changes::{Changes, ListEdit, Surroundings, Written};
 use ends::Ends;
 use told::Told;
 
@@ -269,7 +269,7 @@ impl Plan {
             if !changes.has(&node.path) {
                 return Ok(());
             }
-            self.told.push(&node, runs_again);
+            self.told.push(&node, runs_again, changes);
         }
         if runs_again {
             self.reruns.insert(general(&node.path));

@@ -8,6 +8,8 @@ use dagmar_common::record::{NodeRecord, NodeStatus};
 
 use super::changes::Changes;
 
+const OTHER_ITEM: &str = "its item is new";
+
 /// The steps of the earlier run that were read so far, by path without numbers of frames.
 #[derive(Debug, Default)]
 pub struct Told {
@@ -23,9 +25,10 @@ struct Count {
 }
 
 impl Told {
-    pub fn push(&mut self, node: &NodeRecord, runs_again: bool) {
+    pub fn push(&mut self, node: &NodeRecord, runs_again: bool, changes: &Changes) {
         let count = self.steps.entry(general(&node.path)).or_default();
         let reason = match node.status {
+            _ if changes.has_other_item(&node.path) => OTHER_ITEM,
             NodeStatus::Succeeded if !runs_again => {
                 count.kept += 1;
                 return;
@@ -46,12 +49,14 @@ impl Told {
         let plan = |path: &String| {
             let nothing = Count::default();
             let Count { kept, again, reason } = self.steps.get(path).unwrap_or(&nothing);
-            let (kept, again) = (*kept, *again);
+            let growth = changes.list_around(path).map_or(0, |(_, edit)| edit.growth);
+            let (kept, again) = (*kept, again.saturating_add_signed(growth));
+            let reason = if reason.is_empty() { OTHER_ITEM } else { reason };
             let mut reasons = changes.why(path);
             if reasons.is_empty() && kept == 0 && again == 0 {
                 reasons.push("the earlier run did not reach it".to_owned());
             } else if reasons.is_empty() && again > 0 {
-                reasons.push((*reason).to_owned());
+                reasons.push(reason.to_owned());
             }
             StepPlan { path: path.clone(), kept, again, reasons }
         };

@@ -22,7 +22,8 @@ fn plan(world: &World, graph: &Graph, changed: &Graph) -> Plan {
         written
     };
     let surroundings = Surroundings {
-        given: Vec::new(),
+        given: Default::default(),
+        reads_list: &|_, _| true,
         files: &|_, _| Vec::new(),
         has_stand_ins: true,
         written: &written,

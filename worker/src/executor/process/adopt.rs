@@ -154,7 +154,8 @@ pub(in crate::executor) fn restored(
     let base = workspace.as_ref().map_or(&*config.directory, Workspace::path);
     let secrets = |start: &Start| {
         config.vault.ask(&start.task, base);
-        let known = secrets::look_up(&start.task, &config.for_secrets(), &config.vault, base);
+        let places = [base, &config.directory];
+        let known = secrets::look_up(&start.task, &config.for_secrets(), &config.vault, places);
         let mut known = known.unwrap_or_default();
         if let Some(pid) = pid {
             known.add_given(&start.task, pid);
