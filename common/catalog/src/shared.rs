@@ -157,7 +157,7 @@ impl SharedStore {
         let mut missing = Vec::new();
         let look = |blob: Digest| {
             let shared = self.clone();
-            async move { Ok((blob, shared.size_of(blob).await?)) }
+            async move { Ok((blob, shared.size_of(blob, STORED_AGAIN_AFTER).await?)) }
         };
         at_once(blobs.iter().copied(), look, |(blob, size)| {
             missing.extend(size.is_none().then_some(blob));
@@ -229,19 +229,24 @@ impl SharedStore {
         Ok(found)
     }
 
-    /// The size of a blob; None if it is not there, or so old that it may be removed soon.
-    async fn size_of(&self, blob: Digest) -> Result<Option<u64>, Problem> {
+    /// The size of a blob; None if it is not there, or older than `age_max`.
+    async fn size_of(&self, blob: Digest, age_max: Duration) -> Result<Option<u64>, Problem> {
         let key = self.key(blob);
         for attempt in 1.. {
             let problem = match self.store.head(&key).await {
                 Ok(found) => {
                     let age = SystemTime::from(found.last_modified).elapsed();
-                    let is_old = age.is_ok_and(|age| age > STORED_AGAIN_AFTER);
+                    let is_old = age.is_ok_and(|age| age > age_max);
                     return Ok((!is_old).then_some(found.size));
                 }
                 Err(Error::NotFound { .. }) => return Ok(None),
                 Err(error) => self.problem("reading", &error),
             };
+            if problem.code == Code::Forbidden {
+                // The refusal of a HEAD has no body, and so no reason.
+                let told = self.check().await.err().filter(|it| it.code == problem.code);
+                return Err(told.unwrap_or(problem));
+            }
             if problem.code != Code::Unreachable || attempt == ATTEMPTS {
                 return Err(problem);
             }
@@ -256,12 +261,12 @@ impl SharedStore {
         let (key, mut last) = (self.key(blob), None);
         for _ in 0..ATTEMPTS {
             // Some stores do not show an object at once, and some show half of one.
-            if self.size_of(blob).await? == Some(size) {
+            if self.size_of(blob, STORED_AGAIN_AFTER).await? == Some(size) {
                 return Ok(());
             }
             match self.write(&key, &path).await?.map_err(|error| self.problem("writing", &error)) {
                 Ok(()) => {
-                    if self.size_of(blob).await? == Some(size) {
+                    if self.size_of(blob, Duration::MAX).await? == Some(size) {
                         return Ok(());
                     }
                 }
@@ -341,7 +346,7 @@ impl SharedStore {
     }
 
     async fn fetch_parts(&self, blob: Digest, intake: &mut Intake<'_>) -> Result<(), Problem> {
-        let size = self.size_of(blob).await?.ok_or_else(|| self.damaged(blob))?;
+        let size = self.size_of(blob, Duration::MAX).await?.ok_or_else(|| self.damaged(blob))?;
         let (key, mut from) = (self.key(blob), 0);
         while from < size {
             let to = size.min(from + PART_BYTES);
@@ -453,7 +458,11 @@ mod tests {
             assert_eq!(shared.missing(&blobs).await.unwrap().len(), 3);
             shared.send(&one, &blobs).await.unwrap();
             assert_eq!(shared.missing(&blobs).await.unwrap(), []);
+            // A blob that looks old, by its age or by a wrong clock, is still there.
+            let large = directory("shared").join(shared.key(blobs[2]).as_ref());
+            File::open(large).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
             shared.fetch(&other, &blobs).await.unwrap();
+            shared.send(&one, &blobs).await.unwrap();
             for (blob, bytes) in blobs.iter().zip(&contents) {
                 assert_eq!(&fs::read(other.path(*blob)).unwrap(), bytes);
             }

@@ -32,7 +32,11 @@ impl SharedStore {
 
     /// Stores an empty file, whose name says everything.
     pub async fn put_mark(&self, name: &str) -> Result<(), Problem> {
-        let stored = self.store.put(&self.named(name), Vec::new().into()).await;
+        self.put_bytes(name, Vec::new()).await
+    }
+
+    pub async fn put_bytes(&self, name: &str, bytes: Vec<u8>) -> Result<(), Problem> {
+        let stored = self.store.put(&self.named(name), bytes.into()).await;
         stored.map(|_| ()).map_err(|error| self.problem("writing", &error))
     }
 
@@ -56,9 +60,13 @@ impl SharedStore {
 
     /// Copies a file of the store to a new path.
     pub async fn get_file(&self, name: &str, path: &Path) -> Result<(), Problem> {
-        let read = async { self.store.get(&self.named(name)).await?.bytes().await };
-        let bytes = read.await.map_err(|error| self.problem("reading", &error))?;
+        let bytes = self.get_bytes(name).await?;
         fs::write(path, bytes).map_err(|error| Problem::storage("write", path, &error))
+    }
+
+    pub async fn get_bytes(&self, name: &str) -> Result<Vec<u8>, Problem> {
+        let read = async { self.store.get(&self.named(name)).await?.bytes().await };
+        read.await.map(Vec::from).map_err(|error| self.problem("reading", &error))
     }
 
     /// Removes a file; one that is not there is no error.

@@ -31,6 +31,12 @@ impl SharedStore {
         }
     }
 
+    /// Checks with one small request that this host can read a store that has a name.
+    pub async fn check(&self) -> Result<(), Problem> {
+        let read = timeout(ANSWERED_WITHIN, self.get_bytes(NAME)).await;
+        read.map_err(|_| self.is_silent(ANSWERED_WITHIN))?.map(drop)
+    }
+
     async fn answers(&self) -> Result<(), Problem> {
         if self.is_private() {
             return Ok(());
