@@ -22,7 +22,7 @@ impl State {
     }
 
     /// Takes the run out of every scheduling class.
-    fn leave_classes(&mut self, slot: u32) {
+    pub(super) fn leave_classes(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         for queue in &mut run.queues {
             if let Some(leases) = queue.key.take() {

@@ -7,6 +7,7 @@ mod cancel;
 mod import;
 mod outcomes;
 mod removal;
+mod restore;
 mod stage;
 mod submit;
 mod timers;

@@ -35,7 +35,7 @@ use staging::Staging;
 use timer::Timers;
 use worker::{Reign, Workers};
 
-/// The state machine. Only [`State::apply`] changes it.
+/// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]
 pub struct State {
     /// The rules that the last leader wrote into the log.

@@ -1,7 +1,9 @@
 //! `exclusive` and `idempotent: false` trials, and workers that never come back: no lease ends
 //! early.
 
-use dagmar_common::ids::{ClusterId, Fence, Incarnation, RunNo, Session, WorkerId, WorkerNo};
+use dagmar_common::ids::{
+    ClusterId, Fence, Incarnation, RunId, RunNo, Session, WorkerId, WorkerNo,
+};
 use dagmar_common::lease::{Ending, HeldAs, HeldFence, Returned};
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::record::{AttemptStatus, RunStatus};
@@ -311,4 +313,18 @@ fn a_restored_cluster_trusts_no_worker_and_no_fence_of_the_other() {
     // A second leader of the restored cluster repeats the command.
     world.apply(restored());
     assert_eq!(world.state.leases_of(WorkerNo(1)).count(), 2);
+}
+
+#[test]
+fn a_run_that_ended_after_the_backup_leaves_nothing_but_its_name() {
+    // After the restore: a lapsed lease, a timer, and a trial that never had a worker.
+    let (mut world, run) = world(&[task("a"), task("b").exclusive(), task("c")]);
+    world.running.clear();
+    world.apply(vec![Command::Restored { cluster: ClusterId(5) }]);
+    let live = world.state.run(run).expect("it goes on").run_id().clone();
+    for id in [live, RunId::new("later")] {
+        world.state.has_ended_since((&id, 0), RunStatus::Succeeded, Default::default());
+        assert_eq!(world.state.find_summary(&id).map(|it| it.status), Some(RunStatus::Succeeded));
+        assert_eq!(world.state.check(), Ok(()));
+    }
 }

@@ -1,0 +1,84 @@
+//! A restored state before its log begins: what the old cluster did, or may have done, since.
+
+use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::record::RunStatus;
+use dagmar_common::time::WallTime;
+
+use crate::state::timer::Due;
+use crate::state::{RunPlace, State, Summary};
+
+impl State {
+    /// Notes that the old cluster has archived this generation of a run: nothing of it runs again,
+    /// and its name is taken. Only for a state that `Restored` has just left without live leases,
+    /// and that no other replica has yet.
+    pub fn has_ended_since(
+        &mut self,
+        (run, generation): (&RunId, u32),
+        status: RunStatus,
+        (submitted, ended): (WallTime, WallTime),
+    ) {
+        match self.runs.by_id.get(run).copied() {
+            Some(RunPlace::Live(slot)) if self.runs.get(slot).generation <= generation => {
+                let row = self.runs.get_mut(slot);
+                (row.status, row.ended) = (status, Some(ended));
+                self.abandon(slot);
+            }
+            Some(_) => {}
+            None => {
+                self.last_run = RunNo(self.last_run.0 + 1);
+                let (number, run_id, last_index) = (self.last_run, run.clone(), self.last_applied);
+                let summary = Summary { number, run_id, status, submitted, ended, last_index };
+                let place = self.runs.summaries.push(summary);
+                self.runs.by_id.insert(run.clone(), RunPlace::Archived(place));
+            }
+        }
+    }
+
+    /// Takes a run out of the state, with everything that points to the run.
+    fn abandon(&mut self, slot: u32) {
+        let number = self.runs.get(slot).number;
+        assert_eq!(self.runs.get(slot).leases, 0, "a restore has ended all leases");
+        let lapsed = self.leases.iter().filter(|(_, lease)| lease.slot == slot);
+        for fence in lapsed.map(|(fence, _)| fence).collect::<Vec<_>>() {
+            self.leases.remove(fence);
+        }
+        for place in 0..self.timers.rows.len() as u32 {
+            let Some(due) = self.timers.rows.get(place).due else { continue };
+            let (Due::Backoff { run, .. } | Due::RunLimit { run } | Due::Closing { run, .. }) = due;
+            if run == number {
+                self.timers.remove(place);
+            }
+        }
+        self.round.retain(|other| *other != slot);
+        self.leave_classes(slot);
+        self.runs.archive(slot);
+    }
+
+    /// The runs that may yet start a step with `idempotent: false`, each with the outermost steps
+    /// that are such a step or may hold one.
+    pub fn unrepeatable_steps(&self) -> Vec<(RunId, Vec<String>)> {
+        let going_on = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
+        let steps = going_on.map(|(_, run)| {
+            let (root, section) = (run.frames.get(0), run.section(0));
+            let open =
+                section.nodes().filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());
+            let found = open.filter(|no| runs_once(&run.graph.graph, section.kind(*no)));
+            (run.id.clone(), found.map(|no| section.name(no).to_owned()).collect::<Vec<_>>())
+        });
+        steps.filter(|(_, steps)| !steps.is_empty()).collect()
+    }
+}
+
+fn runs_once(graph: &Graph, kind: NodeKind) -> bool {
+    match kind {
+        NodeKind::Task(task) => graph.task(task).care.once,
+        // A step may have written anything since.
+        NodeKind::Composite(number) if graph.composite(number).is_written() => true,
+        NodeKind::Composite(number) => graph.composite(number).sections().into_iter().any(|body| {
+            let body = graph.section(body);
+            body.nodes().any(|no| runs_once(graph, body.kind(no)))
+        }),
+        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
+    }
+}
