@@ -111,7 +111,7 @@ impl Work {
         let copied = self.driver.freeze();
         let (state, begun) =
             copied.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
-        // The output of steps is not in the archive: the receiver of the workers' logs keeps it.
+        // The output of steps is not in the archive: the last of it may still be on its way.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
         let manifest = archive::write(&self.history, story_of(state, begun, run)?, extras)?;
         let summary = RunSummary::of(&manifest.record, pipeline);

@@ -13,7 +13,7 @@ pub fn boot() -> BootTime {
     BootTime(seconds.saturating_mul(1_000_000).saturating_add(micros))
 }
 
-/// Wall time, used as a label only; no decision depends on it.
+/// Wall time, a label for people; no lease and no step depends on it.
 pub fn wall() -> WallTime {
     let micros = |length: Duration| i64::try_from(length.as_micros()).unwrap_or(i64::MAX);
     WallTime(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {

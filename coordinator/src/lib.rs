@@ -31,10 +31,11 @@
 //! * `services/blobs.rs`: a task for each worker that fetches files
 //! * `sweeper.rs`: `sweeper`, which removes old runs every hour, and those that others have removed
 //! * `history/mirror.rs`: `mirror`, which exchanges archives with other coordinators
+//! * `history/output.rs`: `output`, which puts the output of ended runs into the shared store
 //! * `daemon/mod.rs`: the network threads of a daemon
 //! * `daemon/actions.rs`: the network threads of a command that fetches a backup
-//! * `daemon/members.rs`: two tasks of one of several coordinators: one greets the others, and one
-//!   looks after the membership
+//! * `daemon/members.rs`: three tasks of one of several coordinators: one greets the others, one
+//!   looks after the membership, and one tries the store
 //! * `daemon/observe.rs`: blocking tasks, which ask the driver for its figures
 //! * `daemon/connections.rs`: a task that accepts connections, and one for each handshake
 

@@ -85,7 +85,7 @@ impl WorkerLogs {
     }
 
     /// Adds whole chunks behind what is there, and returns the segment's new length. Bytes from
-    /// another place are refused: the worker starts again from what is stored.
+    /// beyond the end are refused: the worker starts again from what is stored.
     pub fn append(
         &self,
         worker: WorkerId,
@@ -97,6 +97,10 @@ impl WorkerLogs {
         let path = segment_path(&directory, number);
         let mut inner = self.lock();
         let length = if path.exists() { inner.length(&directory, worker, number)? } else { 0 };
+        if offset < length {
+            // The same bytes have come directly, and through another coordinator.
+            return Ok(length);
+        }
         if offset != length {
             let message = format!("segment {number} has {length} bytes, not {offset}");
             return Err(Problem::new(Code::Usage, message));
@@ -272,6 +276,26 @@ impl Logs for WorkerLogs {
 }
 
 impl WorkerLogs {
+    /// Reads the output of an attempt if that needs no waiting and no search through segments; else
+    /// false.
+    pub fn read_at_hand(
+        &self,
+        place: &LogPlace,
+        visit: &mut dyn FnMut(LogText<&[u8]>),
+    ) -> Result<bool, Problem> {
+        let known = self.lock().find(place);
+        let found = match known {
+            None if !place.is_cut() => self.search(place)?.map(|worker| (worker, *place)),
+            known => known,
+        };
+        let Some((worker, place)) = found else { return Ok(false) };
+        let directory = self.directory(worker);
+        match dagmar_output::read(&directory, place.fence, &place, visit) {
+            Err(LogError::Gone(_)) => Ok(false),
+            read => read.map(|()| true).map_err(|error| unreadable(&directory, &error)),
+        }
+    }
+
     /// The worker whose segments hold an attempt's output. Waits shortly for output that its
     /// outcome has overtaken.
     fn worker_of(&self, place: &LogPlace) -> Result<Option<WorkerId>, Problem> {
@@ -338,6 +362,16 @@ impl Inner {
         while self.attempts.len() > ATTEMPTS_MAX {
             self.attempts.pop_first();
         }
+    }
+
+    /// The worker of an attempt and the place of its chunks, also if no outcome has named one.
+    fn find(&self, place: &LogPlace) -> Option<(WorkerId, LogPlace)> {
+        let worker = self.worker_of(place)?;
+        let Chunks { segment, ranges, .. } = self.attempts.get(&place.fence)?;
+        let offset = ranges.first()?.start;
+        let length = ranges.last()?.end.checked_sub(offset)?;
+        let seen = LogPlace { segment: *segment, offset, length, ..*place };
+        Some((worker, if place.is_cut() { seen } else { *place }))
     }
 
     fn worker_of(&self, place: &LogPlace) -> Option<WorkerId> {
@@ -413,6 +447,7 @@ mod tests {
         let logs = WorkerLogs::open(scratch.path()).unwrap();
         assert_eq!(logs.stored(WORKER), Ok(Vec::new()));
         assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(whole));
+        assert_eq!(logs.append(WORKER, 1, 0, &first), Ok(whole), "the same by another way");
         // The coordinator dies in the middle of the next write.
         let path = segment_path(&logs.directory(WORKER), 1);
         fs::write(&path, [&first[..], &second[..second.len() - 1]].concat()).unwrap();

@@ -65,7 +65,7 @@ impl Kept {
             return Ok(());
         }
         // The other one may have died in the middle.
-        mirror.forget(|run| runs.contains(run))?;
+        mirror.forget(&runs)?;
         let left = self.left_by(&runs)?;
         let unnamed: Vec<_> = self.unnamed(left.blobs.clone(), &runs)?.into_iter().collect();
         self.blobs.forget_copies(&unnamed)?;

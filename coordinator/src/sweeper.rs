@@ -16,6 +16,7 @@ use crate::history::archive::Archive;
 use crate::history::{History, Mirror, blobs};
 use crate::notices::Notice;
 use crate::output::WorkerLogs;
+use crate::peers::Roster;
 use crate::recurring;
 use crate::services::{Blobs, Runs};
 
@@ -82,15 +83,19 @@ impl Kept {
 impl Sweeper {
     /// Removes runs that ended more than `keep` ago: now, and then every hour. None keeps them all.
     /// Files that no run names, and what other coordinators have removed, go in any case.
-    pub fn start(kept: Arc<Kept>, keep: Option<Span>) -> io::Result<Sweeper> {
+    pub fn start(
+        kept: Arc<Kept>,
+        keep: Option<Span>,
+        roster: Option<Arc<Roster>>,
+    ) -> io::Result<Sweeper> {
         let (working, until_dropped) = bounded(0);
-        let work = move || serve(&kept, keep, &until_dropped);
+        let work = move || serve(&kept, keep, roster.as_deref(), &until_dropped);
         std::thread::Builder::new().name("sweeper".to_owned()).spawn(work)?;
         Ok(Sweeper { _working: working })
     }
 }
 
-fn serve(kept: &Kept, keep: Option<Span>, until_dropped: &Receiver<()>) {
+fn serve(kept: &Kept, keep: Option<Span>, roster: Option<&Roster>, until_dropped: &Receiver<()>) {
     let pause = if kept.mirror.is_some() { FOLLOW_EVERY } else { SWEEP_EVERY };
     let (mut sweeps, mut swept) = (0_u32, None::<Instant>);
     loop {
@@ -98,8 +103,10 @@ fn serve(kept: &Kept, keep: Option<Span>, until_dropped: &Receiver<()>) {
             tracing::warn!("runs that others have removed stay here: {problem}; tries again");
         }
         let is_due = swept.is_none_or(|at| at.elapsed() >= SWEEP_EVERY);
-        if is_due {
-            sweep_all(kept, keep, sweeps);
+        // One clock that is ahead would take everything for old.
+        let now = roster.map_or_else(|| Some(clock::wall()), Roster::agreed_time);
+        if let Some(now) = now.filter(|_| is_due) {
+            sweep_all(kept, keep, now, sweeps);
             (sweeps, swept) = (sweeps.wrapping_add(1), Some(Instant::now()));
         }
         if until_dropped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
@@ -108,10 +115,10 @@ fn serve(kept: &Kept, keep: Option<Span>, until_dropped: &Receiver<()>) {
     }
 }
 
-fn sweep_all(kept: &Kept, keep: Option<Span>, sweeps: u32) {
+fn sweep_all(kept: &Kept, keep: Option<Span>, now: WallTime, sweeps: u32) {
     if let Some(keep) = keep {
         let keep = i64::try_from(keep.0).unwrap_or(i64::MAX);
-        match sweep(kept, WallTime(clock::now().wall.0.saturating_sub(keep))) {
+        match sweep(kept, WallTime(now.0.saturating_sub(keep))) {
             Ok(0) => {}
             Ok(runs) => tracing::info!(runs, "old runs are removed"),
             Err(problem) => tracing::warn!("old runs cannot be removed: {problem}"),
@@ -120,7 +127,7 @@ fn sweep_all(kept: &Kept, keep: Option<Span>, sweeps: u32) {
     // Another coordinator than the leader may not know yet which runs name a file.
     let knows_all = kept.mirror.as_ref().is_none_or(|mirror| mirror.is_complete());
     if sweeps.is_multiple_of(SWEEPS_PER_LOOK) && knows_all {
-        match sweep_blobs(kept) {
+        match sweep_blobs(kept, now) {
             Ok(0) => {}
             Ok(files) => tracing::info!(files, "old files are removed, which no run names"),
             Err(problem) => tracing::warn!("old files cannot be removed: {problem}"),
@@ -137,7 +144,7 @@ fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
     let live = live.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
     let old = remove(&kept.history, &kept.output, &live, horizon)?;
     if let Some(mirror) = kept.mirror.as_ref().filter(|_| !old.is_empty()) {
-        mirror.forget(|run| old.contains(run))?;
+        mirror.forget(&old)?;
     }
     if !old.is_empty() {
         kept.blobs.forget_results(&old)?;
@@ -147,8 +154,8 @@ fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
 
 /// Removes old blobs that no run names, and returns their number. One run that cannot be read keeps
 /// them all.
-fn sweep_blobs(kept: &Kept) -> Result<usize, Problem> {
-    let left = kept.unnamed(kept.blobs.old()?.into_iter().collect(), &BTreeSet::new())?;
+fn sweep_blobs(kept: &Kept, now: WallTime) -> Result<usize, Problem> {
+    let left = kept.unnamed(kept.blobs.old(now)?.into_iter().collect(), &BTreeSet::new())?;
     kept.blobs.remove(&left.iter().copied().collect::<Vec<_>>())?;
     let count = left.len();
     if count > 0 {

@@ -1,9 +1,10 @@
 //! Commands of an operator on the data of a coordinator that does not run: restore and recover.
 
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use dagmar_catalog::SharedStore;
+use dagmar_common::ids::RunId;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::words::format_count;
 use dagmar_common::time::WallTime;
@@ -11,12 +12,15 @@ use tokio::runtime::Runtime;
 
 use super::no_thread;
 use crate::authority::Authority;
-use crate::restore::{self, Restored};
+use crate::history::{History, Mirror};
+use crate::restore::{self, Finished, Restored};
 use crate::store::LocalStore;
-use crate::{backup, clock};
+use crate::{backup, clock, files};
 
 /// The backup while it is read, in the data directory.
 const FETCHED: &str = "backup";
+/// Marks a new log that has not been compared with the ended runs of a store yet.
+const UNCOMPARED: &str = "restored";
 
 /// Refuses to make a new authority beside an old state: nobody could log in any more.
 pub fn need_authority(data: &Path) -> Result<(), Problem> {
@@ -38,26 +42,61 @@ pub fn restore(from: &str, data: &Path) -> Result<(), Problem> {
             .at(data.display().to_string())
             .try_this("--data with another, empty directory"));
     }
-    let (file, made) = match from.contains("://") {
+    let (restored, made) = match from.contains("://") {
         true => {
             let file = data.join(FETCHED);
             let runtime = Runtime::new().map_err(|error| no_thread(&error))?;
             let store = SharedStore::open(from)?;
-            let fetched = runtime.block_on(async {
+            let made = runtime.block_on(async {
                 let (name, made) = backup::newest(&store).await?.ok_or_else(|| no_backup(from))?;
                 store.get_file(&name, &file).await.map(|()| made)
-            });
-            (file, Some(fetched?))
+            })?;
+            let restored = restore::from_backup(&file, &log, &finished(&store, data, &runtime)?)?;
+            // The contents are in the log now.
+            let _ = std::fs::remove_file(&file);
+            (restored, Some(made))
         }
-        false => (PathBuf::from(from), None),
+        false => {
+            let restored = restore::from_backup(Path::new(from), &log, &Finished::default())?;
+            compare_later(data)?;
+            (restored, None)
+        }
     };
-    let restored = restore::from_backup(&file, &log)?;
-    if made.is_some() {
-        // The contents are in the log now.
-        let _ = std::fs::remove_file(&file);
-    }
     let since = made.map_or("after the backup was made".to_owned(), since);
     say(&restored, &format!("lost is only what happened {since}"))
+}
+
+/// Fetches the ended runs of a store.
+fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finished, Problem> {
+    let history = History::at(data);
+    let mirror = Mirror::new(store.clone(), history.clone(), (runtime.handle().clone(), None));
+    mirror.bring()?;
+    let archived = history.list(|name| Some(RunId::new(name)))?.runs;
+    Ok(Finished { archived, removed: mirror.removals()? })
+}
+
+/// Leaves the look into the store to the first start, which has its URL and its credentials.
+fn compare_later(data: &Path) -> Result<(), Problem> {
+    files::replace(&data.join(UNCOMPARED), b"")?;
+    files::sync_dir(data)
+}
+
+/// At the first start of a log that was made without its store, ends the runs that the store knows
+/// to have ended.
+pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> Result<(), Problem> {
+    let (mark, log) = (data.join(UNCOMPARED), data.join("log"));
+    if !mark.exists() {
+        return Ok(());
+    }
+    if let Some(store) = store.filter(|_| !LocalStore::never_began(&log)) {
+        let aside = data.join(format!("log-uncompared-{}", clock::wall().0));
+        let restored = restore::from_survivor(&log, &aside, &finished(store, data, runtime)?)?;
+        tracing::info!(live_runs = restored.live_runs, "knows the runs that ended in the store");
+        // The contents are in the log now.
+        let _ = std::fs::remove_dir_all(aside);
+    }
+    std::fs::remove_file(&mark).map_err(|error| Problem::storage("remove", &mark, &error))?;
+    files::sync_dir(data)
 }
 
 fn no_backup(store: &str) -> Problem {
@@ -76,7 +115,8 @@ pub fn recover(force: bool, data: &Path) -> Result<(), Problem> {
             .try_this("start them: two of three are enough, and nothing is lost"));
     }
     let aside = data.join(format!("log-until-{}", clock::now().wall.0 / 1_000_000));
-    let restored = restore::from_survivor(&log, &aside)?;
+    let restored = restore::from_survivor(&log, &aside, &Finished::default())?;
+    compare_later(data)?;
     let until = restored.at.map_or("after its last entry".to_owned(), since);
     let lost = format!("what the others did {until} may be lost; the old log is in");
     say(&restored, &format!("{lost} {}", aside.display()))
@@ -88,9 +128,17 @@ fn since(time: WallTime) -> String {
 
 fn say(restored: &Restored, lost: &str) -> Result<(), Problem> {
     let runs = format_count(restored.live_runs as u64, "live run");
+    let paused = restored.paused.iter().map(|(run, steps)| {
+        format!(
+            "{run} is paused: {} may have run since, with `idempotent: false`; \
+             if not, type: dagmar resume {run}\n",
+            steps.join(", ")
+        )
+    });
+    let paused = paused.collect::<Vec<_>>().concat();
     let mut out = std::io::stdout().lock();
     writeln!(out, "a new cluster begins at entry {}, with {runs}", restored.until)
-        .and_then(|()| writeln!(out, "{lost}"))
+        .and_then(|()| write!(out, "{lost}\n{paused}"))
         .and_then(|()| writeln!(out, "start this coordinator, then the others with empty --data"))
         .map_err(|error| Problem::new(Code::Storage, error.to_string()))
 }

@@ -13,14 +13,14 @@ use axum::response::{IntoResponse, Response};
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
-use dagmar_proto::client::Facts;
+use dagmar_proto::client::{FORWARDED, Facts};
 use dagmar_proto::convert::to_status;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 use super::connections::Visitor;
-use super::led::while_led;
+use super::led::{ALONE_AFTER, while_led};
 use super::roles;
 use crate::peers::{Leader, Network, Roster};
 use crate::services::Caller;
@@ -55,6 +55,13 @@ impl Forward {
     /// Puts the forwarding before methods that only the leader can answer.
     pub fn before(self, routes: Router) -> Router {
         routes.layer(from_fn_with_state(self, forward))
+    }
+
+    fn is_for_leader(&self, request: &Request) -> bool {
+        let path = request.uri().path();
+        roles::is_for_leader(path)
+            || (path == roles::STORE_LOGS && request.headers().contains_key(FORWARDED))
+            || (path.starts_with(roles::BLOBS) && self.roster.store_fault().is_some())
     }
 
     /// Waits for a leader that answers; the reason if there is none for too long.
@@ -112,7 +119,8 @@ async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Resp
     request.headers_mut().insert(CALLER, caller);
     request.headers_mut().insert(HOPS, HeaderValue::from(hops + 1));
     let ready = leader.ready().await.map_err(|error| gone(&error))?;
-    let response = ready.call(request).await.map_err(|error| gone(&error))?;
+    let mut response = ready.call(request).await.map_err(|error| gone(&error))?;
+    response.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
     Ok(response.map(Body::new))
 }
 
@@ -129,12 +137,16 @@ fn no_leader() -> Problem {
 }
 
 async fn forward(State(forward): State<Forward>, request: Request, next: Next) -> Response {
-    if !roles::is_for_leader(request.uri().path()) {
+    if !forward.is_for_leader(&request) {
         return next.run(request).await;
     }
     let hops = hops(request.headers());
     let answered = match forward.leader(hops).await {
-        Ok(Place::Here) => return next.run(request).await.map(|it| while_led(forward.roster, it)),
+        Ok(Place::Here) => tokio::select! {
+            done = next.run(request) => Ok(done.map(|it| while_led(forward.roster.clone(), it))),
+            // Without the others, this coordinator never learns what became of the call.
+            () = forward.roster.misses_leader(ALONE_AFTER) => Err(no_leader()),
+        },
         Ok(Place::At(leader)) => send(leader, request, hops).await,
         Err(why) => Err(why),
     };

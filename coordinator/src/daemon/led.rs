@@ -13,7 +13,7 @@ use http_body::Frame;
 use crate::peers::Roster;
 
 /// Longer than an election takes.
-const ALONE_AFTER: Duration = Duration::from_secs(4);
+pub const ALONE_AFTER: Duration = Duration::from_secs(4);
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 /// The status of gRPC for a server that cannot be used at the moment.
 const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");

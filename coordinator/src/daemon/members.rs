@@ -1,5 +1,6 @@
 //! A coordinator that is one of several: its start, and its farewell.
 
+use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,14 +15,17 @@ use tokio::time::Instant;
 use tonic::service::Routes;
 
 use super::forward::Forward;
-use super::{CoordinatorArguments, no_thread, open_log};
+use super::{CoordinatorAction, CoordinatorArguments, actions, no_thread, open_log};
 use crate::Begin;
 use crate::authority::Authority;
 use crate::backup::Backups;
 use crate::handle::{DriverInput, Handle};
 use crate::history::{History, Mirror};
 use crate::opening::random;
-use crate::peers::{Leader, Network, Newcomer, PeerInput, Roster, identity, keep, member_of};
+use crate::output::WorkerLogs;
+use crate::peers::{
+    Leader, Network, Newcomer, PeerInput, Roster, identity, keep, member_of, watch_store,
+};
 use crate::services::PeerDoor;
 use crate::store::LocalStore;
 
@@ -45,6 +49,7 @@ impl Members {
         authority: &Arc<Authority>,
         around: (&Handle, &Runtime),
     ) -> Result<(Option<Members>, Begin), Problem> {
+        actions::compare(store.as_ref(), data, around.1)?;
         if !arguments.members.is_empty() {
             let (members, begin) = Members::open(data, (arguments, store), authority, around)?;
             return Ok((Some(members), begin));
@@ -108,9 +113,11 @@ impl Members {
         &self,
         store: &SharedStore,
         history: &History,
+        output: &Arc<WorkerLogs>,
         driver: &Handle,
     ) -> Result<Arc<Mirror>, Problem> {
         let (runtime, roster) = (self.network.runtime().clone(), self.roster.clone());
+        runtime.spawn(watch_store(store.clone(), roster.clone()));
         let backups = Backups {
             store: store.clone(),
             driver: driver.clone(),
@@ -119,8 +126,9 @@ impl Members {
             leads: Box::new(move || roster.leader() == Leader::Here),
         };
         let around = (runtime, self.roster.clone());
-        let mirror =
-            backups.start().and_then(|()| Mirror::start(store.clone(), history.clone(), around));
+        let mirror = backups
+            .start()
+            .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
         mirror.map_err(|error| no_thread(&error))
     }
 
@@ -150,6 +158,33 @@ impl Members {
             tokio::time::sleep(BETWEEN_LOOKS).await;
         }
     }
+}
+
+/// Gives `coordinator join` its list of members. The newcomer stands last, and so founds nothing.
+pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArguments, Problem> {
+    let mut listed = arguments.clone();
+    if let Some(CoordinatorAction::Join { through, own }) = &arguments.action {
+        let own = own.clone().map_or_else(|| seen_from(through, arguments.listen), Ok)?;
+        if own == *through {
+            return Err(Problem::new(Code::Usage, format!("{own} is this coordinator itself"))
+                .try_this("coordinator join ADDRESS    with that of another one"));
+        }
+        listed.members.extend([through.clone(), own]);
+    }
+    Ok(listed)
+}
+
+/// The address at which another coordinator reaches this one.
+fn seen_from(other: &Address, listen: SocketAddr) -> Result<Address, Problem> {
+    // The socket sends nothing: the system only chooses the address with which it would.
+    let socket = UdpSocket::bind((listen.ip(), 0));
+    let own = socket.and_then(|it| it.connect(other.to_string()).and_then(|()| it.local_addr()));
+    let own = own.map_err(|error| {
+        Problem::new(Code::Unreachable, format!("there is no way from {listen} to {other}"))
+            .because(error.to_string())
+            .try_this(format!("--listen 0.0.0.0:{}    serves other machines, too", listen.port()))
+    })?;
+    Address::parse(&SocketAddr::new(own.ip().to_canonical(), listen.port()).to_string())
 }
 
 /// Refuses a member without the things that all of them share.

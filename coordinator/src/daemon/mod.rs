@@ -2,6 +2,7 @@
 
 pub mod access;
 mod actions;
+mod arguments;
 mod connections;
 mod forward;
 mod gate;
@@ -15,7 +16,7 @@ mod tls;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,14 +24,9 @@ use std::time::Duration;
 
 use dagmar_catalog::{SharedStore, leave_out};
 use dagmar_common::problem::{Code, Problem, system_says};
-use dagmar_common::time::Span;
-use dagmar_coordinator_core::ruleset::LEVEL;
-use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::manager;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_proto::client::{Address, PORT, choose_cryptography};
-use dagmar_replica::ELECT_AFTER_WITHIN;
-use serde_json::Value as Json;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -39,7 +35,7 @@ use tonic::transport::Server;
 
 use crate::authority::Authority;
 use crate::handle::Handle;
-use crate::history::{History, notify};
+use crate::history::History;
 use crate::opening::OpenLog;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
@@ -52,6 +48,7 @@ use crate::sweeper::{Kept, Sweeper};
 use crate::{Coordinator, CoordinatorConfig, web};
 
 use access::Access;
+pub use arguments::{CoordinatorAction, CoordinatorArguments};
 use connections::Connection;
 use gate::Gate;
 use members::Members;
@@ -62,8 +59,6 @@ const ADDRESS: &str = "address";
 const STORE: &str = "store";
 /// How often the daemon looks whether its driver still works.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// How long open calls may go on after a stop was asked for.
-const FAREWELL: Duration = Duration::from_secs(2);
 
 /// A caller that answers no ping has gone.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
@@ -74,103 +69,12 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Calls that a client gave up before they were served; a client with more is cut off.
 const RESETS_MAX: usize = 20;
 
-/// How a coordinator daemon is started.
-#[derive(Clone, Debug, clap::Args)]
-pub struct CoordinatorArguments {
-    /// Directory of the log, the runs and the token; created if it is not there
-    #[arg(long, global = true, value_name = "DIR", default_value = "dagmar-coordinator")]
-    pub data: PathBuf,
-    /// Address on which clients and workers are served; 0.0.0.0:7420 serves other machines, too
-    #[arg(long, value_name = "ADDRESS", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
-    #[arg(value_parser = own_address)]
-    pub listen: SocketAddr,
-    /// Address at which clients and workers reach this coordinator, HOST:PORT, if it is not one of
-    /// this machine
-    #[arg(long, value_name = "ADDRESS", value_parser = place)]
-    pub advertise: Option<Address>,
-    /// Time after which ended runs are removed with their output, such as 30d; never unless given
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    pub keep_runs: Option<Span>,
-    /// Store for the files of projects and steps: file:///DIRECTORY, s3://BUCKET/PREFIX or memory:;
-    /// a directory in --data unless given
-    #[arg(long, value_name = "URL")]
-    pub store: Option<String>,
-    /// A URL that is told of every ended run, or exec:NAME for the program dagmar-NAME
-    #[arg(long, value_name = "TARGET", value_parser = notifier)]
-    #[arg(env = "DAGMAR_NOTIFY", hide_env_values = true)]
-    pub notify: Option<Json>,
-    /// All coordinators of the cluster, the same list on each of their hosts: HOST:PORT,HOST:PORT,…
-    /// Without it, this one is alone
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = place)]
-    pub members: Vec<Address>,
-    /// Silence of the leader after which the others elect a new one, the same on each host; 300ms
-    /// suits a network and disks that answer within 50 ms
-    #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
-    #[arg(value_parser = elect_after)]
-    pub elect_after: Span,
-    /// The highest level of rules to know, to try an upgrade of a cluster out with one program
-    #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
-    pub level: u32,
-    #[command(flatten)]
-    pub log: LogArguments,
-    #[command(subcommand)]
-    pub action: Option<CoordinatorAction>,
-}
-
-#[derive(Clone, Debug, clap::Subcommand)]
-pub enum CoordinatorAction {
-    /// Make the authority that signs the certificates of a new cluster, and start nothing
-    Init,
-    /// Begin a new cluster in an empty --data with the last backup of another one
-    Restore {
-        /// The store of the old cluster, such as s3://BUCKET/PREFIX, or the file of a backup
-        #[arg(value_name = "FROM")]
-        from: String,
-    },
-    /// Begin a new cluster with what this coordinator has on its disk, because most others are gone
-    /// for good
-    Recover {
-        /// Do it; else only say what may be lost
-        #[arg(long)]
-        force: bool,
-    },
-}
-
-fn duration(text: &str) -> Result<Span, String> {
-    let span = Span::parse_with_unit(text);
-    span.ok_or_else(|| "a length of time is written 30d, 12h or 90s".to_owned())
-}
-
-fn elect_after(text: &str) -> Result<Span, String> {
-    let span = Span::parse_with_unit(text).filter(|span| ELECT_AFTER_WITHIN.contains(span));
-    span.ok_or_else(|| "from 300ms to 10s".to_owned())
-}
-
-fn notifier(text: &str) -> Result<Json, String> {
-    notify::parse(text).ok_or_else(|| "such as https://HOST/PATH or exec:mail".to_owned())
-}
-
-/// Reads an address of this machine. Without a port it is the usual one, without a host all.
-fn own_address(text: &str) -> Result<SocketAddr, String> {
-    // A number alone would be read as the four bytes of an address.
-    let text = match text.strip_prefix(':').unwrap_or(text) {
-        port if port.parse::<u16>().is_ok() => format!("0.0.0.0:{port}"),
-        _ => text.to_owned(),
-    };
-    let found = text.to_socket_addrs().or_else(|_| (&*text, PORT).to_socket_addrs());
-    let found = found.ok().and_then(|mut found| found.next());
-    found.ok_or_else(|| "such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned())
-}
-
-fn place(text: &str) -> Result<Address, String> {
-    Address::parse(text).map_err(|problem| problem.message)
-}
-
 /// Makes an authority, or serves until SIGTERM or SIGINT.
 pub fn run(arguments: &CoordinatorArguments) -> Result<(), Problem> {
     arguments.log.begin();
     dagmar_daemon::open_more_files();
     choose_cryptography();
+    let arguments = &members::with_list(arguments)?;
     let data = prepare(arguments)?;
     if matches!(arguments.action, Some(CoordinatorAction::Restore { .. })) {
         actions::need_authority(&data)?;
@@ -184,7 +88,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Problem> {
         }
         Some(CoordinatorAction::Restore { from }) => actions::restore(from, &data),
         Some(CoordinatorAction::Recover { force }) => actions::recover(*force, &data),
-        None => work(arguments, &data, authority),
+        Some(CoordinatorAction::Join { .. }) | None => work(arguments, &data, authority),
     }
 }
 
@@ -206,16 +110,16 @@ fn work(
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
     let access = Access::open(data, address.port())?;
-    let runtime = Runtime::new().map_err(|error| no_thread(&error))?;
+    let runtime = lasting_runtime()?;
     let (handle, inputs) = Handle::new();
     let shared = runtime.block_on(open_store(arguments, authority.cluster(), data))?;
     let others = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
-    let (members, begin) = Members::begin(data, others, &authority, (&handle, &runtime))?;
+    let (members, begin) = Members::begin(data, others, &authority, (&handle, runtime))?;
     crate::files::replace(&data.join(ADDRESS), format!("{address}\n").as_bytes())?;
     let figures = observe::record()?;
     let (history, output) = (History::at(data), Arc::new(WorkerLogs::open(&data.join("output"))?));
     let several = shared.as_ref().zip(members.as_ref());
-    let mirror = several.map(|(shared, members)| members.share(&shared.store, &history, &handle));
+    let mirror = several.map(|(it, members)| members.share(&it.store, &history, &output, &handle));
     let mirror = mirror.transpose()?;
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
@@ -265,7 +169,7 @@ fn work(
         let accepted = accepted.map_err(|error| cannot_listen(address, &error))?;
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });
-    end(coordinator, runtime).and(served)
+    end(coordinator).and(served)
 }
 
 /// Starts the threads that no client asks for anything.
@@ -274,17 +178,23 @@ fn work_by_itself(
     (driver, runs, roster): (&Handle, &Arc<dyn Runs>, &Option<Arc<Roster>>),
     arguments: &CoordinatorArguments,
 ) -> Result<(Sweeper, Scheduler), Problem> {
-    let sweeper = Sweeper::start(kept, arguments.keep_runs).map_err(|error| no_thread(&error))?;
+    let sweeper = Sweeper::start(kept, arguments.keep_runs, roster.clone());
+    let sweeper = sweeper.map_err(|error| no_thread(&error))?;
     let notifier = arguments.notify.clone().unwrap_or_default();
     let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
     let scheduler = Scheduler::start(Needs { driver, runs, roster, notifier });
     Ok((sweeper, scheduler.map_err(|error| no_thread(&error))?))
 }
 
-fn end(mut coordinator: Coordinator, runtime: Runtime) -> Result<(), Problem> {
+/// The network threads, which end with the process: other threads wait for the store on them until
+/// then, and would panic if the runtime were shut down.
+fn lasting_runtime() -> Result<&'static Runtime, Problem> {
+    Ok(Box::leak(Box::new(Runtime::new().map_err(|error| no_thread(&error))?)))
+}
+
+fn end(mut coordinator: Coordinator) -> Result<(), Problem> {
     manager::stopping();
     coordinator.stop();
-    runtime.shutdown_timeout(FAREWELL);
     coordinator.failure().map_or(Ok(()), |why| Err(had_to_stop(why)))
 }
 

@@ -70,6 +70,14 @@ async fn ready(State(observed): State<Observed>) -> impl IntoResponse {
     if room::check(&observed.data).is_err() {
         return (StatusCode::SERVICE_UNAVAILABLE, "the disk is nearly full\n");
     }
+    if let Some(roster) = &observed.roster {
+        if roster.is_removed() {
+            return (StatusCode::SERVICE_UNAVAILABLE, "this coordinator was removed\n");
+        }
+        if roster.store_fault().is_some() {
+            return (StatusCode::SERVICE_UNAVAILABLE, "this coordinator cannot use the store\n");
+        }
+    }
     match observed.ask(|_| ()).await {
         // An answer proves that this coordinator has all that the leader had a moment ago.
         Some(_) if observed.has_vote() => (StatusCode::OK, "ok\n"),

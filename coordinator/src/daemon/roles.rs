@@ -25,6 +25,10 @@ use Right::{Anybody, Roles};
 
 /// The method that signs the next certificate of its caller.
 pub const RENEW: &str = "/dagmar.v1.AccessService/Renew";
+/// The method that takes the output of a worker.
+pub const STORE_LOGS: &str = "/dagmar.v1.WorkerService/StoreLogs";
+/// The methods that need the shared store.
+pub const BLOBS: &str = "/dagmar.v1.BlobService/";
 
 /// Paths of gRPC methods, and of pages for HTTP.
 const RIGHTS: &[(&str, Right)] = &[
@@ -60,7 +64,7 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.WorkerListService/DrainWorker", Roles(OPERATORS)),
     ("/dagmar.v1.WorkerListService/RemoveWorker", Roles(OPERATORS)),
     ("/dagmar.v1.WorkerService/Lease", Roles(WORKERS)),
-    ("/dagmar.v1.WorkerService/StoreLogs", Roles(WORKERS)),
+    (STORE_LOGS, Roles(WORKERS)),
     ("/dagmar.v1.WorkerService/FindRemoval", Roles(WORKERS)),
     // The token that the request carries is checked by the method itself.
     ("/dagmar.v1.AccessService/Join", Anybody),

@@ -16,9 +16,12 @@ use dagmar_common::record::RunSummary;
 use tokio::runtime::Handle;
 
 use super::archive::Archive;
+use super::output::SharedOutput;
 use super::{History, index};
 use crate::files;
+use crate::output::WorkerLogs;
 use crate::peers::Roster;
+use crate::services::Logs;
 
 /// Marks with the names of archives, in the order in which runs ended.
 const ENDED: &str = "ended";
@@ -36,6 +39,8 @@ pub struct Mirror {
     runtime: Handle,
     /// None: this process is no coordinator.
     roster: Option<Arc<Roster>>,
+    /// None: the archives themselves have the output of their steps.
+    output: Option<Arc<SharedOutput>>,
     /// When the store was asked last. Held while archives are brought.
     asked: Mutex<Option<Instant>>,
     /// The place of the last run that is known.
@@ -59,16 +64,19 @@ impl Mirror {
         (runtime, roster): (Handle, Option<Arc<Roster>>),
     ) -> Mirror {
         let (asked, until) = (Mutex::default(), AtomicI64::default());
-        Mirror { store, history, runtime, roster, asked, until }
+        Mirror { store, history, runtime, roster, output: None, asked, until }
     }
 
     /// Exchanges archives with the store for as long as the process lives.
     pub fn start(
         store: SharedStore,
         history: History,
+        logs: Arc<WorkerLogs>,
         (runtime, roster): (Handle, Arc<Roster>),
     ) -> io::Result<Arc<Mirror>> {
-        let own = Arc::new(Mirror::new(store, history, (runtime, Some(roster))));
+        let output = SharedOutput::start(store.clone(), history.clone(), logs, runtime.clone())?;
+        let own = Mirror::new(store, history, (runtime, Some(roster)));
+        let own = Arc::new(Mirror { output: Some(output), ..own });
         let mirror = own.clone();
         let work = move || {
             let mut offered = mirror.history.complete_index().and_then(|()| mirror.offer());
@@ -96,6 +104,17 @@ impl Mirror {
         &self.store
     }
 
+    /// The output of a run, whether it lies here or in the store.
+    pub fn output_of(&self, run: &RunId) -> Option<Arc<dyn Logs>> {
+        self.output.as_ref().map(|output| output.of(run))
+    }
+
+    fn offer_output(&self, run: &RunId) {
+        if let Some(output) = &self.output {
+            output.offer(run);
+        }
+    }
+
     /// Stores the archives that only this coordinator has, from the time when it was alone.
     fn offer(&self) -> Result<(), Problem> {
         let marks = [ENDED, REMOVED].map(|folder| self.marks(folder));
@@ -113,6 +132,7 @@ impl Mirror {
     pub fn send(&self, summary: &RunSummary) -> Result<(), Problem> {
         // An earlier leader may have marked runs with later times.
         self.catch_up()?;
+        self.offer_output(&summary.run_id);
         let mut mark = Mark::of(summary);
         mark.order = mark.order.max(self.until.fetch_max(mark.order, Ordering::Relaxed));
         let (home, mut all) = (self.history.runs().join(mark.place()), Vec::new());
@@ -179,6 +199,7 @@ impl Mirror {
         let place = home.join(mark.generation.to_string());
         fs::rename(&aside, &place).map_err(|error| Problem::storage("name", &place, &error))?;
         files::sync_all(&[home, self.history.runs()])?;
+        self.offer_output(&mark.run);
         index::append(&self.history, &summary)
     }
 
@@ -192,7 +213,12 @@ impl Mirror {
         for mark in self.marks(ENDED)?.iter().filter(|mark| runs.contains(&mark.run)) {
             self.runtime.block_on(self.store.put_mark(&format!("{REMOVED}/{mark}")))?;
         }
-        self.forget(|run| runs.contains(run))
+        self.forget(runs)
+    }
+
+    /// All runs that were removed on request, with their generations.
+    pub fn removals(&self) -> Result<Vec<(RunId, u32)>, Problem> {
+        Ok(self.marks(REMOVED)?.into_iter().map(|mark| (mark.run, mark.generation)).collect())
     }
 
     /// The runs that another coordinator has removed, and that are still here.
@@ -203,10 +229,11 @@ impl Mirror {
     }
 
     /// Deletes runs from the store, for all coordinators.
-    pub fn forget(&self, runs: impl Fn(&RunId) -> bool) -> Result<(), Problem> {
+    pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+        self.output.as_ref().map_or(Ok(()), |output| output.forget(runs))?;
         self.runtime.block_on(async {
             for name in self.store.names_after(ENDED, "").await? {
-                let Some(mark) = Mark::parse(&name).filter(|mark| runs(&mark.run)) else {
+                let Some(mark) = Mark::parse(&name).filter(|mark| runs.contains(&mark.run)) else {
                     continue;
                 };
                 // The mark goes first: nobody looks for half an archive.
@@ -300,7 +327,7 @@ mod tests {
         follower.history.complete_index().unwrap();
         let listed = index::read(&follower.history).unwrap().runs;
         assert_eq!(listed.len(), 2);
-        leader.forget(|run| run.as_str() == "c").unwrap();
+        leader.forget(&BTreeSet::from([RunId::new("c")])).unwrap();
         let third = Scratch::new();
         let late = mirror(&third);
         late.bring().unwrap();

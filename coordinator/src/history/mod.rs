@@ -6,6 +6,7 @@ mod ended;
 pub mod index;
 mod mirror;
 pub mod notify;
+mod output;
 pub mod retry;
 pub mod tables;
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
+use dagmar_catalog::SharedStore;
 use dagmar_common::ids::ReplicaId;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_proto::client::Address;
@@ -18,6 +19,7 @@ use crate::files;
 use crate::handle::{DriverInput, Handle};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+const STORE_TRIED_EVERY: Duration = Duration::from_secs(2);
 /// The file with the addresses of all members, beside the log.
 const MEMBERS: &str = "members";
 
@@ -57,9 +59,9 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
             continue;
         }
         let members = roster.members();
-        if let Some(next) = with_more_room(&members) {
+        if let Some((next, why)) = fitter(&members) {
             let to = next.address.as_ref().map(tracing::field::display);
-            tracing::warn!(to, "hands the leadership over, since its disk is nearly full");
+            tracing::warn!(to, "hands the leadership over, since {why}");
             // A driver that has stopped leads nobody.
             let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
             continue;
@@ -128,11 +130,34 @@ async fn is_at(level: u32, driver: &Handle) -> bool {
     tokio::task::spawn_blocking(look).await.is_ok_and(|found| found.is_ok_and(|it| it == level))
 }
 
-/// The member that should lead because the disk of the leader is nearly full.
-fn with_more_room(members: &[Seen]) -> Option<&Seen> {
-    members.iter().find(|member| member.is_leader && member.report.is_short_of_room)?;
-    let may_lead = |it: &&Seen| it.is_voter && it.is_reachable && !it.report.is_short_of_room;
-    members.iter().find(may_lead)
+/// The member that should lead because the leader can take no runs, and the reason.
+fn fitter(members: &[Seen]) -> Option<(&Seen, &str)> {
+    let why = members.iter().find(|member| member.is_leader).and_then(handicap)?;
+    let may_lead = |it: &&Seen| it.is_voter && it.is_reachable && handicap(it).is_none();
+    Some((members.iter().find(may_lead)?, why))
+}
+
+fn handicap(member: &Seen) -> Option<&str> {
+    let is_full = member.report.is_short_of_room.then_some("its disk is nearly full");
+    is_full.or(member.report.store_fault.as_deref())
+}
+
+/// Notes whether this coordinator can use the store, for as long as the process lives.
+pub async fn watch_store(store: SharedStore, roster: Arc<Roster>) {
+    loop {
+        // One request that fails is no reason to move the leadership.
+        let fault = match store.check().await {
+            Ok(()) => None,
+            Err(_) => store.check().await.err(),
+        };
+        match (&fault, roster.store_fault()) {
+            (Some(problem), None) => tracing::error!("{}", problem.report()),
+            (None, Some(_)) => tracing::info!("can use the store again"),
+            _ => {}
+        }
+        roster.note_store_fault(fault.map(|problem| problem.message));
+        tokio::time::sleep(STORE_TRIED_EVERY).await;
+    }
 }
 
 /// The next step for each new member: first the old member of its address goes, then the new one
@@ -220,7 +245,7 @@ mod tests {
                 is_reachable: true,
                 report: Report { is_short_of_room: short[id as usize - 1], ..Report::default() },
             });
-            let next = with_more_room(&members).map(|member| member.replica);
+            let next = fitter(&members).map(|(member, _)| member.replica);
             assert_eq!(next, expected.map(ReplicaId));
         };
         check([false, true, false], None);

@@ -27,7 +27,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use crate::handle::{DriverInput, Handle};
 
 pub use founding::{Newcomer, identity, member_of};
-pub use keeper::keep;
+pub use keeper::{keep, watch_store};
 pub use network::Network;
 pub use roster::{Comparison, Greeting, Leader, Report, Roster, Seen};
 pub use snapshot::{cluster_of, receive};

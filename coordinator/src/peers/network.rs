@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_common::time::WallTime;
 use dagmar_member::Check;
 use dagmar_proto::client::{self, Address, Certificate, Facts, now};
 use dagmar_proto::convert::from_status;
@@ -90,7 +91,11 @@ impl Network {
         let asked = async { tokio::time::timeout(ANSWERS_WITHIN, asked).await };
         match self.runtime.block_on(asked) {
             Ok(answer) => answer.map(|_| ()).map_err(|status| from_status(&status)),
-            Err(_) => Err(Problem::new(Code::Unreachable, "it does not answer")),
+            Err(_) => Err(Problem::new(
+                Code::Unreachable,
+                "no leader answers there; start most of the old coordinators, or, if these are \
+                 gone for good, type `coordinator recover` on one that is left",
+            )),
         }
     }
 
@@ -134,6 +139,8 @@ fn read(greeting: v1::GreetResponse) -> Option<Greeting> {
     let report = Report {
         public: Address::parse(&greeting.public_address).ok(),
         is_short_of_room: greeting.is_short_of_room,
+        store_fault: Some(greeting.store_fault).filter(|why| !why.is_empty()),
+        clock: (greeting.clock_micros != 0).then_some(WallTime(greeting.clock_micros)),
         level: greeting.level,
         checks: greeting.checks.into_iter().map(check).collect(),
     };

@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
+use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::ruleset::LEVEL_BEFORE;
 use dagmar_member::{Check, Levels};
 use dagmar_proto::client::Address;
@@ -19,6 +20,10 @@ pub struct Report {
     pub public: Option<Address>,
     /// Whether its disk is nearly full.
     pub is_short_of_room: bool,
+    /// Why it cannot use the shared store.
+    pub store_fault: Option<String>,
+    /// The time on its clock; an older version does not say.
+    pub clock: Option<WallTime>,
     /// The highest level of rules that its program knows; zero if it did not say so.
     pub level: u32,
     pub checks: Vec<Check>,
@@ -65,6 +70,8 @@ struct Known {
     levels: BTreeMap<ReplicaId, u32>,
     /// Hashes of what this member made of its last entries.
     checks: Vec<Check>,
+    /// Why this member cannot use the shared store.
+    store_fault: Option<String>,
 }
 
 impl Known {
@@ -194,6 +201,22 @@ impl Roster {
         found
     }
 
+    pub fn store_fault(&self) -> Option<String> {
+        self.lock().store_fault.clone()
+    }
+
+    pub fn note_store_fault(&self, why: Option<String>) {
+        self.lock().store_fault = why;
+    }
+
+    /// The latest time that has come on the clocks of most voters; None if too few have answered.
+    pub fn agreed_time(&self) -> Option<WallTime> {
+        let voters = self.members().into_iter().filter(|member| member.is_voter);
+        let mut clocks: Vec<_> = voters.map(|voter| voter.report.clock).collect();
+        clocks.sort_unstable();
+        *clocks.iter().rev().nth(clocks.len() / 2)?
+    }
+
     pub fn leads_since(&self) -> Option<Instant> {
         self.lock().leads_since
     }
@@ -270,7 +293,8 @@ impl Roster {
         let all = known.membership.voters.iter().chain(&known.membership.learners);
         let members = all.map(|id| (*id, known.addresses.get(id).cloned())).collect();
         let (process, replica, cluster) = (self.process, self.own, known.cluster);
-        let report = Report { level: self.level, checks: known.checks.clone(), ..<_>::default() };
+        let (checks, store_fault) = (known.checks.clone(), known.store_fault.clone());
+        let report = Report { level: self.level, checks, store_fault, ..<_>::default() };
         Greeting { process, replica, cluster, members, report }
     }
 
@@ -360,5 +384,18 @@ mod tests {
             roster.levels().common
         };
         assert_eq!((members(&[1]), members(&[1, 2])), (LEVEL_BEFORE + 1, LEVEL_BEFORE));
+    }
+
+    #[test]
+    fn one_clock_that_is_ahead_does_not_move_the_agreed_time() {
+        let roster = Roster::new(1, ReplicaId(1), 5, Vec::new());
+        let voters = [1, 2, 3].map(ReplicaId).to_vec();
+        roster.stands(Role::Candidate, &Membership { voters, ..Membership::default() });
+        for (id, time, agreed) in [(1, 900, None), (2, 10, Some(10)), (3, 11, Some(11))] {
+            let report = Report { clock: Some(WallTime(time)), ..Report::default() };
+            let greeting = Greeting { replica: ReplicaId(id), report, ..roster.greeting() };
+            roster.hears(&Address::parse(&format!("c{id}")).unwrap(), Ok(greeting));
+            assert_eq!(roster.agreed_time(), agreed.map(WallTime));
+        }
     }
 }

@@ -214,7 +214,12 @@ impl Runs for AllRuns {
         run: &RunId,
         question: LogQuestion,
     ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
-        self.ask(run, |runs| runs.logs(run, question.clone()))
+        let mut all = self.clone();
+        if let Some(logs) = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run)) {
+            // A live run has the output of its earlier generations, too.
+            (all.live.logs, all.logs) = (logs.clone(), logs);
+        }
+        all.ask(run, |runs| runs.logs(run, question.clone()))
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {

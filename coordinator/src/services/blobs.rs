@@ -100,8 +100,8 @@ impl Blobs {
     }
 
     /// The blobs that nobody has needed for [`OLD_AFTER`]. For threads outside of the runtime.
-    pub fn old(&self) -> Result<Vec<Digest>, Problem> {
-        let before = SystemTime::now() - OLD_AFTER;
+    pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Problem> {
+        let before = clock::system(now) - OLD_AFTER;
         progress::forget(&self.store, before)?;
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.older_than(before)),
@@ -230,6 +230,12 @@ fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), 
     files::replace(&note, shared.name.as_bytes())
 }
 
+/// A fault of the store for a reader on another machine, who would take `this host` for that one.
+fn of_this_host(problem: Problem) -> Status {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    to_status(&problem.because(format!("this has happened to the coordinator on {host}")))
+}
+
 #[tonic::async_trait]
 impl BlobService for Blobs {
     type GetBlobsStream = ReceiverStream<Piece>;
@@ -254,7 +260,7 @@ impl BlobService for Blobs {
         let missing = match &self.shared {
             Some(Shared { store, .. }) => {
                 let missing = store.while_it_answers(store.missing(&blobs)).await;
-                missing.map_err(|it| to_status(&it))?
+                missing.map_err(of_this_host)?
             }
             None => self.missing_here(blobs).await?,
         };
@@ -273,7 +279,7 @@ impl BlobService for Blobs {
         .await?;
         if let Some(Shared { store, .. }) = &self.shared {
             let sent = store.while_it_answers(store.send(&self.store, &came)).await;
-            sent.map_err(|it| to_status(&it))?;
+            sent.map_err(of_this_host)?;
         }
         Ok(Response::new(v1::PutBlobsResponse {}))
     }
@@ -285,7 +291,7 @@ impl BlobService for Blobs {
         let blobs = digests(&request.into_inner().digests).map_err(refused)?;
         if let Some(shared) = &self.shared {
             let missing = self.missing_here(blobs.clone()).await?;
-            shared.store.fetch(&self.store, &missing).await.map_err(|it| to_status(&it))?;
+            shared.store.fetch(&self.store, &missing).await.map_err(of_this_host)?;
         }
         let (sender, pieces) = mpsc::channel(PIECES_MAX);
         let (store, reader) = (self.store.clone(), sender.clone());

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::handle::{DriverInput, Handle};
 use crate::peers::{Greeting, PeerInput, Peers, Roster, cluster_of, receive};
-use crate::room;
+use crate::{clock, room};
 
 /// Answers to the sender of a snapshot: which chunks are there, and that it is durable.
 const ANSWERS_MAX: usize = 2;
@@ -84,6 +84,8 @@ impl PeerService for PeerDoor {
             is_short_of_room: room::is_short(&self.log),
             public_address: text(self.public.as_ref()),
             level: report.level,
+            store_fault: report.store_fault.unwrap_or_default(),
+            clock_micros: clock::wall().0,
             checks: report.checks.into_iter().map(check).collect(),
         }))
     }

@@ -120,6 +120,7 @@ impl ClusterService for ClusterStatus {
             is_leader: seen.is_leader,
             is_voter: seen.is_voter,
             is_reachable: seen.is_reachable,
+            store_fault: seen.report.store_fault.unwrap_or_default(),
         });
         Ok(Response::new(v1::ListMembersResponse { members: members.collect() }))
     }

@@ -42,6 +42,10 @@ pub use token::{
 /// A channel whose every call carries the token, if there is one.
 pub type Connection = InterceptedService<Channel, Authorization>;
 
+/// A header on answers that came from the leader through another coordinator, and on uploads of
+/// output that ask to go the same way.
+pub const FORWARDED: &str = "dagmar-forwarded";
+
 /// Longer than the limits of the TLS connector, which explains what was too slow.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(4_800);
 /// The lead of one place over the next.

@@ -1,0 +1,114 @@
+//! The command line of the coordinator daemon.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+use dagmar_common::time::Span;
+use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_daemon::log::LogArguments;
+use dagmar_proto::client::{Address, PORT};
+use dagmar_replica::ELECT_AFTER_WITHIN;
+use serde_json::Value as Json;
+
+use crate::history::notify;
+
+/// How a coordinator daemon is started.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CoordinatorArguments {
+    /// Directory of the log, the runs and the token; created if it is not there
+    #[arg(long, global = true, value_name = "DIR", default_value = "dagmar-coordinator")]
+    pub data: PathBuf,
+    /// Address on which clients and workers are served; 0.0.0.0:7420 serves other machines, too
+    #[arg(long, value_name = "ADDRESS", default_value_t = SocketAddr::from(([127, 0, 0, 1], PORT)))]
+    #[arg(value_parser = own_address, global = true)]
+    pub listen: SocketAddr,
+    /// Address at which clients and workers reach this coordinator, HOST:PORT, if it is not one of
+    /// this machine
+    #[arg(long, value_name = "ADDRESS", value_parser = place, global = true)]
+    pub advertise: Option<Address>,
+    /// Time after which ended runs are removed with their output, such as 30d; never unless given
+    #[arg(long, value_name = "TIME", value_parser = duration, global = true)]
+    pub keep_runs: Option<Span>,
+    /// Store for the files of projects and steps: file:///DIRECTORY, s3://BUCKET/PREFIX or memory:;
+    /// a directory in --data unless given
+    #[arg(long, value_name = "URL", global = true)]
+    pub store: Option<String>,
+    /// A URL that is told of every ended run, or exec:NAME for the program dagmar-NAME
+    #[arg(long, value_name = "TARGET", value_parser = notifier, global = true)]
+    #[arg(env = "DAGMAR_NOTIFY", hide_env_values = true)]
+    pub notify: Option<Json>,
+    /// All coordinators of the cluster, the same list on each of their hosts: HOST:PORT,HOST:PORT,…
+    /// Without it, this one is alone
+    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = place)]
+    pub members: Vec<Address>,
+    /// Silence of the leader after which the others elect a new one, the same on each host; 300ms
+    /// suits a network and disks that answer within 50 ms
+    #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
+    #[arg(value_parser = elect_after, global = true)]
+    pub elect_after: Span,
+    /// The highest level of rules to know, to try an upgrade of a cluster out with one program
+    #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
+    pub level: u32,
+    #[command(flatten)]
+    pub log: LogArguments,
+    #[command(subcommand)]
+    pub action: Option<CoordinatorAction>,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum CoordinatorAction {
+    /// Make the authority that signs the certificates of a new cluster, and start nothing
+    Init,
+    /// Serve as one more coordinator of a cluster that runs, without a list in --members
+    Join {
+        /// A coordinator of that cluster, as the others reach it: HOST or HOST:PORT
+        #[arg(value_name = "ADDRESS", value_parser = place)]
+        through: Address,
+        /// Address at which the others reach this one; that of this machine unless given
+        #[arg(long = "as", value_name = "ADDRESS", value_parser = place)]
+        own: Option<Address>,
+    },
+    /// Begin a new cluster in an empty --data with the last backup of another one
+    Restore {
+        /// The store of the old cluster, such as s3://BUCKET/PREFIX, or the file of a backup
+        #[arg(value_name = "FROM")]
+        from: String,
+    },
+    /// Begin a new cluster with what this coordinator has on its disk, because most others are gone
+    /// for good
+    Recover {
+        /// Do it; else only say what may be lost
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+fn duration(text: &str) -> Result<Span, String> {
+    let span = Span::parse_with_unit(text);
+    span.ok_or_else(|| "a length of time is written 30d, 12h or 90s".to_owned())
+}
+
+fn elect_after(text: &str) -> Result<Span, String> {
+    let span = Span::parse_with_unit(text).filter(|span| ELECT_AFTER_WITHIN.contains(span));
+    span.ok_or_else(|| "from 300ms to 10s".to_owned())
+}
+
+fn notifier(text: &str) -> Result<Json, String> {
+    notify::parse(text).ok_or_else(|| "such as https://HOST/PATH or exec:mail".to_owned())
+}
+
+/// Reads an address of this machine. Without a port it is the usual one, without a host all.
+fn own_address(text: &str) -> Result<SocketAddr, String> {
+    // A number alone would be read as the four bytes of an address.
+    let text = match text.strip_prefix(':').unwrap_or(text) {
+        port if port.parse::<u16>().is_ok() => format!("0.0.0.0:{port}"),
+        _ => text.to_owned(),
+    };
+    let found = text.to_socket_addrs().or_else(|_| (&*text, PORT).to_socket_addrs());
+    let found = found.ok().and_then(|mut found| found.next());
+    found.ok_or_else(|| "such as 127.0.0.1:7420, localhost:7420 or 0.0.0.0:7420".to_owned())
+}
+
+fn place(text: &str) -> Result<Address, String> {
+    Address::parse(text).map_err(|problem| problem.message)
+}
