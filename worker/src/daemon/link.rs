@@ -8,16 +8,18 @@ use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_daemon::manager;
-use dagmar_proto::client::{self, Connection, Credentials, Places};
+use dagmar_proto::client::{self, Connection, Credentials, FORWARDED, Places};
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
+use super::members::Members;
 use super::{Event, logs, tell};
 use crate::eviction::Eviction;
 use crate::logs::segments::Segments;
@@ -36,6 +38,7 @@ pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
 pub struct Join {
     /// Where the coordinators are.
     pub places: Places,
+    pub members: Members,
     pub credentials: Credentials,
     pub worker: WorkerId,
     pub name: String,
@@ -134,16 +137,21 @@ async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Resul
     let (open, closed) = oneshot::channel();
     // The server answers the call with the headers of its response, before any message.
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
-    let responses = responses.map_err(|status| from_status(&status))?.into_inner();
+    let responses = responses.map_err(|status| from_status(&status))?;
     tracing::info!(coordinator = %join.places, name = join.name, "joined");
     manager::status(format_args!("works for {}", join.places));
     let _ = tell(events, Event::Opened(stream, Link { messages, _open: open }));
-    let renewals = tokio::spawn(renew(join.clone(), connection));
+    let mut beside = JoinSet::new();
+    if responses.metadata().contains_key(FORWARDED) {
+        beside.spawn(logs::upload_through(connection.clone(), join.clone(), events.clone()));
+    }
+    beside.spawn(join.members.clone().note(join.credentials.clone(), connection.clone()));
+    beside.spawn(renew(join.clone(), connection));
     let ended = tokio::select! {
-        ended = read(responses, stream, events) => ended,
+        ended = read(responses.into_inner(), stream, events) => ended,
         _ = closed => Ok(()),
     };
-    renewals.abort();
+    beside.abort_all();
     let _ = tell(events, Event::Closed(stream));
     ended
 }

@@ -10,14 +10,15 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use dagmar_common::ids::WorkerId;
 use dagmar_output::{segment_path, segments_in, whole_chunks};
-use dagmar_proto::client::{self, Address, Connection};
+use dagmar_proto::client::{self, Address, Connection, FORWARDED};
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status, Streaming};
 
 use super::Event;
 use super::link::Join;
@@ -49,7 +50,7 @@ async fn upload_to(join: Join, place: Address, events: Sender<Event>) {
         match client::connect(&place.clone().into(), &join.credentials).await {
             Ok(connection) => {
                 let removals = Removals::of(&connection, &join, events);
-                return upload(connection, &join, &place, removals).await;
+                return upload(connection, &join, Some(&place), removals).await;
             }
             // The lease stream needs one of them, and says so itself.
             Err(problem) if !is_told && join.places.all().len() > 1 => {
@@ -62,10 +63,18 @@ async fn upload_to(join: Join, place: Address, events: Sender<Event>) {
     }
 }
 
-/// Uploads over a connection that is opened again whenever it breaks.
-async fn upload(connection: Connection, join: &Join, place: &Address, mut removals: Removals) {
+/// Uploads to a leader that this worker reaches only through another coordinator.
+pub async fn upload_through(connection: Connection, join: Join, events: Sender<Event>) {
+    let removals = Removals::of(&connection, &join, events);
+    upload(connection, &join, None, removals).await;
+}
+
+/// Uploads over a connection that is opened again whenever it breaks: to the coordinator at its
+/// other end, or without an address to the leader.
+async fn upload(connection: Connection, join: &Join, to: Option<&Address>, mut removals: Removals) {
+    let place = to.map_or_else(|| "the leader".to_owned(), Address::to_string);
     loop {
-        match Upload::begin(&connection, join.worker).await {
+        match Upload::begin(&connection, join.worker, to.is_none()).await {
             Ok(upload) => {
                 if let Err(error) = upload.run(join, &mut removals).await {
                     tracing::warn!(%error, "{place} gets no output at the moment; tries again");
@@ -87,7 +96,11 @@ struct Upload {
 }
 
 impl Upload {
-    async fn begin(connection: &Connection, worker: WorkerId) -> Result<Upload, Status> {
+    async fn begin(
+        connection: &Connection,
+        worker: WorkerId,
+        is_for_leader: bool,
+    ) -> Result<Upload, Status> {
         let (requests, stream) = mpsc::channel(1);
         let hello = v1::StoreLogsRequest {
             worker_id: worker_id_bytes(worker),
@@ -96,7 +109,11 @@ impl Upload {
         // The channel has room for this message, and its receiver is right here.
         let _ = requests.try_send(hello);
         let mut service = WorkerServiceClient::new(connection.clone());
-        let responses = service.store_logs(ReceiverStream::new(stream)).await?.into_inner();
+        let mut request = Request::new(ReceiverStream::new(stream));
+        if is_for_leader {
+            request.metadata_mut().insert(FORWARDED, MetadataValue::from_static("1"));
+        }
+        let responses = service.store_logs(request).await?.into_inner();
         let mut upload =
             Upload { requests, responses, stored: BTreeMap::new(), has_removals: true };
         upload.acknowledged().await.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -5,6 +5,7 @@ mod files;
 mod identity;
 mod link;
 mod logs;
+mod members;
 mod removals;
 mod retirement;
 
@@ -129,6 +130,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
     let lock = lock(&data)?;
     let tenant = tenant(arguments.task_user.as_deref(), &data)?;
     let credentials = credentials::find(&places, arguments.token_file.as_deref(), &data)?;
+    let members = members::Members::recall(&data, &join, &places);
     let certified = credentials::worker(&credentials)?;
     let (worker, incarnation) = identity::next_life(&data, &lock, certified)?;
     let stay = arguments.ends_in.map(|time| (STAY.to_owned(), time.0));
@@ -165,7 +167,8 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
     })?;
     let segments = shell.processes().logs().clone();
     let (faults, fault) = watch::channel(String::new());
-    let joined = link::Join { places, credentials, worker, name: identity.name, segments, fault };
+    let joined =
+        link::Join { places, members, credentials, worker, name: identity.name, segments, fault };
     let eviction = Arc::new(Eviction::default());
     if arguments.exit_when_idle.or(arguments.max_lifetime).is_some() {
         shell.expect(eviction.clone());

@@ -1,0 +1,42 @@
+//! The coordinators that a worker remembers for its next start: the one in `--join` may be gone.
+
+use std::path::{Path, PathBuf};
+
+use dagmar_proto::client::{self, Connection, Credentials, Places};
+
+/// Has `--join` in one line, and all coordinators of that cluster in the next.
+const FILE: &str = "coordinators";
+
+#[derive(Clone)]
+pub struct Members {
+    path: PathBuf,
+    /// Another `--join` may lead to another cluster.
+    named: String,
+}
+
+impl Members {
+    /// Adds the coordinators that were last seen beside those in `places`.
+    pub fn recall(data: &Path, named: &str, places: &Places) -> Members {
+        let path = data.join(FILE);
+        let text = std::fs::read_to_string(&path).unwrap_or_default();
+        let known = text.split_once('\n').filter(|(of, _)| *of == named);
+        if let Some(Ok(known)) = known.map(|(_, all)| Places::parse(all)) {
+            places.learn(known.all());
+        }
+        Members { path, named: named.to_owned() }
+    }
+
+    /// Asks for the coordinators of now, so that removed ones are forgotten.
+    pub async fn note(self, credentials: Credentials, connection: Connection) {
+        let Ok(places) = Places::parse(&self.named) else { return };
+        if client::learn(&places, &credentials, connection).await.is_none() {
+            return;
+        }
+        let text = format!("{}\n{}\n", self.named, places.list());
+        if !std::fs::read_to_string(&self.path).is_ok_and(|known| known == text)
+            && let Err(problem) = client::private_file(&self.path, &text)
+        {
+            tracing::warn!("the next start knows only the coordinators in --join: {problem}");
+        }
+    }
+}
