@@ -38,13 +38,13 @@ pub enum ClusterAction {
         /// Address of the coordinator, or the beginning of its id
         member: String,
     },
-    /// Replace a coordinator whose host is gone for good by another one, which has started
+    /// Replace a coordinator whose host is gone for good by another one
     Replace {
         /// Address of the old coordinator, or the beginning of its id
         old: String,
-        /// Address of the new one
+        /// Address of the new one; nothing changes until that one has joined
         #[arg(long, value_name = "ADDRESS")]
-        by: String,
+        by: Option<String>,
     },
     /// Write all live runs to a file, for `coordinator restore`
     Backup {

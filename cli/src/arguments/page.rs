@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command, CommandFactory, Id};
 
 use super::Arguments;
 
@@ -23,14 +23,16 @@ fn page() -> String {
     let of_all = command.get_arguments().filter(|it| it.is_global_set());
     page += "\n## Flags of every command\n";
     page += &table(of_all);
+    let told = globals(&command);
     for command in command.get_subcommands_mut() {
-        section(&mut page, command, "dagmar", "##");
+        section(&mut page, command, ("dagmar", &told), "##");
     }
     page
 }
 
-/// The section of a command, followed by those of the commands below it.
-fn section(page: &mut String, command: &mut Command, above: &str, mark: &str) {
+/// The section of a command, followed by those of the commands below it. A flag that these
+/// inherit is told once.
+fn section(page: &mut String, command: &mut Command, (above, told): (&str, &[Id]), mark: &str) {
     if command.is_hide_set() {
         return;
     }
@@ -40,10 +42,17 @@ fn section(page: &mut String, command: &mut Command, above: &str, mark: &str) {
     let usage = command.render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ").lines().map(str::trim).collect::<Vec<_>>();
     let _ = write!(page, "\n{mark} {name}\n\n{about}.\n\n```\n{}\n```\n", usage.join("\n"));
-    *page += &table(command.get_arguments().filter(|it| !it.is_global_set()));
+    *page += &table(
+        command.get_arguments().filter(|it| !it.is_global_set() || !told.contains(it.get_id())),
+    );
+    let told = globals(command);
     for inner in command.get_subcommands_mut() {
-        section(page, inner, &name, "###");
+        section(page, inner, (&name, &told), "###");
     }
+}
+
+fn globals(command: &Command) -> Vec<Id> {
+    command.get_arguments().filter(|it| it.is_global_set()).map(|it| it.get_id().clone()).collect()
 }
 
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {

@@ -71,8 +71,7 @@ pub fn perform(
             writeln!(out, "{name} is removed")?;
         }
         ClusterAction::Replace { old, by } => {
-            let (old, new) = replace(&client, &known, old, by)?;
-            writeln!(out, "{new} has replaced {old}")?;
+            writeln!(out, "{}", replace(&client, &known, old, by.as_deref())?)?;
         }
         ClusterAction::Backup { file } => {
             let written = |error| Problem::storage("write", file, &error);
@@ -90,24 +89,37 @@ pub fn perform(
     Ok(Exit::Success)
 }
 
-/// Removes the old coordinator, and returns when the new one has a vote.
+/// Removes the old coordinator, and says who is there when the new one has a vote.
 fn replace(
     client: &Client,
     known: &[Coordinator],
     old: &str,
-    by: &str,
-) -> Result<(String, String), Problem> {
+    by: Option<&str>,
+) -> Result<String, Problem> {
     let old = choose(known, old)?;
     if old.is_reachable {
         return Err(Problem::new(Code::Busy, format!("{} still runs", old.address))
-            .try_this(format!("stop it, then dagmar cluster replace {} --by {by}", old.address)));
+            .try_this("stop it, then the same again"));
     }
-    let left = known.iter().filter(|member| member.replica_id != old.replica_id);
-    let new = newcomer(known, left.collect(), by)?;
+    let left: Vec<_> = known.iter().filter(|member| member.replica_id != old.replica_id).collect();
+    let named = by.map(|by| newcomer(known, left.clone(), by)).transpose()?;
     client.remove_coordinator(old.replica_id)?;
-    let new = votes_soon(client, new)?
-        .ok_or_else(|| no_vote_yet(format!("{} is removed", old.address)))?;
-    Ok((old.address.clone(), new.address))
+    let removed = format!("{} is removed", old.address);
+    let learner = left.iter().copied().find(|it| !it.is_voter && it.is_reachable);
+    if let Some(new) = named.or(learner) {
+        let new = votes_soon(client, new)?.ok_or_else(|| no_vote_yet(removed))?;
+        return Ok(format!("{} has replaced {}", new.address, old.address));
+    }
+    let all: Vec<&str> = left.iter().map(|member| &*member.address).collect();
+    let said = format!("{removed}; the coordinators are {}", all.join(", "));
+    // With an odd number, the new one has got its vote before this command.
+    Ok(match left.iter().find(|it| it.is_reachable).filter(|_| left.len().is_multiple_of(2)) {
+        Some(Coordinator { peer_address, .. }) => format!(
+            "{said}\ncopy the authority to the new host, and start there: coordinator join \
+             {peer_address} --data DIR --listen ADDRESS --store URL"
+        ),
+        None => said,
+    })
 }
 
 /// The new coordinator, if it has joined those that are `left`; else how to start it.
@@ -213,6 +225,7 @@ fn as_json(member: &Coordinator) -> Json {
         "id": id_text(member),
         "role": role(member),
         "reachable": member.is_reachable,
+        "store_fault": member.store_fault,
     })
 }
 

@@ -351,7 +351,10 @@ impl Runs for Client {
 
     fn page(&self, question: &ListQuestion) -> Result<Page, Problem> {
         let request = list_request(question);
-        let page = self.ask(|mut service| async move { service.list_runs(request).await })?;
+        let page = self.ask_patiently(1, || {
+            let request = request.clone();
+            self.ask(|mut service| async move { service.list_runs(request).await })
+        })?;
         let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
         Ok(Page { runs: runs.map_err(malformed)?, next: page.next_page_token })
     }

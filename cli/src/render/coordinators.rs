@@ -3,7 +3,7 @@
 use dagmar_proto::v1::Coordinator;
 
 use super::Screen;
-use super::screen::{AWAY, READY};
+use super::screen::{AWAY, NO_STORE, READY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -14,14 +14,17 @@ pub fn table(members: &[Coordinator], screen: &Screen) -> Vec<String> {
             "" => "not known",
             address => address,
         };
+        let state = if member.store_fault.is_empty() { READY } else { NO_STORE };
         table.row(vec![
             Cell::plain(&escaped(address)),
-            Cell::marked(if member.is_reachable { READY } else { AWAY }),
+            Cell::marked(if member.is_reachable { state } else { AWAY }),
             Cell::plain(role(member)),
             Cell::plain(&id_text(member)[..8]),
         ]);
     }
-    table.lines(screen)
+    let faulty = members.iter().filter(|member| !member.store_fault.is_empty());
+    let faults = faulty.map(|it| format!("{}: {}", escaped(&it.address), escaped(&it.store_fault)));
+    table.lines(screen).into_iter().chain(faults).collect()
 }
 
 pub fn role(member: &Coordinator) -> &'static str {
@@ -32,7 +35,8 @@ pub fn role(member: &Coordinator) -> &'static str {
     }
 }
 
-/// The id as 16 digits.
+/// The id as 16 digits. That of a coordinator that began alone has 8, or tables would show zeros.
 pub fn id_text(member: &Coordinator) -> String {
-    format!("{:016x}", member.replica_id)
+    let digits = if member.replica_id >> 32 == 0 { 8 } else { 16 };
+    format!("{:0digits$x}", member.replica_id)
 }

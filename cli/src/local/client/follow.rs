@@ -90,6 +90,8 @@ impl Client {
                 },
                 answer => return answer,
             }
+            // A coordinator that is cut off from the others keeps its connections.
+            self.connect_anew();
         }
     }
 
