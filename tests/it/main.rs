@@ -42,6 +42,7 @@ mod readers;
 mod removing;
 mod reproducing;
 mod restarts;
+mod restoring;
 mod results;
 mod retry;
 mod reuse;

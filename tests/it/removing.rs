@@ -190,6 +190,10 @@ fn a_removed_run_leaves_all_hosts_of_a_cluster() {
     let ran = three.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert_eq!(three.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
+    let stored = three.room.path("d/store/output");
+    until("the store has the output", || {
+        (stored.exists() && holds(&stored, b"PERSON-ANNA")).then_some(())
+    });
     let removed = three.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let all = three.room.path("d");

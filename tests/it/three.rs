@@ -12,15 +12,6 @@ use crate::room::{Room, Said, Working, signal, until};
 /// The files that installers copy to each host.
 const KEYS: [&str; 3] = ["authority.pem", "authority.key", "token"];
 
-/// Each step leaves a mark with the name of its run. The second one waits.
-const MARKS: &str = "
-steps:
-  one: {command: echo $name one >> $room/ran}
-  two:
-    needs: [one]
-    command: 'echo $name two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'
-";
-
 /// A cluster in the directory `d`, started with `dagmar dev`. Dropped, it stops.
 pub struct Three {
     pub room: Room,
@@ -67,7 +58,7 @@ impl Three {
     }
 
     /// Kills a coordinator and wipes its disk.
-    fn destroy(&self, name: &str) {
+    pub fn destroy(&self, name: &str) {
         signal(self.coordinator(name).1, Signal::KILL);
         self.wipe(name);
     }
@@ -170,6 +161,17 @@ fn a_wiped_coordinator_comes_back_as_a_new_member() {
         found.expect("it is there")["id"].clone()
     };
     let old = id(&third);
+    let is_stored = || three.room.names("d/store/output/a").iter().any(|it| !it.contains('#'));
+    until("the output is in the store", || is_stored().then_some(()));
+    three.dev(&["kill", "worker-1"]);
+    let user = rustix::process::geteuid().as_raw().to_string();
+    let worker = ["worker", "--join", &first, "--data", "d/w", "--task-user", &user];
+    let token = ["--token-file", "d/coordinator-1/token"];
+    let worker = || three.room.start(&[&worker[..], &token].concat());
+    let other = worker();
+    until("another worker knows all", || three.room.read("d/w/coordinators").find(&third));
+    other.signal(Signal::INT);
+    other.end();
     // Without its log it must not vote, and ends.
     fs::remove_dir_all(three.room.path("d/coordinator-3/log")).expect("it is ours");
     three.wipe("coordinator-3");
@@ -179,11 +181,19 @@ fn a_wiped_coordinator_comes_back_as_a_new_member() {
     until("a new member has the address", || (id(&third) != old).then_some(()));
     three.until_whole(&first);
     // With the first one gone, the new disk makes the majority.
+    assert_eq!(three.dagmar(&["cluster", "transfer", &third], &first).code, Some(0));
     three.dev(&["kill", "coordinator-1"]);
+    let other = worker();
     assert_eq!(three.dagmar(&["run", "--run-id", "b"], &third).code, Some(0));
     let listed = three.dagmar(&["ls"], &third).out;
     assert!(listed.contains("a ") && listed.contains("b "), "{listed}");
     assert_eq!(three.dagmar(&["logs", "a/one"], &third).out, "said\n");
+    other.signal(Signal::INT);
+    other.end();
+    let join = "start there: coordinator join 127.0.0.1:";
+    until("the first one is replaced", || {
+        three.dagmar(&["cluster", "replace", &first], &third).out.find(join)
+    });
 }
 
 #[test]
@@ -225,8 +235,10 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
         three.dagmar(&replace, &first).err.contains(&start).then_some(())
     });
     three.set_up("d/new");
-    let store = format!("file://{}", three.room.path("d/store").display());
-    let place = ["--data", "d/new", "--listen", &fourth, "--members", &members, "--store", &store];
+    // A directory of its own stands for a mount that this host alone loses.
+    fs::create_dir(three.room.path("d/mount")).expect("there is room");
+    let store = format!("file://{}", three.room.path("d/mount").display());
+    let place = ["join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store];
     // Clients reach it under another name.
     let public = fourth.replace("127.0.0.1", "localhost");
     let advertise = ["--advertise", &public];
@@ -235,6 +247,13 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
     until("it is replaced", || (three.dagmar(&replace, &first).out == expected).then_some(()));
     let said = three.dagmar(&["cluster", "add", &fourth], &first);
     assert_eq!(said.out, format!("{public} is one of 3 coordinators\n"), "{said:?}");
+    assert_eq!(three.dagmar(&["cluster", "transfer", &public], &first).code, Some(0));
+    three.room.remove("d/mount/dagmar-store");
+    until("another one leads", || leads(&first, &first).or(leads(&first, &third)));
+    let lacks_store = || three.dagmar(&["cluster", "members"], &first).out.contains("! no store");
+    until("the others know why", || lacks_store().then_some(()));
+    three.room.write("d/mount/dagmar-store", "");
+    until("the store is back", || (!lacks_store()).then_some(()));
     let said = three.dagmar(&["cluster", "add", "10.0.0.9"], &first);
     assert!(said.err.contains(",10.0.0.9 …    on 10.0.0.9"), "{said:?}");
     three.dev(&["kill", "coordinator-3"]);
@@ -260,102 +279,6 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
 }
 
 #[test]
-fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
-    let three = Three::with(MARKS);
-    let room = format!("room={}", three.room.path("").display());
-    let (first, _) = three.coordinator("coordinator-1");
-    let run = ["run", "--run-id", "a", "-p", &room, "-p", "name=a", "--detach"];
-    assert_eq!(three.dagmar(&run, &first).code, Some(0));
-    let said = three.dagmar(&["cluster", "backup", "file"], &first);
-    assert_eq!(said.out, "all live runs are in file\n", "{said:?}");
-    let restore = || three.room.dagmar(&["coordinator", "restore", "file", "--data", "d/new"]);
-    let refused = restore();
-    assert!(refused.err.contains("copy your authority.pem"), "{refused:?}");
-    three.set_up("d/new");
-    let said = restore();
-    assert!(said.out.contains("with 1 live run\n"), "{said:?}");
-    let refused = restore();
-    assert!(refused.err.contains("has a log already"), "{refused:?}");
-    three.room.write("go", "");
-}
-
-#[test]
-fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
-    let three = Three::with(MARKS);
-    let room = format!("room={}", three.room.path("").display());
-    let (first, _) = three.coordinator("coordinator-1");
-    let run = |id: &str| {
-        let name = format!("name={id}");
-        let said =
-            three.dagmar(&["run", "--run-id", id, "-p", &room, "-p", &name, "--detach"], &first);
-        assert_eq!(said.code, Some(0), "{said:?}");
-    };
-    let ran = || three.room.read("ran");
-    let is_done = |run| three.dagmar(&["show", run], &first).out.contains("✓ done").then_some(());
-    three.room.write("go", "");
-    run("a");
-    until("the first run has ended", || is_done("a"));
-    three.room.remove("go");
-    run("b");
-    until("its second step runs", || ran().contains("b two").then_some(()));
-    // A name with `#` is that of a file that is not whole yet.
-    let is_whole = |name: &String| !name.contains('#');
-    let backups = || three.room.names("d/store/backups").into_iter().filter(is_whole).max();
-    let before = backups();
-    // Something happens, so there is another backup.
-    run("c");
-    until("there is a backup", || (backups() > before).then_some(()));
-    let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
-    all.iter().for_each(|name| three.destroy(name));
-    three.room.write("ran", "");
-    // Started by mistake, they begin no empty cluster, which would write over the backups.
-    all.iter().for_each(|name| _ = three.dev(&["start", name]));
-    let log = || three.room.read("d/coordinator-1.log");
-    until("they are warned", || log().contains("has a backup of another cluster").then_some(()));
-    all.iter().for_each(|name| three.destroy(name));
-    let store = format!("file://{}", three.room.path("d/store").display());
-    let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
-    let said = three.room.dagmar(&restore);
-    assert_eq!(said.code, Some(0), "{said:?}");
-    assert!(said.out.contains("lost is only what happened after 20"), "{said:?}");
-    all.iter().for_each(|name| _ = three.dev(&["start", name]));
-    until("the second step runs again", || ran().contains("b two").then_some(()));
-    three.room.write("go", "");
-    until("the run has ended", || is_done("b"));
-    assert!(!ran().contains("b one"), "a finished step ran again");
-    is_done("a").expect("what had ended is still there");
-    three.until_whole(&first);
-}
-
-#[test]
-fn a_survivor_goes_on_without_the_majority_when_it_is_told_to() {
-    let three = Three::with(MARKS);
-    let room = format!("room={}", three.room.path("").display());
-    let (third, pid) = three.coordinator("coordinator-3");
-    let run = ["run", "--run-id", "a", "-p", &room, "-p", "name=a", "--detach"];
-    assert_eq!(three.dagmar(&run, &third).code, Some(0));
-    until("its second step runs", || three.room.read("ran").contains("a two").then_some(()));
-    three.until_whole(&third);
-    let lost = ["coordinator-1", "coordinator-2"];
-    lost.iter().for_each(|name| three.destroy(name));
-    signal(pid, Signal::KILL);
-    until("it is gone", || std::net::TcpStream::connect(&third).is_err().then_some(()));
-    let recover = ["coordinator", "recover", "--data", "d/coordinator-3"];
-    let said = three.room.dagmar(&recover);
-    assert!(said.err.contains("had acknowledged"), "{said:?}");
-    assert_ne!(said.code, Some(0));
-    let said = three.room.dagmar(&[&recover[..], &["--force"]].concat());
-    assert!(said.out.contains("with 1 live run\n"), "{said:?}");
-    three.room.write("go", "");
-    three.dev(&["start", "coordinator-3"]);
-    let is_done = || three.dagmar(&["show", "a"], &third).out.contains("✓ done").then_some(());
-    until("the run has ended", is_done);
-    assert_eq!(three.room.read("ran").matches("a one").count(), 1, "a finished step ran again");
-    lost.iter().for_each(|name| _ = three.dev(&["start", name]));
-    three.until_whole(&third);
-}
-
-#[test]
 fn one_coordinator_becomes_three_and_its_runs_go_on() {
     let room = Room::with("steps: {one: {command: cat data}}");
     room.write("data", "from the project\n");
@@ -374,7 +297,7 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     fs::create_dir(cluster.room.path("store")).expect("there is room");
     let start = |(home, listen): (&str, &String)| {
         fs::create_dir_all(cluster.room.path(home)).expect("there is room");
-        for name in KEYS.iter().filter(|_| home != "c") {
+        for name in KEYS[..2].iter().filter(|_| home != "c") {
             let (from, to) = (format!("c/{name}"), format!("{home}/{name}"));
             fs::copy(cluster.room.path(&from), cluster.room.path(&to)).expect("it is there");
         }
@@ -390,6 +313,13 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     let said = cluster.dagmar(&["wait", "a"]);
     assert_eq!(said.code, Some(0), "{said:?}");
     assert_eq!(cluster.dagmar(&["logs", "a/one"]).out, "from the project\n");
+    assert!(cluster.dagmar(&["cluster", "members"]).out.contains("00000001"));
+    // The token of the worker is good at the first coordinator only.
+    assert_eq!(cluster.dagmar(&["cluster", "transfer", &listen[1]]).code, Some(0));
+    let pipeline = "steps: {one: {command: cat data}, two: {type: approval}}";
+    cluster.room.write("live.yaml", pipeline);
+    assert_eq!(cluster.dagmar(&["run", "live.yaml", "--run-id", "b", "--detach"]).code, Some(0));
+    until("the leader has the output", || cluster.dagmar(&["logs", "b/one"]).out.find("project"));
 }
 
 /// The switch makes a program behave like the version before.

@@ -187,7 +187,7 @@ pub const ELSEWHERE: &[(&str, &str, &str)] = &[
     ("docs/cluster.md", "On three machines, from nothing", "deploy/run"),
     ("docs/cluster.md", "Run a pipeline on it", "it/cluster.rs"),
     ("docs/cluster.md", "Three coordinators", "it/three.rs"),
-    ("docs/cluster.md", "The day after", "it/three.rs"),
+    ("docs/cluster.md", "The day after", "it/restoring.rs"),
     ("docs/cluster.md", "From a program", "it/secure.rs"),
     ("docs/cluster.md", "Look after the workers", "it/placement.rs"),
     ("docs/cluster.md", "What waits for workers", "it/placement.rs"),
