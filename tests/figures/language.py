@@ -50,13 +50,14 @@ from dagmar import Map, Pipeline, PythonTask, Stub
 
 def nothing(): pass
 
-first = Stub("first")
-steps = [PythonTask(f"s{number}", nothing) for number in range(1000)]
-first >> steps
-several = Pipeline([first, *steps])
-each = Map("each", nothing, iterate_on="xs", iterate_as="x")
-one = Pipeline([each], parameters={"xs": list(range(1000))})
+# Each step imports this file, and would build the pipelines again.
 if __name__ == "__main__":
+    first = Stub("first")
+    steps = [PythonTask(f"s{number}", nothing) for number in range(1000)]
+    first >> steps
+    several = Pipeline([first, *steps])
+    each = Map("each", nothing, iterate_on="xs", iterate_as="x")
+    one = Pipeline([each], parameters={"xs": list(range(1000))})
     for pipeline in (several, one, several, one):
         begun = time.time()
         pipeline.run()
