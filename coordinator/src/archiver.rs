@@ -22,6 +22,8 @@ use crate::services::{story_of, summary};
 
 /// The pause before another try, after a failed write or while clients still read the run.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The same for archived runs that readers hold in the state. A retry waits until its run has left.
+const LEAVES_AFTER: Duration = Duration::from_millis(100);
 
 /// A queue of ended runs, served by a thread that ends with it.
 pub struct Archiver {
@@ -65,6 +67,7 @@ impl Work {
         loop {
             let next = match waiting.is_empty() {
                 true => ended.recv().map_err(RecvTimeoutError::from),
+                false if waiting.is_subset(&self.written) => ended.recv_timeout(LEAVES_AFTER),
                 false => ended.recv_timeout(RETRY_AFTER),
             };
             match next {
