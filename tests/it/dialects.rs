@@ -88,6 +88,26 @@ fn converted_files_lie_as_the_old_ones() {
 }
 
 #[test]
+fn options_for_argo_are_translated_or_explained() {
+    let old = "
+executor:
+  type: argo
+  config:
+    retry_strategy: {limit: 0}
+    defaults:
+      image: ours
+    argoWorkflow:
+      metadata: {namespace: team, labels: {a: b}}
+";
+    let room = Room::new();
+    room.write("c.yaml", old);
+    let said = room.dagmar(&["convert", "-o", "new", "c.yaml"]);
+    assert!(said.out.contains("write `retry`") && said.out.contains("bucket: NAME"), "{said:?}");
+    let end = "0}\n    image: \"ours\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
+    assert!(room.read("new/c.yaml").ends_with(end), "{}", room.read("new/c.yaml"));
+}
+
+#[test]
 fn the_time_limit_of_a_branch_ends_its_steps() {
     let branch = "{max_time: 1, steps: {slow: {command: sleep 60}}}";
     let room =

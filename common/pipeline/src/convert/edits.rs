@@ -79,6 +79,12 @@ pub fn add(text: &str, key: usize, end: usize, entry: &str) -> Edit {
     Edit { range: end..end, new: format!(", {entry}") }
 }
 
+/// Adds an entry before another one. None if that one stands in no block.
+pub fn add_before(text: &str, key: usize, entry: &str) -> Option<Edit> {
+    let at = line(text, key).start;
+    is_block(text, key).then(|| Edit { range: at..at, new: format!("{}{entry}\n", &text[at..key]) })
+}
+
 /// Removes a key and moves what it holds to its place. None if that is not written as a block.
 pub fn unwrap(text: &str, key: usize, inner: usize) -> Option<Vec<Edit>> {
     if !is_block(text, inner) || !is_block(text, key) || line(text, key) == line(text, inner) {

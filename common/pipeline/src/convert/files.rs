@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::PythonFunction;
 
 use super::edits::{Edit, add, apply, remove, unwrap};
-use super::{Conversion, Note};
+use super::{Conversion, Note, argo};
 use crate::compile_file;
 use crate::configuration::{Configuration, placeholders, read_configuration};
 use crate::diagnostic::{Diagnostics, Report, Severity};
@@ -93,9 +93,24 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
         // The environment of the run has the values.
         read_configuration(&files, &placeholders(text))
     };
-    let (before, found) = read(text);
-    let mut conversion = Conversion { text: text.to_owned(), ..Conversion::default() };
+    let unchanged = Conversion { text: text.to_owned(), ..Conversion::default() };
+    let mut conversion = unchanged.clone();
+    argo::translate(&mut conversion);
+    if mistakes(path, &conversion.text).is_some() {
+        conversion = unchanged;
+    }
+    let (before, found) = read(&conversion.text);
     conversion.left = notes(&found);
+    if conversion.text != text {
+        // Notes name lines of the old file.
+        conversion.left.iter_mut().for_each(|note| note.lines.clear());
+    }
+    argo::advise(text, &mut conversion.left);
+    if before.elsewhere().is_some() && before.shared_store().is_none() {
+        let says = "steps in containers share a bucket, and the file names none; write \
+                    `run_log_store: {type: s3, bucket: NAME}`";
+        conversion.left.push(Note { lines: Vec::new(), text: says.to_owned() });
+    }
     conversion.follow(&CONFIGURATIONS, &|new| {
         let (after, still) = read(new);
         after == before && still.count(Severity::Error) == found.count(Severity::Error)
@@ -147,14 +162,14 @@ fn notes(found: &Diagnostics) -> Vec<Note> {
 }
 
 /// Looks at a document as a tree.
-fn with_root(text: &str, look: impl FnOnce(Yaml<'_>)) {
+pub fn with_root(text: &str, look: impl FnOnce(Yaml<'_>)) {
     let source = Source::new("", text);
     if let Some(tree) = yaml::load(text, &mut Report::new(&source)) {
         look(tree.root());
     }
 }
 
-fn walk<'t>(node: Yaml<'t>, look: &mut impl FnMut(Map<'t>)) {
+pub fn walk<'t>(node: Yaml<'t>, look: &mut impl FnMut(Map<'t>)) {
     match node.view() {
         View::Map(map) => {
             look(map);
@@ -165,11 +180,11 @@ fn walk<'t>(node: Yaml<'t>, look: &mut impl FnMut(Map<'t>)) {
     }
 }
 
-fn find<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
+pub fn find<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
     map.iter().find(|(key, _)| key.value == name)
 }
 
-fn text_of<'t>(value: Yaml<'t>) -> &'t str {
+pub fn text_of<'t>(value: Yaml<'t>) -> &'t str {
     match value.view() {
         View::Scalar(scalar) => scalar.text,
         _ => "",
@@ -201,7 +216,7 @@ fn groups(root: Map<'_>) -> Vec<Map<'_>> {
     groups
 }
 
-fn map_of(value: Yaml<'_>) -> Option<Map<'_>> {
+pub fn map_of(value: Yaml<'_>) -> Option<Map<'_>> {
     match value.view() {
         View::Map(map) => Some(map),
         _ => None,

@@ -1,6 +1,7 @@
 //! Files of Magnus and runnable in the words of Dagmar. Each rule changes the text and keeps the
 //! comments; a change stays only if the file still means the same.
 
+mod argo;
 mod edits;
 mod files;
 mod programs;
