@@ -28,7 +28,7 @@ def train():
         mlflow.log_metric('own', 7)
     track_this(loss=3.5, step=1)
     track_this(loss=1.5, step=2)
-    track_this(model='small')
+    track_this(model='small', **{'recall@10': 0.5})
 ";
 
 /// Prints the runs of an experiment: name, status, parameters, and metrics with their steps.
@@ -70,7 +70,8 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
         serde_json::from_slice(&looked.stdout).unwrap_or_else(|_| panic!("{looked:?}"))
     };
     let metrics = json!({
-        "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "score": [[0, 0.5], [1, 0.25]]
+        "own": [[0, 7.0]], "loss": [[1, 3.5], [2, 1.5]], "score": [[0, 0.5], [1, 0.25]],
+        "recall_10": [[0, 0.5]]
     });
     let expected = json!([["r", "FINISHED", {"model_0": "small"}, metrics]]);
     let run = ["run", "--run-id", "r", "-c", "tracked.yaml", "--tag"];

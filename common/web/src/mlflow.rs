@@ -13,6 +13,8 @@ const METRICS_MAX: usize = 1_000;
 const PARAMETERS_MAX: usize = 100;
 /// The longest parameter that the server takes.
 const PARAMETER_LENGTH_MAX: usize = 500;
+/// The longest name that the server takes.
+const KEY_LENGTH_MAX: usize = 250;
 
 /// One tracking server.
 pub struct Mlflow {
@@ -89,7 +91,7 @@ impl Mlflow {
                 .iter()
                 .map(|(name, value)| {
                     let value: String = value.chars().take(PARAMETER_LENGTH_MAX).collect();
-                    json!({ "key": name, "value": value })
+                    json!({ "key": key(name), "value": value })
                 })
                 .collect();
             let batch = json!({ "run_id": run, "params": parameters });
@@ -127,6 +129,17 @@ impl Mlflow {
 
 impl Point {
     fn to_json(&self) -> Json {
-        json!({ "key": self.name, "value": self.value, "timestamp": self.at, "step": self.step })
+        let key = key(&self.name);
+        json!({ "key": key, "value": self.value, "timestamp": self.at, "step": self.step })
     }
+}
+
+/// A name with `_` for all that the server refuses: one such name would cost its whole batch.
+fn key(name: &str) -> String {
+    let is_allowed = |one: char| one.is_alphanumeric() || "_-. /".contains(one);
+    let allowed = name.chars().map(|one| if is_allowed(one) { one } else { '_' });
+    let key: String = allowed.take(KEY_LENGTH_MAX).collect();
+    // The server takes a name for a path, and wants a plain one.
+    let is_odd = key.split('/').any(|part| matches!(part, "" | ".") || part.starts_with(".."));
+    if is_odd { key.replace(['/', '.'], "_") } else { key }
 }

@@ -81,14 +81,15 @@ fn tell(
         // The server did not answer when the run began.
         None => mlflow.begin(experiment(&record.tag), name, milliseconds(record.submitted))?,
     };
-    mlflow.log(&run, points)?;
-    mlflow.log_parameters(&run, others)?;
+    // The run ends also if the server refuses a metric.
+    let logged = mlflow.log(&run, points).and_then(|()| mlflow.log_parameters(&run, others));
     let ended = match record.status {
         RunStatus::Succeeded => Ended::Finished,
         RunStatus::Cancelled => Ended::Killed,
         _ => Ended::Failed,
     };
-    mlflow.end(&run, name, ended, milliseconds(record.ended.unwrap_or(record.submitted)))
+    mlflow.end(&run, name, ended, milliseconds(record.ended.unwrap_or(record.submitted)))?;
+    logged
 }
 
 /// Takes the metrics of a step: numbers are points, everything else is a parameter of MLflow.
