@@ -136,7 +136,7 @@ pub struct Compiled {
     pub services: serde_json::Value,
     /// Digest of the pipeline file, so that `resume` can tell whether the file has changed.
     pub source_digest: Digest,
-    /// Whether steps inside of others hand on files.
+    /// Whether steps inside of others hand on files, or ask for them.
     pub puts_inside: bool,
     /// Digests of the files that the pipeline nests.
     pub nested: BTreeMap<String, Digest>,

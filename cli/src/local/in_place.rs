@@ -49,13 +49,16 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
     }
 }
 
-/// The files that the steps of a section put by their names, also in sections inside of it.
+/// The files that the steps of a section write by their names, also in sections inside of it.
 fn names(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
     let section = graph.section(section);
     let inside = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
-            let put = graph.task(task).catalog.put.iter();
-            put.filter(|name| is_name(name) && !is_object(name)).cloned().collect()
+            let catalog = &graph.task(task).catalog;
+            // Code that asks for a file writes its own copy to the directory, and no graph tells
+            // which step puts the file.
+            let written = catalog.put.iter().chain(&catalog.asked);
+            written.filter(|name| is_name(name) && !is_object(name)).cloned().collect()
         }
         NodeKind::Composite(composite) => {
             let sections = graph.composite(composite).sections().into_iter();
