@@ -25,6 +25,9 @@ SECONDS_MAX = 300
 #: directory of its own, and gets the files that earlier steps have put.
 IN_PLACE = {"examples/catalog.yaml", "examples/retry-fail.yaml"}
 
+#: Files of parameters that the descriptions of pipelines do not name.
+PARAMETERS = {"examples/parameters_flow.yaml": ["parameters_initial.yaml"]}
+
 #: Variables that the examples expect.
 VARIABLES = {"RUNNABLE_PRM_envvar": "from env", "MAGNUS_PRM_envvar": "from env"}
 
@@ -39,7 +42,10 @@ def main(clone: Path, parts: "list[str]") -> int:
         if parts and not any(part in name for part in parts):
             continue
         here, there = run(clone, name), run(clone, name, "--on", address)
-        is_equal = here == there or name in IN_PLACE
+        if here != there and name in IN_PLACE:
+            print(f"{name:60} {here[0]:10} needs one directory; there: {there[0]}", flush=True)
+            continue
+        is_equal = here == there
         different += not is_equal
         print(f"{name:60} {here[0]:10} {'equal' if is_equal else 'DIFFERENT'}", flush=True)
         if not is_equal:
@@ -53,7 +59,7 @@ def run(clone: Path, name: str, *where: str):
         copy = Path(folder, clone.name)
         shutil.copytree(clone, copy, ignore=shutil.ignore_patterns(".git"))
         # The description of a pipeline says which parameters it wants.
-        named = re.findall(r"-p (\S+\.yaml)", (copy / name).read_text())
+        named = re.findall(r"-p (\S+\.yaml)", (copy / name).read_text()) + PARAMETERS.get(name, [])
         files = [file for one in named for file in (one, f"examples/{one}")]
         files = [file for file in files if (copy / file).exists()]
         parameters = [word for file in files[:1] for word in ("-p", file)]
