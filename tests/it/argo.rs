@@ -304,7 +304,9 @@ steps:
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
     assert_eq!(room.dagmar(&["fetch", "-c", "argo.yaml"]).out, "r\n");
-    assert_eq!(room.dagmar(&["logs", "r/a"]).out, "Hello {{workflow.name}} with ***\n");
+    let told = "dagmar: `x` holds a secret; later steps get *** in its place\n";
+    let greeting = "Hello {{workflow.name}} with ***\n";
+    assert_eq!(room.dagmar(&["logs", "r/a"]).out, [greeting, told].concat());
     assert_eq!(room.record("r").expect("it is there")["parameters"]["x"], "***");
 }
 

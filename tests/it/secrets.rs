@@ -251,3 +251,38 @@ fn aws_secrets_manager_has_secrets() {
     assert_eq!(run.code, Some(1));
     assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
 }
+
+const QUOTED: &str = r#"
+A="ab\"cd\nef" # comment
+KEY="-----BEGIN
+A=inside
+-----END"
+PART=canary/81x
+export SPLIT=${PART}=${UNSET:-Kp77}
+RAW='${PART}\n'
+OPEN="never closed
+"#;
+
+#[test]
+fn quoted_secrets_arrive_whole_and_leave_no_parts() {
+    let room = Room::with(
+        r#"
+secrets: {type: dotenv}
+steps:
+  a:
+    secrets: [A, KEY, SPLIT, RAW]
+    command: |
+      printf '%s|' "$A" "$KEY" "$SPLIT" "$RAW" > got
+      printf '%s\n' "$SPLIT" "url=db:$SPLIT" >> "$DAGMAR_OUTPUT"
+  b: {needs: [a], secrets: [OPEN], command: ls}
+"#,
+    );
+    room.write(".env", QUOTED);
+    let run = room.dagmar(&["run", "--run-id", "r"]);
+    assert!(run.err.contains("the value in `.env` begins with a quote"), "{}", run.err);
+    let got = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
+    assert_eq!(room.read("got"), got);
+    let logs = room.dagmar(&["logs", "r/a"]);
+    assert!(logs.out.contains("dagmar: `url` holds a secret"), "{logs:?}");
+    search(&room.path(".dagmar"), &["canary/81x", "Kp77"]);
+}

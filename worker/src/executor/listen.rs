@@ -137,7 +137,11 @@ impl Listener {
                 if !running.publishes {
                     self.spent.push((running.output.clone(), running.given.is_some()));
                 }
-                succeeded(&running)
+                succeeded(&running, &|bytes| {
+                    let text =
+                        LogText { stream: Stream::Stderr, at: Some(now()), omitted: 0, bytes };
+                    self.shared.logs.append(fence, text);
+                })
             }
             Some(ending) => {
                 let mut code = outputs::identities(&running.output);
@@ -284,14 +288,15 @@ fn was_killed(ending: &Ending) -> bool {
     }
 }
 
-/// The ending of a process that exited 0: a failure if its outputs cannot be read.
-fn succeeded(running: &Running) -> (Ending, Vec<OutputValue>, String) {
+/// The ending of a process that exited 0: a failure if its outputs cannot be read. `tell` adds
+/// to the output of the process.
+fn succeeded(running: &Running, tell: &dyn Fn(&[u8])) -> (Ending, Vec<OutputValue>, String) {
     let given = running.given.as_ref();
     let collected = outputs::collect(&running.output, given, &running.returns, &running.kinds);
     match collected {
         Ok(mut outputs) => {
             if let Some(masks) = &running.masks {
-                secrets::mask_outputs(masks, &mut outputs);
+                tell(secrets::mask_outputs(masks, &mut outputs).as_bytes());
             }
             (Ending::Succeeded, outputs, String::new())
         }

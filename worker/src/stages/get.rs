@@ -1,6 +1,6 @@
 //! The files that a task gets: chosen among those of earlier steps, and copied to their place.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,16 @@ use dagmar_catalog::{Store, hash};
 use dagmar_common::data::{DataFile, Pattern, is_object};
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::Fence;
+use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
+use dagmar_common::view::Scope;
 
 /// Names in a message about a file that nobody put.
 const NAMED_MAX: usize = 10;
 /// Permissions of files that can be executed.
 const PROGRAM_MODE: u32 = 0o755;
+/// The beginning of a text that stands for an object. The text ends with the path of the file.
+const OBJECT_MARK: &str = "object of type ";
 
 /// The files that the patterns choose. `is_here` says whether the step finds some without them.
 pub fn choose(
@@ -36,6 +40,27 @@ pub fn choose(
         debug_assert!(chosen.len() >= before);
     }
     Ok(chosen.into_values().cloned().collect())
+}
+
+/// Leaves out the objects for which no value stands any more. Each object has a file of its own, so
+/// the last step of a chain or a loop would get those of all steps before.
+pub fn drop_replaced_objects(
+    there: &mut BTreeMap<Arc<str>, DataFile>,
+    scope: &Scope,
+    store: &Store,
+) -> Result<(), Problem> {
+    let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
+    let mut named = BTreeSet::new();
+    let mut note = |json: &str| {
+        let texts = json.split(OBJECT_MARK).skip(1).filter_map(|rest| rest.split('"').next());
+        named.extend(texts.map(file_name));
+    };
+    scope.each(&mut |_, value| note(value.spelled()));
+    for text in large::texts_for(scope) {
+        note(&store.text(text)?);
+    }
+    there.retain(|path, _| !is_object(path) || named.contains(&file_name(path)));
+    Ok(())
 }
 
 /// The files for which the code of the task may ask.

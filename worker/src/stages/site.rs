@@ -19,7 +19,7 @@ use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::problem::{Code, Problem};
 use tracing::warn;
 
-use crate::task::secrets::mask_value;
+use crate::task::secrets::{mask_path, mask_value};
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
 
@@ -221,7 +221,10 @@ impl Site {
             !self.is_in_place(start)
                 && put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
         };
-        let there = start.scope.files();
+        let mut there = start.scope.files();
+        if there.keys().any(|path| is_object(path)) {
+            get::drop_replaced_objects(&mut there, &start.scope, self.store()?)?;
+        }
         let objects = objects_of(&self.workspaces, start.fence);
         let aside = objects.join(data::ASKED);
         let got = get::choose(catalog, &there, &is_here)?.into_iter();
@@ -287,7 +290,7 @@ impl Site {
             let texts = values::store(self.store()?, &mut outcome.outputs)?;
             self.send(&texts, is_wanted)?;
             if let Some(masks) = &ended.masks {
-                files.iter_mut().for_each(|file| file.path = masks.text(&file.path).into());
+                files.iter_mut().for_each(|file| mask_path(masks, file));
                 left.iter_mut().for_each(|remark| mask_value(masks, remark));
             }
             add(outcome, &files, left)

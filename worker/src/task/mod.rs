@@ -1,6 +1,7 @@
 //! The interface of tasks: their environment, parameters and outputs.
 
 pub mod bad_output;
+mod dotenv;
 pub mod environment;
 pub mod exports;
 pub mod outputs;

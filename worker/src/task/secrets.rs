@@ -9,10 +9,11 @@ use dagmar_common::data;
 use dagmar_common::graph::{SecretPlace, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::value::Value;
-use dagmar_supervisor::masks::Masks;
+use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::Packed;
 use serde_json::Value as Json;
 
+use super::dotenv;
 use super::vault::{Vault, read_secrets, without_line_end};
 
 /// The folder of secrets that systemd gives to a service.
@@ -131,18 +132,33 @@ fn texts_in(json: &Json) -> Vec<String> {
     }
 }
 
-/// Masks secrets in what a task hands on, since that stands in the run log.
-pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) {
+/// Masks secrets in what a task hands on, since that stands in the run log. Returns a line for the
+/// output of the task about each value that later steps get changed.
+pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
+    let mut told = String::new();
     for output in outputs {
+        let before = output.clone();
         mask_value(masks, output);
         // The path of a file that is still to be stored leads to it.
         if data::put_by(&output.name).is_none() {
             // The word before a space says what the output is.
-            let start = output.name.find(' ').map_or(0, |space| space + 1);
-            let (kind, name) = output.name.split_at(start);
-            output.name = format!("{kind}{}", masks.text(name)).into();
+            let start = before.name.find(' ').map_or(0, |space| space + 1);
+            let (kind, name) = before.name.split_at(start);
+            let mut masked = masks.text(name);
+            // A secret with `=` that was written as a line is split into a name and a value.
+            let line = masks.text(&format!("{name}={}", before.value.bare()));
+            if !line.starts_with(&format!("{masked}=")) {
+                masked = String::from_utf8_lossy(MASK).into_owned();
+                output.value = Value::text(&masked);
+            }
+            output.name = format!("{kind}{masked}").into();
+        }
+        if *output != before && !data::is_for_log(&output.name) {
+            let name = &output.name;
+            told += &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
         }
     }
+    told
 }
 
 pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
@@ -153,14 +169,22 @@ pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
     }
 }
 
+pub fn mask_path(masks: &Masks, file: &mut data::DataFile) {
+    let masked = masks.text(&file.path);
+    if masked != *file.path {
+        tracing::warn!("the name of a file holds a secret; later steps get the file as `{masked}`");
+        file.path = masked.into();
+    }
+}
+
 enum Source<'a> {
     Environment {
         variables: &'a [(OsString, OsString)],
         prefix: &'a str,
         suffix: &'a str,
     },
-    /// A file as the pipeline names it, and its text if it could be read.
-    Dotenv(&'a str, Option<String>),
+    /// A file as the pipeline names it, and its values if it could be read.
+    Dotenv(&'a str, Option<dotenv::Values>),
     /// A folder with a file for each secret. The owner of this machine has filled it.
     Files(PathBuf),
     /// Such a folder that the pipeline names.
@@ -182,7 +206,9 @@ impl<'a> Source<'a> {
             }
             SecretSource::Dotenv { file } => {
                 let text = vault.read(&directory.join(file));
-                Source::Dotenv(file, text.and_then(|text| String::from_utf8(text).ok()))
+                let text = text.and_then(|text| String::from_utf8(text).ok());
+                let outside = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
+                Source::Dotenv(file, text.map(|text| dotenv::read(&text, &outside)))
             }
             SecretSource::Files { folder } if folder.is_empty() => {
                 Source::Files(folder_of_owner(variables))
@@ -205,7 +231,9 @@ impl<'a> Source<'a> {
                 let value = variable(variables, &format!("{prefix}{name}{suffix}"))?;
                 Some(value.as_bytes().to_vec())
             }
-            Source::Dotenv(_, text) => in_dotenv(text.as_ref()?, name).map(String::into_bytes),
+            Source::Dotenv(_, values) => {
+                values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
+            }
             Source::Files(folder) => read_secrets(&folder.join(name)).map(without_line_end),
             Source::NamedFiles(folder, vault) => {
                 vault.read(&folder.join(name)).map(without_line_end)
@@ -224,7 +252,10 @@ impl<'a> Source<'a> {
                 )
             }
             Source::Dotenv(path, None) => no_file(path),
-            Source::Dotenv(path, Some(_)) => format!("`{path}` has no line `{name}=…`"),
+            Source::Dotenv(path, Some(values)) => match values.get(name) {
+                Some(Err(mistake)) => format!("the value in `{path}` {mistake}"),
+                _ => format!("`{path}` has no line `{name}=…`"),
+            },
             Source::Files(folder) => format!("there is no file {}", folder.join(name).display()),
             Source::NamedFiles(folder, _) => {
                 format!("there is no file {} that steps can read", folder.join(name).display())
@@ -253,27 +284,6 @@ fn no_file(path: &str) -> String {
 fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a OsStr> {
     let found = variables.iter().rfind(|(known, _)| known == name);
     found.map(|(_, value)| value.as_os_str())
-}
-
-/// The value of the last line `NAME=value`. It may begin with `export` or `set`, and end with a
-/// comment; quotes keep spaces and `#`.
-fn in_dotenv(text: &str, name: &str) -> Option<String> {
-    let line = text.lines().rev().find_map(|line| {
-        let line = line.trim_start();
-        let line =
-            ["export ", "set "].iter().find_map(|word| line.strip_prefix(word)).unwrap_or(line);
-        let (found, value) = line.split_once('=')?;
-        (found.trim() == name).then_some(value.trim())
-    })?;
-    for quote in ['"', '\''] {
-        if let Some(rest) = line.strip_prefix(quote)
-            && let Some((value, _)) = rest.split_once(quote)
-        {
-            return Some(value.to_owned());
-        }
-    }
-    let value = line.split_once(" #").map_or(line, |(value, _)| value);
-    Some(value.trim_end().to_owned())
 }
 
 #[cfg(test)]

@@ -1,0 +1,96 @@
+//! Files with lines `NAME=value`, read as python-dotenv reads them.
+
+use std::collections::BTreeMap;
+
+/// The letters that stand for other characters behind a backslash, between double quotes.
+const ESCAPES: [(char, char); 7] = [
+    ('a', '\x07'),
+    ('b', '\x08'),
+    ('f', '\x0c'),
+    ('n', '\n'),
+    ('r', '\r'),
+    ('t', '\t'),
+    ('v', '\x0b'),
+];
+
+/// By name, each value or its mistake. A mistake shows no part of the value.
+pub type Values = BTreeMap<String, Result<String, &'static str>>;
+
+/// Reads all values; the last one of a name counts. `outside` looks up environment variables.
+pub fn read(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Values {
+    let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+    let (mut values, mut rest) = (Values::new(), text.as_str());
+    while !rest.is_empty() {
+        let (line, next) = first_line(rest);
+        let entry = line.split_once('=').filter(|_| !line.trim_start().starts_with('#'));
+        let Some((name, plain)) = entry else {
+            rest = next;
+            continue;
+        };
+        let written = rest[name.len() + 1..].trim_start_matches([' ', '\t']);
+        let quote = written.chars().next().filter(|first| ['"', '\''].contains(first));
+        let (value, behind) = match quote.map(|quote| quoted(&written[1..], quote)) {
+            None => (Ok(without_comment(plain).to_owned()), next),
+            Some(Some((value, behind))) => (Ok(value), behind),
+            Some(None) => (Err("begins with a quote and does not end with that quote"), next),
+        };
+        let known =
+            |name: &str| values.get(name).map_or_else(|| outside(name), |it| it.clone().ok());
+        let value = match quote {
+            Some('\'') => value,
+            _ => value.and_then(|value| expanded(&value, &known)),
+        };
+        let name = name.trim();
+        let bare = ["export ", "set "].iter().find_map(|word| name.strip_prefix(word));
+        values.insert(bare.unwrap_or(name).trim().to_owned(), value);
+        rest = behind;
+    }
+    values
+}
+
+fn first_line(text: &str) -> (&str, &str) {
+    text.split_once('\n').unwrap_or((text, ""))
+}
+
+fn without_comment(value: &str) -> &str {
+    let comment = [" #", "\t#"].iter().filter_map(|mark| value.trim_start().find(mark)).min();
+    comment.map_or(value, |at| &value.trim_start()[..at]).trim()
+}
+
+/// The value up to its closing quote, and the lines that follow.
+fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
+    let (mut value, mut left) = (String::new(), text.chars());
+    loop {
+        match left.next()? {
+            '\\' => {
+                let next = left.next()?;
+                match ESCAPES.iter().find(|(letter, _)| quote == '"' && *letter == next) {
+                    Some((_, meant)) => value.push(*meant),
+                    None if ['\\', '\'', quote].contains(&next) => value.push(next),
+                    None => value.extend(['\\', next]),
+                }
+            }
+            one if one == quote => break,
+            one => value.push(one),
+        }
+    }
+    let (end, rest) = first_line(left.as_str());
+    matches!(end.trim_start().chars().next(), None | Some('#')).then_some((value, rest))
+}
+
+/// Replaces `${NAME}` and `${NAME:-default}`.
+fn expanded(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<String, &'static str> {
+    let (mut value, mut rest) = (String::new(), text);
+    while let Some((before, inside)) = rest.split_once("${")
+        && let Some((inside, behind)) = inside.split_once('}')
+    {
+        let found = match inside.split_once(":-") {
+            Some((name, default)) => known(name).or_else(|| Some(default.to_owned())),
+            None => known(inside),
+        };
+        value += before;
+        value += &found.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
+        rest = behind;
+    }
+    Ok(value + rest)
+}
