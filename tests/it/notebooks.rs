@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value as Json, json};
 
+use crate::clients::{has, interpreter};
 use crate::python::check;
 use crate::room::Room;
 use crate::trace::skip;
@@ -32,7 +33,7 @@ fn a_notebook_runs_once() {
     }
     let room = Room::with(
         "
-parameters: {rows: 3}
+parameters: {rows: 3, lambda: 1}
 steps:
   count: {command_type: notebook, command: count.ipynb, returns: [double]}
   after: {command: 'echo $rows $double $told', needs: [count]}
@@ -89,4 +90,23 @@ fn a_broken_notebook_is_named_without_a_traceback() {
     check("{\"worksheets\": []}", "it has no 'cells'");
     check(&notebook(&[json!({"cell_type": "code"})]), "it has no 'source'");
     check("[]", "");
+}
+
+#[test]
+fn plots_stand_in_the_executed_notebook() {
+    let step = "{command_type: notebook, command: a.ipynb, notebook_output_path: out/a.ipynb}";
+    let room = Room::with(&format!("python: '{}'\nsteps: {{a: {step}}}\n", interpreter()));
+    if !has(&room, "IPython, matplotlib", "ipython and matplotlib") {
+        return;
+    }
+    let cells = [
+        cell("", "import matplotlib.pyplot as plt\nplt.plot([1, 2]); plt.show()"),
+        cell("", "%matplotlib inline\nplt.plot([2, 1])"),
+    ];
+    room.write("a.ipynb", &json!({"cells": cells, "nbformat_minor": 5}).to_string());
+    let run = room.dagmar(&["run"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    let executed = room.read("out/a.ipynb");
+    assert_eq!(executed.matches("\"image/png\"").count(), 2, "{executed}");
+    assert!(executed.contains("\"id\": \"injected-parameters"), "{executed}");
 }

@@ -6,8 +6,10 @@ executed notebook, and `TAG` that of cells that print parameters.
 
 import ast
 import base64
+import importlib.util
 import io
 import json
+import keyword
 import os
 import sys
 
@@ -46,7 +48,8 @@ class Notebook:
 
     def _publish(self, data, metadata=None, **_):
         if "text/plain" in data:
-            print(data["text/plain"])
+            # Only for the log of the step: the cell would have the text twice.
+            print(data["text/plain"], file=sys.__stdout__)
         self._add("display_data", data, metadata)
 
     def _add(self, kind, data, metadata, **more):
@@ -76,6 +79,7 @@ class Notebook:
 
     def write(self, path):
         """Writes the executed notebook, which a step beside this one never reads half."""
+        os.makedirs(os.path.dirname(path), exist_ok=True)
         new = f"{path}.{os.getpid()}"
         with open(new, "w", encoding="utf-8") as file:
             json.dump(self.content, file, indent=1, ensure_ascii=False)
@@ -102,36 +106,56 @@ def _read(path):
     raise _function.Refusal(f"`{path}` is no notebook: {why}")
 
 
-def _parameters_cell(values):
+def _parameters_cell(values, content):
     """A cell that sets parameters, as papermill and ploomber write it."""
     lines = "".join(f"{name} = {value!r}\n" for name, value in values.items())
     metadata = {"tags": ["injected-parameters"]}
-    return {"cell_type": "code", "metadata": metadata, "source": lines, "outputs": []}
+    cell = {"cell_type": "code", "metadata": metadata, "source": lines, "outputs": []}
+    # Format 4.5 demands an id, and earlier formats forbid it.
+    if content.get("nbformat_minor", 0) >= 5:
+        cell["id"] = f"injected-parameters-{len(content['cells'])}"
+    return {**cell, "execution_count": None}
 
 
 def _tags(cell):
     return cell.get("metadata", {}).get("tags", [])
 
 
-def execute(path, output, tag):
-    """Executes a notebook. Returns its variables, and the parameters that tagged cells print."""
-    from dagmar import _function, _objects, _parameters
+def _shell():
+    """The IPython of the user, in which plots become outputs of their cells, as in Jupyter."""
+    from dagmar import _function
 
     try:
         from IPython.core.interactiveshell import InteractiveShell
     except ImportError:
         text = "a notebook runs in IPython, which is missing here; install it with"
         raise _function.Refusal(f"{text} `{sys.executable} -m pip install ipython`") from None
-    shell = InteractiveShell.instance(colors="NoColor")
+
+    class Shell(InteractiveShell):
+        def enable_gui(self, gui=None):
+            """Does nothing: `%matplotlib` asks for it, and a step has no windows."""
+
+    if importlib.util.find_spec("matplotlib_inline"):
+        os.environ.setdefault("MPLBACKEND", "module://matplotlib_inline.backend_inline")
+    return Shell.instance(colors="NoColor")
+
+
+def execute(path, output, tag):
+    """Executes a notebook. Returns its variables, and the parameters that tagged cells print."""
+    from dagmar import _objects, _parameters
+
+    # A cell may change the directory.
+    output, shell = os.path.abspath(output), _shell()
     notebook = Notebook(path, shell)
-    given = {name: value for name, value in _parameters.GIVEN.all().items() if name.isidentifier()}
+    is_variable = lambda name: name.isidentifier() and not keyword.iskeyword(name)
+    given = {name: value for name, value in _parameters.GIVEN.all().items() if is_variable(name)}
     objects = {name: _objects.loaded(value) for name, value in given.items()}
     objects = {name: value for name, value in objects.items() if value is not given[name]}
     plain = {name: value for name, value in given.items() if name not in objects}
     cells = notebook.content["cells"]
     # Behind the cell with the defaults, so that these do not replace the parameters.
     tagged = [at for at, cell in enumerate(cells) if "parameters" in _tags(cell)]
-    cells.insert(tagged[0] + 1 if tagged else 0, _parameters_cell(plain))
+    cells.insert(tagged[0] + 1 if tagged else 0, _parameters_cell(plain, notebook.content))
     printed, succeeded = {}, True
     for cell in cells:
         if cell["cell_type"] != "code":
