@@ -13,7 +13,7 @@ fn any_object_goes_from_function_to_function() {
 steps:
   make: {command_type: python, command: m.make, returns: [{name: model, kind: object}, size]}
   use: {command_type: python, command: m.use, needs: [make]}
-  shell: {command: 'echo $model', needs: [use]}
+  shell: {command: 'echo ${model%/*}', needs: [use]}
 ",
     );
     let code = "import dagmar\nclass Model:\n    def __init__(self, n): self.n = n\n\
@@ -24,7 +24,7 @@ steps:
     let run = room.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     check(&room.dagmar(&["logs", "r/use"]), "Model 3 4");
-    check(&room.dagmar(&["logs", "r/shell"]), "object of type m.Model in model/object");
+    check(&room.dagmar(&["logs", "r/shell"]), "object of type m.Model in model");
 }
 
 /// Functions that hand on objects and files by the API, and items that must not see each other's.
@@ -125,4 +125,70 @@ steps:
     check(&room.dagmar(&["logs", "r/one.1.tell"]), "Model 20");
     check(&room.dagmar(&["logs", "r/tell"]), "Model 30");
     check(&room.dagmar(&["logs", "r/after"]), "3");
+}
+
+#[test]
+fn an_object_lives_as_long_as_a_value_stands_for_it() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::with(
+        "
+parameters: {l: [1, 2]}
+x-make: &make {command_type: python, command: m.make, returns: [{name: df, kind: object}]}
+steps:
+  a: {<<: *make, next: b}
+  b: {<<: *make, next: s}
+  s: {type: section, use: s, with: {old: $df}}
+  o: {type: map, iterate_on: l, iterate_as: x, branch: {steps: {
+    i: {type: map, iterate_on: l, iterate_as: y, branch: {steps: {m: *make}}}}}}
+  all: {needs: [o], command_type: python, command: m.tell}
+sections:
+  s: {steps: {c: *make, tell: {needs: [c], command_type: python, command: m.tell}}}
+",
+    );
+    let code = "import os\ndef make(): return {os.environ['DAGMAR_STEP']}\n\
+                def tell(df, old=None):\n    \
+                print(old, df, len(os.listdir(os.environ['DAGMAR_OBJECTS'] + '/df')))\n";
+    room.write("m.py", code);
+    let run = room.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    check(&room.dagmar(&["logs", "r/s.dag.tell"]), "{'b'} {'s.dag.c'} 2");
+    let all = "None [[{'o.0.i.0.m'}, {'o.0.i.1.m'}], [{'o.1.i.0.m'}, {'o.1.i.1.m'}]] 4";
+    check(&room.dagmar(&["logs", "r/all"]), all);
+    let record = room.record("r").expect("the run has ended");
+    let files = record["steps"]["b"]["data_catalog"].as_array().expect("it is a list");
+    assert_eq!(files.iter().filter(|file| file["stage"] == "put").count(), 1, "{files:?}");
+}
+
+const FOLDER_OF_ITEM: &str = "
+import os, pathlib, magnus
+
+def put(x):
+    os.makedirs('d/e', exist_ok=True)
+    pathlib.Path('d/e/x').write_text(str(x))
+    magnus.put_in_catalog('d')
+
+def get(x):
+    assert magnus.get_from_catalog('d', 'to') == 'to/d'
+    assert pathlib.Path('to/d/e/x').read_text() == str(x)
+";
+
+#[test]
+fn items_that_ask_for_one_folder_take_turns() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::with(
+        "
+import_as: magnus
+parameters: {l: [1, 2]}
+steps:
+  m: {type: map, iterate_on: l, iterate_as: x, branch: {steps: {
+    a: {command_type: python, command: m.put, next: b}, b: {command_type: python, command: m.get}}}}
+",
+    );
+    room.write("m.py", FOLDER_OF_ITEM);
+    let run = room.dagmar(&["run"]);
+    assert!(run.code == Some(0) && run.err.contains("run one at a time"), "{}", run.err);
 }

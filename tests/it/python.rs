@@ -3,6 +3,7 @@
 use std::fs;
 use std::process::Command;
 
+use crate::clients::{has, interpreter};
 use crate::room::{Room, Said};
 use crate::trace::skip;
 
@@ -347,4 +348,42 @@ steps:
     check(&room.dagmar(&["logs", "r/b"]), r#"42 {"x": 1.50} same none none"#);
     let record = room.record("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
+}
+
+const CASTS: &str = "
+from __future__ import annotations
+import dataclasses, datetime, os, dagmar, numpy, numpy.typing
+
+@dataclasses.dataclass
+class Row:
+    n: int | None
+    text: str = None
+
+def a(ids: numpy.ndarray, row: Row, day: datetime.date | None, text: str = None):
+    exact = dagmar.get_parameter('ids', numpy.typing.NDArray[numpy.float32])
+    print(ids, exact.dtype, row, day.year, text, os.environ['PWD'] == os.getcwd())
+    dagmar.track_this(worst=float('inf'))
+    return numpy.float32('nan'), {numpy.int64(1): 2}
+
+def b(loss: float, counts):
+    print(loss, counts)
+";
+
+#[test]
+fn arrays_nulls_and_odd_numbers_keep_their_meaning() {
+    let steps = "
+parameters: {ids: [1, 2], row: {n: '3', text: null}, day: '2024-01-02', text: null}
+steps:
+  a: {command_type: python, command: m.a, returns: [{name: loss, kind: metric}, counts], next: b}
+  b: {command_type: python, command: m.b}
+";
+    let room = Room::with(&format!("python: '{}'{steps}", interpreter()));
+    if !has(&room, "numpy", "numpy") {
+        return;
+    }
+    room.write("m.py", CASTS);
+    let run = room.dagmar(&["run", "--isolated", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    check(&room.dagmar(&["logs", "r/a"]), "[1 2] float32 Row(n=3, text=None) 2024 None True");
+    check(&room.dagmar(&["logs", "r/b"]), "nan {'1': 2}");
 }

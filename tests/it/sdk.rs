@@ -430,3 +430,41 @@ fn progress_reaches_a_replaced_stderr() {
     let said = python(&room, &["-c", program]);
     assert_eq!((&*said.out, &*said.err), ("True\n", ""));
 }
+
+const LATEST: &str = "
+from dagmar import *
+
+class Base:
+    @classmethod
+    def name(cls): return cls.__name__
+
+class Derived(Base): pass
+
+if __name__ == '__main__':
+    first = PythonTask('first', Derived.name, returns=['name'])
+    old = ShellTask('old', 'test -e go && echo old >f', catalog=Catalog(put=['f']))
+    new = ShellTask('new', 'echo new >f', catalog=Catalog(put=['f']))
+    first >> old >> new
+    try:
+        Pipeline([new, old, first]).run()
+    except RunFailed as failed:
+        run = failed.run
+    open('go', 'w').close()
+    run.retry()
+    print(run.status, run['name'], run.files['f'].read_text().strip())
+    for _ in range(2):
+        start_interactive_session()
+        print(get_parameters(), put_object({1}, 'one') or get_object('one'))
+        end_interactive_session()
+";
+
+#[test]
+fn runs_and_sessions_tell_their_latest_state() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::new();
+    room.write("p.py", LATEST);
+    let said = python(&room, &["p.py"]);
+    assert_eq!(said.out, "SUCCESS Derived new\n{} {1}\n{} {1}\n", "{}", said.err);
+}

@@ -161,23 +161,43 @@ const DRAWING: &str = "
 import random
 import numpy.random
 import steps
+import theirs
 
 def look():
     return steps.is_fork()
 
 def draw(some=numpy.zeros(2)):
-    return [random.random(), numpy.random.random(), numpy.random.normal()], steps.is_fork()
+    assert theirs.fixed.random() == random.Random(1).random()
+    own = [theirs.plain.random(), theirs.fast.random()]
+    return [random.random(), numpy.random.random(), numpy.random.normal(), *own], steps.is_fork()
 
 def compare(numbers, forked):
     all_of_them = [one for several in numbers for one in several]
-    assert all(forked) and len(set(all_of_them)) == 9, (numbers, forked)
+    assert all(forked) and len(set(all_of_them)) == 15, (numbers, forked)
+";
+
+/// A package with generators of its own, which reads a variable when it is imported.
+const THEIRS: &str = "
+import os, random, numpy.random
+plain, fixed, fast = random.Random(), random.Random(1), numpy.random.default_rng()
+MODE = os.environ.get('MODE')
+";
+
+const SETS_EARLY: &str = "
+import os
+os.environ['MODE'] = os.environ.get('MODE', '') + 'early'
+import theirs
+
+def check():
+    assert theirs.MODE == 'early', theirs.MODE
 ";
 
 #[test]
-fn forks_draw_random_numbers_of_their_own() {
+fn forks_have_random_numbers_and_variables_of_their_own() {
     let room = Room::with(&format!(
         "
 python: '{}'
+env: {{PYTHONPATH: site-packages}}
 parameters: {{items: [a, b, c]}}
 steps:
   first:
@@ -194,6 +214,7 @@ steps:
       steps:
         draw: {{command_type: python, command: m.draw, returns: [numbers, forked]}}
   compare: {{needs: [each], command_type: python, command: m.compare}}
+  early: {{needs: [first], command_type: python, command: early.check}}
 ",
         interpreter()
     ));
@@ -202,6 +223,9 @@ steps:
     }
     room.write("steps.py", FUNCTIONS);
     room.write("m.py", DRAWING);
+    room.write("early.py", SETS_EARLY);
+    std::fs::create_dir(room.path("site-packages")).expect("it can be made");
+    room.write("site-packages/theirs.py", THEIRS);
     let ran = room.dagmar(&["run"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
 }

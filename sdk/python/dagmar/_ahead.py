@@ -3,16 +3,22 @@
 import os
 import sys
 
+_INSTALLED = ("site-packages", "dist-packages")
+
 
 def folders():
     """The folders on the search path that hold Python itself and installed packages."""
     library = os.path.dirname(os.__file__)
-    installed = ("site-packages", "dist-packages")
     return [
         path
         for path in sys.path
-        if path.startswith(library) or os.path.basename(path) in installed
+        if path.startswith(library) or os.path.basename(path) in _INSTALLED
     ]
+
+
+def is_installed(file):
+    """Whether a file belongs to an installed package."""
+    return any(folder in _INSTALLED for folder in file.split(os.sep))
 
 
 def note(file):

@@ -79,13 +79,13 @@ def get_from_catalog(name: str, destination_folder: str = "") -> Any:
             f"there is no file {name!r}; an earlier step has to put it into the catalog, and this"
             f" one to get it: `catalog: {{get: [{name!r}]}}`"
         )
-    return found if _files.is_pattern(name) else found[0]
+    return found if _files.is_pattern(name) else _files.place_of(name, destination_folder)
 
 
 def put_object(data: Any, name: str) -> None:
     """Hands on an object under a name, also one that JSON cannot hold."""
     text = _objects.save(name, data)
-    _records.append([_objects.put(name)])
+    _records.append([_objects.put(text)])
     set_parameter(**{name: text})
 
 
@@ -114,7 +114,7 @@ def start_interactive_session(
 
     folder = tempfile.mkdtemp(prefix="dagmar-")
     with open(os.path.join(folder, "parameters"), "w", encoding="utf-8") as file:
-        json.dump(given, file)
+        json.dump(_records.jsonable("parameters", given), file)
     _SESSION.update(
         DAGMAR_RUN=run_id or "interactive",
         DAGMAR_TAG=tag,
@@ -123,8 +123,7 @@ def start_interactive_session(
         DAGMAR_OBJECTS=os.path.join(folder, "objects"),
     )
     os.environ.update(_SESSION)
-    _parameters.GIVEN.__init__()
-    _objects.look_again()
+    _parameters.forget()
 
 
 def end_interactive_session() -> None:
@@ -133,6 +132,7 @@ def end_interactive_session() -> None:
         import shutil
 
         shutil.rmtree(os.path.dirname(_SESSION["DAGMAR_OUTPUT"]), ignore_errors=True)
+        _parameters.forget()
     for name in _SESSION:
         os.environ.pop(name, None)
     _SESSION.clear()

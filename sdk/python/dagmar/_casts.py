@@ -2,9 +2,11 @@
 
 import collections.abc
 import json
+import sys
 import types
 import typing
 
+from dagmar import _hints
 from dagmar._records import is_model
 
 _LISTS = (
@@ -30,6 +32,8 @@ def cast(value, hint, written=None):
     `written` returns the same value with each number as its text, so that a `str` gets `1.10` as it
     was written.
     """
+    if type(value) is hint and hint in (bool, int, float, str):
+        return value
     if hint is typing.Any or isinstance(hint, (str, typing.TypeVar)):
         return value
     if hint is None or hint is type(None):
@@ -37,11 +41,29 @@ def cast(value, hint, written=None):
     if hasattr(hint, "__supertype__"):
         return cast(value, hint.__supertype__, written)
     origin = typing.get_origin(hint)
+    if _is_array(origin or hint):
+        return _array(value, hint)
     if origin is not None:
         return _cast_generic(value, hint, origin, typing.get_args(hint), written)
     if not isinstance(hint, type):
         return value
     return _cast_class(value, hint, written)
+
+
+def _is_array(kind):
+    """Whether a type is numpy's `ndarray`, or an alias of it such as `NDArray`."""
+    kind = typing.get_origin(kind.__value__) if hasattr(kind, "__value__") else kind
+    return kind is getattr(sys.modules.get("numpy"), "ndarray", _is_array)
+
+
+def _array(value, hint):
+    """An array with these elements. The class itself would take a list for a shape."""
+    numpy = sys.modules["numpy"]
+    if value is None or isinstance(value, (str, dict)):
+        raise Mismatch("is not a list")
+    while typing.get_args(hint):
+        hint = typing.get_args(hint)[-1]
+    return numpy.array(value, dtype=hint if hint in numpy.sctypeDict.values() else None)
 
 
 def _same(value, wanted, name):
@@ -133,8 +155,6 @@ def _cast_class(value, kind, written):
 
 
 def _cast_scalar(value, kind, written):
-    if type(value) is kind:
-        return value
     if kind is str:
         if value is None or isinstance(value, (bool, list, dict)):
             return json.dumps(value, ensure_ascii=False)
@@ -180,7 +200,12 @@ def _record(value, kind, written):
         value = dict(zip(names, value))
         written = None
     _want(value, dict, "an object")
-    hints, part = typing.get_type_hints(kind), _part(written)
+    hints, part = _hints.of_fields(kind), _part(written)
+    fields = getattr(kind, "__dataclass_fields__", {})
+    defaults = {name: field.default for name, field in fields.items()}
+    for name, default in getattr(kind, "_field_defaults", defaults).items():
+        if default is None and value.get(name) is None:
+            hints[name] = typing.Any
     known = {
         name: cast(value[name], hints.get(name, typing.Any), part(name))
         for name in names

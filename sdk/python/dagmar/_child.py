@@ -4,6 +4,7 @@ import atexit
 import gc
 import itertools
 import os
+import posix
 import signal
 import sys
 import threading
@@ -48,11 +49,11 @@ def entries(texts):
 class Changes:
     """What a program that started Python, such as a shim, has changed in its environment."""
 
-    def __init__(self, given):
+    def __init__(self, given, directory):
         now = dict(os.environb)
         self._removed = [name for name in given if name not in now]
         self._set = {name: value for name, value in now.items() if given.get(name) != value}
-        self._directory = os.getcwd()
+        self.directory = directory
         self._address = _address_of_fence()
         self.show(b"")
 
@@ -61,18 +62,20 @@ class Changes:
         variables beside those that this process has."""
         for name, value in environment.items():
             if name not in self._set and name not in self._removed:
-                os.environb[name] = value
+                # As `os.environb[name] = value`, without four calls of functions in Python.
+                posix.putenv(name, value)
+                _parameters.ENVIRONMENT[name] = value
         if b"TZ" in environment:
             time.tzset()
-        if directory != self._directory:
+        if directory != self.directory:
             self._move(directory)
 
     def _move(self, directory):
-        here = os.fsencode(self._directory)
+        here = os.fsencode(self.directory)
         for name, value in self._set.items():
             if value == here:
                 os.environb[name] = os.fsencode(directory)
-        here = self._directory + os.sep
+        here = self.directory + os.sep
         sys.path[:] = [
             os.path.join(directory, path[len(here) :]) if path.startswith(here) else path
             for path in sys.path
@@ -102,12 +105,12 @@ def become(importance):
     return before
 
 
-def main(files, importance, changes, ahead):
+def main(files, importance, changes, ahead, watch):
     """Runs the step that these files belong to: its two streams, a socket with its orders, and the
     lock that it holds."""
     try:
         become(importance)
-        words = _begin(files, changes)
+        _, words = watch.start = _begin(files, changes)
         _renew(ahead)
     except BaseException:
         # Nobody has heard of this process. The step starts by itself, and tells what is wrong.
@@ -118,7 +121,8 @@ def main(files, importance, changes, ahead):
 
 
 def _begin(files, changes):
-    """Takes the place of a process that was started for the step. Returns its command line."""
+    """Takes the place of a process that was started for the step. Returns its directory and its
+    command line."""
     os.setpgid(0, 0)
     stdout, stderr, orders, *lock = files
     os.dup2(stdout, 1)
@@ -136,7 +140,7 @@ def _begin(files, changes):
     _piece(orders)
     for file in files:
         os.close(file)
-    return words
+    return directory, words
 
 
 def _renew(ahead):

@@ -50,17 +50,25 @@ def get(name, folder):
     return places
 
 
+def place_of(name, folder):
+    """The path to which `get` brings a file or a folder."""
+    name = os.path.normpath(name)
+    return os.path.join(folder, os.path.basename(name)) if folder else name
+
+
 def is_pattern(name):
     """Whether a name can mean several files."""
     return _WILDCARD.search(name) is not None
 
 
 def _find(root, name):
-    """The files below a folder that a name or a pattern means."""
+    """The files below a folder that a pattern or the name of a file or a folder means."""
     if os.path.isfile(os.path.join(root, name)):
         return [name]
-    if os.path.isabs(name) or name.startswith(os.pardir) or not is_pattern(name):
+    if os.path.isabs(name) or name.startswith(os.pardir):
         return []
+    if not is_pattern(name):
+        name = os.path.join(name, "**", "*")
     from pathlib import Path
 
     found = (path for path in Path(root).glob(name) if path.is_file())

@@ -7,7 +7,7 @@ import re
 import sys
 import typing
 
-from dagmar import _ahead, _casts, _metrics, _objects, _parameters, _places, _records
+from dagmar import _ahead, _casts, _hints, _metrics, _objects, _parameters, _places, _records
 
 _HERE = os.path.dirname(os.path.abspath(__file__))
 _REDUCE = os.path.join(_HERE, "_reduce.py")
@@ -20,6 +20,9 @@ _LAMBDA = re.compile(r"lambda\b")
 
 #: The flag in the code of a function that takes keywords of any name.
 _TAKES_REST = 0x08
+
+#: Stands for the default of an argument that has none.
+_REQUIRED = object()
 
 #: The modules of the user that are being imported.
 IMPORTING = []
@@ -55,8 +58,8 @@ def main_of_reducer():
 
         reduced = _reduce.reduce(target, [name for name, _ in returns])
         for name, (value, is_object) in reduced.items():
-            lines = [_objects.put(name)] if is_object else []
             kept = _kept(name, "object" if is_object else "json", value, target)
+            lines = [_objects.put(kept)] if is_object else []
             _records.append([*lines, _record("return", name, kept, target)])
 
     _run(work)
@@ -132,6 +135,9 @@ def _use_project():
     beside = [os.path.abspath(beside)] if beside else []
     # Ours comes last, so that none of its names hides one of the user's.
     sys.path[:] = [os.getcwd(), *beside, *others, ours]
+    # A shell does the same for its commands.
+    if os.environ.get("PWD") != sys.path[0]:
+        os.environ["PWD"] = sys.path[0]
 
 
 def _users_part(trace):
@@ -232,14 +238,15 @@ def arguments(function, target):
     in_order, by_name, rest, named, missing = [], {}, None, [], []
     if takes_rest:
         rest = by_name
-    for name, is_in_order, is_optional in taken:
+    for name, is_in_order, default in taken:
         hint = hints.get(name, typing.Any)
         if hint is namespace:
             by_name[name] = namespace()
             rest = vars(by_name[name])
         elif given.has(name):
-            named.append((name, hint, is_in_order))
-        elif not is_optional:
+            takes_null = default is None and given.get(name) is None
+            named.append((name, typing.Any if takes_null else hint, is_in_order))
+        elif default is _REQUIRED:
             missing.append(name)
     if missing:
         raise Refusal(_missing(missing, target))
@@ -257,20 +264,18 @@ def arguments(function, target):
 
 
 def _taken(function):
-    """The names that a function takes, each with whether it has no keyword and whether it can be
-    missing; whether the function takes all others, too; and its annotations."""
+    """The names that a function takes, each with whether it has no keyword and with its default;
+    whether the function takes all others, too; and its annotations."""
     is_plain = type(function) is type(_taken) and not hasattr(function, "__wrapped__")
     if is_plain and not hasattr(function, "__signature__"):
         # `inspect` tells the same, but runs so much code that a fork copies seventy pages for it.
         code = function.__code__
         in_order, first = code.co_posonlyargcount, code.co_argcount
-        optional = {
-            *code.co_varnames[first - len(function.__defaults__ or ()) : first],
-            *(function.__kwdefaults__ or ()),
-        }
         names = code.co_varnames[: first + code.co_kwonlyargcount]
-        taken = [(name, at < in_order, name in optional) for at, name in enumerate(names)]
-        return taken, bool(code.co_flags & _TAKES_REST), _hints(function)
+        last = function.__defaults__ or ()
+        defaults = dict(zip(names[first - len(last) :], last), **(function.__kwdefaults__ or {}))
+        taken = [(one, at < in_order, defaults.get(one, _REQUIRED)) for at, one in enumerate(names)]
+        return taken, bool(code.co_flags & _TAKES_REST), _hints.of_function(function)
     import inspect
 
     try:
@@ -283,40 +288,12 @@ def _taken(function):
     single = [argument for argument in arguments if argument.kind not in several]
     is_known = lambda argument: argument.annotation is not argument.empty
     hints = {argument.name: argument.annotation for argument in single if is_known(argument)}
+    default = lambda one: _REQUIRED if one.default is one.empty else one.default
     return (
-        [
-            (one.name, one.kind is one.POSITIONAL_ONLY, one.default is not one.empty)
-            for one in single
-        ],
+        [(one.name, one.kind is one.POSITIONAL_ONLY, default(one)) for one in single],
         inspect.Parameter.VAR_KEYWORD in kinds,
-        {**hints, **_hints(function)},
+        {**hints, **_hints.of_function(function)},
     )
-
-
-def _hints(function):
-    """The annotations as types, also where a module writes them as text."""
-    function = function.__init__ if isinstance(function, type) else function
-    written = getattr(function, "__annotations__", None) or {}
-    defaults = [
-        *(getattr(function, "__defaults__", None) or ()),
-        *(getattr(function, "__kwdefaults__", None) or {}).values(),
-    ]
-    # Before Python 3.11 the default `None` makes an annotation optional.
-    is_plain = not any(one is None for one in defaults)
-    if is_plain and all(hint is None or type(hint) is type for hint in written.values()):
-        return written
-    try:
-        return typing.get_type_hints(function)
-    except Exception:
-        # A name that only a type checker imports: that annotation casts nothing, others do.
-        hints = {}
-    for name, hint in written.items():
-        try:
-            one = type("one", (), {"__annotations__": {name: hint}, "__module__": ""})
-            hints.update(typing.get_type_hints(one, getattr(function, "__globals__", {})))
-        except Exception:
-            hints[name] = typing.Any
-    return hints
 
 
 def _argument(name, hint, target):
@@ -413,7 +390,6 @@ def results(value, returns, target):
             f"`{target}` returned {many}, and `returns` declares {len(returns)}: {names}. A tuple"
             " is several values; return a list to hand it on as one"
         )
-    _metrics.track(0, {name: one for (name, kind), one in zip(returns, values) if kind == "metric"})
     return [
         _record("return", name, _kept(name, kind, one, target), target)
         for (name, kind), one in zip(returns, values)
@@ -436,9 +412,15 @@ def _undeclared(value, target):
 
 
 def _kept(name, kind, value, target):
-    """The value of a parameter; for an object the text that stands for it."""
+    """The value of a parameter; for an object the text that stands for it. Tracks a metric."""
     try:
-        return _objects.save(name, value) if kind == "object" else value
+        if kind == "object":
+            value = _objects.save(name, value)
+            _objects.drop_earlier(name)
+        elif kind == "metric":
+            value = _records.jsonable(name, value, is_metric=True)
+            _metrics.track(0, {name: value})
+        return value
     except ValueError as error:
         raise Refusal(f"`{target}` returned what cannot be handed on: {error}") from None
 

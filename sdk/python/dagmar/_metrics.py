@@ -19,7 +19,8 @@ def track(step, values):
     if not _TRACKED:
         atexit.register(write)
     for name, value in values.items():
-        _TRACKED.setdefault(name.lower(), {})[int(step)] = _records.jsonable(name, value)
+        value = _records.jsonable(name, value, is_metric=True)
+        _TRACKED.setdefault(name.lower(), {})[int(step)] = value
 
 
 def track_variables():

@@ -5,15 +5,24 @@ import pickle
 
 from dagmar import _records
 
+try:
+    # `hashlib` loads OpenSSL, which takes longer than a whole warm step.
+    from _blake2 import blake2b
+except ImportError:
+    from hashlib import blake2b
 
 #: The folder for a program that runs outside of a step.
 _OUTSIDE = os.path.abspath(os.path.join(".dagmar", "objects"))
 _MARK = "object of type "
 
+#: The files that this process has written.
+_SAVED = set()
+
 
 def where():
     """The worker hands on the files in this folder. Each parameter has a folder of its own in it,
-    and each item of a map a file, since a list of all of them reaches the steps after the map."""
+    where files are named by their content: earlier objects live on in lists and under other names.
+    """
     return os.path.normpath(os.environ.get("DAGMAR_OBJECTS", _OUTSIDE))
 
 
@@ -21,7 +30,8 @@ def save(name, value):
     """Writes an object to its file, and returns the text that stands for it as a parameter."""
     kind = type(value)
     text = _dumped(name, value)
-    folder, path = where(), _file_of(name)
+    folder, path = where(), os.path.join(name, blake2b(text, digest_size=12).hexdigest())
+    _SAVED.add(path)
     os.makedirs(os.path.join(folder, name), exist_ok=True)
     new = os.path.join(folder, f".new-{os.getpid()}")
     with open(new, "wb") as file:
@@ -31,14 +41,16 @@ def save(name, value):
     return f"{_MARK}{kind.__module__}.{kind.__qualname__} in {path}"
 
 
-def _file_of(name):
-    """The file in which this step writes the object `name`."""
-    return os.path.join(name, os.environ.get("DAGMAR_ITEM", "object"))
+def drop_earlier(name):
+    """Removes the objects that this step got as `name`, or the step would hand them on again."""
+    for file in os.listdir(os.path.join(where(), name)):
+        if os.path.join(name, file) not in _SAVED:
+            os.remove(os.path.join(where(), name, file))
 
 
-def put(name):
-    """A record that hands on an object which the step does not declare."""
-    return _records.record("put", "file", f".dagmar/objects/{_file_of(name)}")
+def put(text):
+    """A record that hands on the object behind a text, which the step does not declare."""
+    return _records.record("put", "file", f".dagmar/objects/{text.partition(' in ')[2]}")
 
 
 def _dumped(name, value):
@@ -56,10 +68,11 @@ def _dumped(name, value):
 
 
 def loaded(value):
-    """The object that a parameter stands for, or a list of those of all items of a map; any other
+    """The object that a parameter stands for, or lists of those of all items of maps; any other
     value as it is."""
-    if isinstance(value, list) and value and _is_object(value[0]):
-        return [loaded(one) for one in value]
+    if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)):
+        items = [loaded(one) for one in value]
+        return value if all(new is old for new, old in zip(items, value)) else items
     if not _is_object(value):
         return value
     folder = where()

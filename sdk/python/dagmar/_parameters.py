@@ -8,6 +8,9 @@ import re
 PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
 _PREFIXES = tuple(map(os.fsencode, PREFIXES))
 
+#: The dictionary behind `os.environb`, which costs a fork fewer pages than the class around it.
+ENVIRONMENT = getattr(os.environb, "_data", os.environb)
+
 
 class Parameters:
     """The values that a step was given."""
@@ -44,8 +47,8 @@ class Parameters:
             if variable not in self._texts:
                 text = "{}"
                 if path:
-                    with open(path, encoding="utf-8") as file:
-                        text = file.read()
+                    with open(path, "rb", buffering=0) as file:
+                        text = file.read().decode()
                 self._texts[variable] = text
             how = {"parse_float": str, "parse_int": str} if keeps_numbers else {}
             self._parsed[key] = json.loads(self._texts[variable], **how)
@@ -59,7 +62,7 @@ def variables(prefixes=PREFIXES):
     """The environment variables with these prefixes; usually those that hold parameters."""
     wanted = tuple(map(os.fsencode, prefixes))
     # As bytes, since most variables are of no interest, and decoding all of them takes longer.
-    names = [os.fsdecode(name) for name in os.environb if name.startswith(wanted)]
+    names = [os.fsdecode(name) for name in ENVIRONMENT if name.startswith(wanted)]
     return {name: os.environ[name] for name in names}
 
 
@@ -84,6 +87,15 @@ def remember(values):
             os.environ[name] = value if isinstance(value, str) else text
         for prefix in PREFIXES:
             os.environ[prefix + name] = _KNOWN[prefix + name] = text
+
+
+def forget():
+    """Forgets all that this process has read and handed on, as at the end of a step."""
+    GIVEN.__init__()
+    for variable in [prefix + name for name in _WRITTEN for prefix in PREFIXES]:
+        os.environ.pop(variable, None)
+        _KNOWN.pop(variable, None)
+    _WRITTEN.clear()
 
 
 def changed():

@@ -8,6 +8,7 @@ fork that has ended.
 The parent never sees parameters or secrets: each fork gets them over a socket of its own.
 """
 
+import contextlib
 import gc
 import importlib
 import os
@@ -15,7 +16,7 @@ import socket
 import sys
 import threading
 
-from dagmar import _ahead, _child, _thrift
+from dagmar import _ahead, _anew, _child, _seeds, _thrift
 
 #: The socket's number.
 _CONTROL = 3
@@ -36,11 +37,14 @@ _SPACE = socket.CMSG_SPACE(16)
 _UNHARMED = ("jemalloc_bg_thd",)
 
 
-def main(first):
+def main(first, directory):
     """Imports ahead and serves. In each fork it goes on as the step, and never returns."""
     control = socket.socket(fileno=_CONTROL)
     try:
-        changes = _child.Changes(_child.entries(_child.receive(_CONTROL)))
+        changes = _child.Changes(_child.entries(_child.receive(_CONTROL)), directory)
+        if not sys.argv[2]:
+            # Without a project, the directory is the copy for one step, and does not last.
+            os.chdir(os.path.dirname(os.path.dirname(__file__)))
         modules, printed = _import_ahead(*sys.argv[1:])
         obstacle = f"an import prints {printed!r}" if printed else _obstacle()
         # Where memory is short, this process goes first: its forks do not need it.
@@ -51,7 +55,8 @@ def main(first):
     if obstacle:
         os._exit(0)
     ahead = {name.partition(".")[0] for name in modules - first}
-    _serve(control, changes, lambda files: _child.main(files, importance, changes, ahead))
+    watch = _anew.Watch({name.partition(".")[0] for name in set(sys.modules) - first})
+    _serve(control, changes, lambda files: _child.main(files, importance, changes, ahead, watch))
 
 
 def _import_ahead(file, project, *named):
@@ -68,12 +73,14 @@ def _import_ahead(file, project, *named):
     whole = sys.path[:]
     # Without other folders, so that nothing of the project is loaded.
     sys.path[:] = [*_ahead.folders(), whole[0]]
-    for name in names:
-        _import(name)
-    modules = set(sys.modules)
-    sys.path[:] = [project, *whole] if project else whole
-    for name in named:
-        _import(name)
+    # Once `random` is imported, each fork pays for a new seed.
+    with _seeds.watched() if named or "random" in names else contextlib.nullcontext():
+        for name in names:
+            _import(name)
+        modules = set(sys.modules)
+        sys.path[:] = [project, *whole] if project else whole
+        for name in named:
+            _import(name)
     sys.path[:] = whole
     sys.stdout.flush()
     sys.stderr.flush()
@@ -128,7 +135,7 @@ def _serve(control, changes, begin):
     """Answers requests. In each fork it calls `begin`, which never returns: what this process has
     on its stack would be written to, and so copied, if it was given up."""
     places = _places()
-    state, forks, reseed = _state(places), 0, _thrift.prepare(changes)
+    state, forks, renewals = _state(places), 0, _thrift.prepare(changes)
     control.settimeout(_IDLE_SECONDS)
     gc.collect()
     while True:
@@ -146,7 +153,8 @@ def _serve(control, changes, begin):
             forks -= 1
             continue
         files = memoryview(rights[0][2]).cast("i").tolist()
-        reseed()
+        for renew in renewals:
+            renew()
         gc.freeze()
         try:
             if os.fork() == 0:

@@ -77,6 +77,11 @@ def of_function(function: Any) -> str:
 def _path_of(function: Any) -> str:
     name = getattr(function, "__qualname__", None)
     module = sys.modules.get(getattr(function, "__module__", None) or "")
+    owner = getattr(function, "__self__", None)
+    if name and isinstance(owner, type):
+        # The name of an inherited method is that in the base class.
+        name = f"{owner.__qualname__}.{function.__name__}"
+        module = sys.modules.get(owner.__module__)
     if name is None or module is None:
         raise PipelineError(
             f"{function!r} is no function with a name, so no other process can import it"

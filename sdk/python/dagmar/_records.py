@@ -9,10 +9,14 @@ import os
 #: A character that no name of a parameter can have, in front of each line that holds JSON.
 MARK = "\x1e"
 
+_SCALARS = (str, int, bool, type(None))
+_INFINITY = float("inf")
+_ENCODER = json.JSONEncoder(ensure_ascii=False)
+
 
 def record(way, name, value):
     """A line for a value of plain JSON types."""
-    return f"{MARK}{way} {name}={json.dumps(value, ensure_ascii=False)}\n"
+    return f"{MARK}{way} {name}={_ENCODER.encode(value)}\n"
 
 
 def append(records):
@@ -29,13 +33,39 @@ def append(records):
         os.close(file)
 
 
-def jsonable(name, value):
-    """Returns `value` as plain JSON types; `name` is for the message if that is impossible."""
+def jsonable(name, value, is_metric=False):
+    """Returns `value` as plain JSON types; `name` is for the message if that is impossible. In a
+    metric, numbers that JSON lacks become texts: one bad epoch must not end a training."""
     try:
-        return json.loads(json.dumps(value, default=_simpler, allow_nan=False))
+        return _plain(value, is_metric)
     except (TypeError, ValueError, RecursionError) as error:
         kind = type(value).__name__
         raise ValueError(f"`{name}` of type {kind} cannot be written as JSON: {error}") from None
+
+
+def _plain(value, is_metric):
+    if type(value) in _SCALARS:
+        return value
+    if isinstance(value, float):
+        if -_INFINITY < value < _INFINITY:
+            return float(value)
+        if is_metric:
+            return json.dumps(value)
+        raise ValueError(f"JSON has no {value}; write None instead, or declare `kind: object`")
+    if isinstance(value, (list, tuple)):
+        return [one if type(one) in _SCALARS else _plain(one, is_metric) for one in value]
+    if isinstance(value, dict):
+        return {_key(key): _plain(one, is_metric) for key, one in value.items()}
+    if isinstance(value, (str, int)):
+        return json.loads(json.dumps(value))
+    return _plain(_simpler(value), is_metric)
+
+
+def _key(key):
+    plain = _plain(key, False)
+    if isinstance(plain, (list, dict)):
+        raise TypeError(f"{type(key).__name__} is no type for keys of JSON")
+    return plain if type(plain) is str else json.dumps(plain)
 
 
 def _simpler(value):

@@ -150,6 +150,7 @@ class Run:
         self._ask("cancel", self.id)
 
     def _followed(self, *words: str) -> Run:
+        self._log = None
         code, log = _program.follow([*words, "--output", "json", *self._where()])
         return ended(code, log, self.on)
 
@@ -200,8 +201,9 @@ def _catalog() -> Path:
 
 
 def _leaves(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """The steps that hold no others, at any depth."""
-    for step in steps.values():
+    """The steps that hold no others, at any depth; those of one group in the order of their ends.
+    The run log has them in the order of their declaration."""
+    for step in sorted(steps.values(), key=lambda step: step.get("ended_index") or 0):
         if not step["branches"]:
             yield step
         for branch in step["branches"].values():

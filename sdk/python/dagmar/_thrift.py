@@ -9,7 +9,7 @@ import os
 import sys
 from importlib.machinery import PathFinder
 
-from dagmar import _ahead, _function
+from dagmar import _ahead, _function, _seeds
 
 try:
     import ctypes
@@ -26,12 +26,12 @@ def nothing():
 
 
 def prepare(changes):
-    """Prepares this process, and returns what it has to call before each fork."""
+    """Prepares this process, and returns the functions to call before each fork."""
     _renew_finders()
     _rehearse(changes)
-    reseed = _reseeding()
+    renewals = [_reseeding(), *_seeds.renewals()]
     _make_room()
-    return reseed
+    return renewals
 
 
 def _renew_finders():
@@ -53,7 +53,7 @@ def _rehearse(changes):
     for _ in range(_REHEARSALS):
         sys.modules.pop(__name__)
         sys.argv = ["", f"{__name__}:nothing", ""]
-        changes.apply({b"DAGMAR_REHEARSAL": b"1"}, os.getcwd())
+        changes.apply({b"DAGMAR_REHEARSAL": b"1"}, changes.directory)
         del os.environ["DAGMAR_REHEARSAL"]
         _function.main()
         sys.argv, sys.path[:] = arguments, path

@@ -4,8 +4,10 @@ import os
 import sys
 
 if __name__ == "__main__":
+    # The directory of a short step is soon renamed or removed, and `getcwd` then fails.
+    _directory = os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
     _here = os.path.dirname(os.path.abspath(__file__))
-    sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _here]
+    sys.path[:] = [path for path in sys.path if path != _here]
     sys.path.insert(0, os.path.dirname(_here))
 
     from dagmar import _function  # noqa: F401
@@ -15,4 +17,4 @@ if __name__ == "__main__":
 
     from dagmar._parent import main
 
-    main(_first)
+    main(_first, _directory)

@@ -23,10 +23,11 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 31] = package![
+const PACKAGE: [(&str, &str); 34] = package![
     "__init__.py",
     "_ahead.py",
     "_ancestors.py",
+    "_anew.py",
     "_api.py",
     "_casts.py",
     "_child.py",
@@ -35,6 +36,7 @@ const PACKAGE: [(&str, &str); 31] = package![
     "_familiar.py",
     "_files.py",
     "_function.py",
+    "_hints.py",
     "_links.py",
     "_main.py",
     "_metrics.py",
@@ -48,6 +50,7 @@ const PACKAGE: [(&str, &str); 31] = package![
     "_records.py",
     "_reduce.py",
     "_runs.py",
+    "_seeds.py",
     "_steps.py",
     "_task.py",
     "_thrift.py",
