@@ -5,9 +5,9 @@ use std::path::Path;
 
 use dagmar_common::graph::{Graph, decode, encode};
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::RunSummary;
 use dagmar_common::record::follow::LogQuestion;
-use dagmar_common::record::timeline::TimelineQuestion;
+use dagmar_common::record::timeline::{Row, TimelineQuestion};
+use dagmar_common::record::{NodeStatus, RunSummary};
 use dagmar_coordinator::services::Entries;
 use dagmar_picture::{Links, States, dot, draw, json, mermaid, timeline_svg};
 
@@ -23,6 +23,12 @@ use super::{Session, ls, source, stdout};
 
 /// Rows of one timeline. More have no place in a picture.
 const ROWS_MAX: usize = 2_000;
+/// Parts of a run that a timeline opens, and the steps that are read for that: each part costs a
+/// reading of the whole run. Further parts stay closed.
+const PARTS_MAX: u64 = 100;
+const STEPS_READ_MAX: u64 = 500_000;
+/// A part with more rows shows only the failed ones.
+const INNER_ROWS_MAX: usize = 50;
 
 pub fn graph(session: &Session, arguments: &GraphArguments) -> Done {
     let file = Path::new(&arguments.what);
@@ -94,7 +100,7 @@ pub fn timeline(session: &Session, arguments: &TimelineArguments) -> Done {
 
 fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String, Problem> {
     let question = TimelineQuestion { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
-    let rows = found.runs.timeline(&found.run, &question)?.rows;
+    let mut rows = found.runs.timeline(&found.run, &question)?.rows;
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(&found.run, path));
     }
@@ -107,7 +113,31 @@ fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String
             false => end,
         };
     }
+    open_parts(found, &mut rows, PARTS_MAX.min(STEPS_READ_MAX / summary.counts.all().max(1)))?;
     Ok(timeline_svg(&rows, start, end))
+}
+
+/// Adds inner rows below their parts: first to failed parts, then to the outermost.
+fn open_parts(found: &Found, rows: &mut Vec<Row>, most: u64) -> Result<(), Problem> {
+    let mut opened = Vec::new();
+    for _ in 0..most {
+        let is_closed = |row: &Row| row.counts.all() > 0 && !opened.contains(&row.path);
+        let order = |row: &Row| (row.status != NodeStatus::Failed, row.path.matches('.').count());
+        let closed = rows.iter().enumerate().filter(|(_, row)| is_closed(row));
+        let next = closed.min_by_key(|(_, row)| order(row));
+        let Some((place, row)) = next.filter(|_| rows.len() < ROWS_MAX) else { break };
+        opened.push(row.path.clone());
+        let path = row.path.to_string();
+        let mut question = TimelineQuestion { path, most: INNER_ROWS_MAX, ..<_>::default() };
+        let mut inner = found.runs.timeline(&found.run, &question)?;
+        if inner.total > inner.rows.len() as u64 {
+            question.statuses = vec![NodeStatus::Failed];
+            inner = found.runs.timeline(&found.run, &question)?;
+        }
+        let below = place + 1;
+        rows.splice(below..below, inner.rows);
+    }
+    Ok(())
 }
 
 /// Writes everything about a run as one page.
@@ -131,12 +161,14 @@ fn whole(found: &Found, out: &mut impl Write) -> Result<(), Failure> {
 /// Writes the end of each attempt's output, as far as a page to mail has room.
 fn output(found: &Found, out: &mut impl Write) -> Result<(), Failure> {
     out.write_all(b"<h2>Output</h2>\n<pre>")?;
-    // Control characters are spelled out, as on a terminal.
+    // Control characters other than colours are spelled out, as on a terminal.
     let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
     let (mut tail, mut room) = (Tail::default(), report::OUTPUT_BYTES_MAX);
     for piece in found.runs.logs(&found.run, LogQuestion::default())? {
-        for piece in tail.take(piece?) {
+        let mut piece = piece?;
+        piece.bytes = report::without_colors(&piece.bytes);
+        for piece in tail.take(piece) {
             room = room.saturating_sub(piece.bytes.len());
             printer.print(&piece, &mut |_| {})?;
         }

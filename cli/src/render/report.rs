@@ -28,17 +28,17 @@ pub fn begin(out: &mut impl Write, title: &str) -> io::Result<()> {
         out,
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-         <title>{title}</title><style>{STYLE}</style></head><body>\n<h1>{title}</h1>\n"
+         <title>{title}</title><style>{STYLE}</style></head><body><main>\n<h1>{title}</h1>\n"
     )
 }
 
 pub fn end(out: &mut impl Write) -> io::Result<()> {
-    out.write_all(b"</body></html>\n")
+    out.write_all(b"</main></body></html>\n")
 }
 
 /// Adds a picture, which may be wider than the screen.
 pub fn picture(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
-    write!(out, "<h2>{title}</h2>\n<div class=\"wide\">{svg}</div>\n")
+    write!(out, "<h2>{title}</h2>\n<div class=\"wide\" tabindex=\"0\">{svg}</div>\n")
 }
 
 /// Adds the facts about a run, and its parameters.
@@ -79,6 +79,20 @@ pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
 pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
     let run = escaped(run.as_str());
     writeln!(out, "<p>There is more: <code>dagmar logs {run}</code></p>")
+}
+
+/// Output without the sequences that set the colours of a terminal and move its cursor.
+pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
+    let (mut plain, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
+    while let [first, others @ ..] = rest {
+        let behind = rest.strip_prefix(b"\x1b[").and_then(|sequence| {
+            let last = sequence.iter().position(|byte| !(b' '..=b'?').contains(byte))?;
+            sequence[last].is_ascii_alphabetic().then(|| &sequence[last + 1..])
+        });
+        plain.extend(behind.is_none().then_some(*first));
+        rest = behind.unwrap_or(others);
+    }
+    plain
 }
 
 /// Writes text into a page.

@@ -1,5 +1,7 @@
 //! Layers: the places of vertices, and the ways of their links around each other.
 
+use std::collections::HashMap;
+
 use rust_sugiyama::configure::{Config, RankingType};
 use rust_sugiyama::from_vertices_and_edges;
 
@@ -11,6 +13,9 @@ const GAP: f64 = 14.0;
 const BETWEEN_LAYERS: f64 = 26.0;
 /// The room that a link takes where it crosses a layer.
 const LANE: f64 = 4.0;
+/// A picture that is this much higher than its fullest layer is drawn together, in so many rounds.
+const LOOSE: f64 = 1.5;
+const ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Vertex {
@@ -83,7 +88,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Link<K>]) -> Arranged {
 }
 
 /// The layer of each vertex: one more than that of the last one before it.
-fn layers<K>(count: usize, links: &[Link<K>]) -> Vec<usize> {
+pub fn layers<K>(count: usize, links: &[Link<K>]) -> Vec<usize> {
     let (mut layers, mut open) = (vec![0; count], vec![0; count]);
     let mut targets = vec![Vec::new(); count];
     for link in links {
@@ -109,7 +114,13 @@ fn centres(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
     let mut parts = from_vertices_and_edges(sizes, edges, &config);
     parts.sort_by_key(|(places, ..)| places.iter().map(|(vertex, _)| *vertex).min());
     let (mut centres, mut top) = (vec![(0.0, 0.0); sizes.len()], 0.0);
-    for (places, ..) in parts {
+    let mut neighbours = vec![Vec::new(); sizes.len()];
+    for (from, to) in edges {
+        neighbours[*from as usize].push(*to as usize);
+        neighbours[*to as usize].push(*from as usize);
+    }
+    for (mut places, ..) in parts {
+        tighten(&mut places, &|vertex| sizes[vertex].1.0 + GAP, &neighbours);
         // The library draws downwards, so both directions change places.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
         let edge =
@@ -125,4 +136,40 @@ fn centres(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
         top = lowest + GAP;
     }
     centres
+}
+
+/// Draws a loose part together, and keeps the order in each layer. The library makes long links
+/// straight at any cost in room.
+fn tighten(places: &mut [Place], room: &dyn Fn(usize) -> f64, neighbours: &[Vec<usize>]) {
+    places
+        .sort_by(|(_, one), (_, other)| one.1.total_cmp(&other.1).then(one.0.total_cmp(&other.0)));
+    let layers = places.chunk_by(|(_, one), (_, next)| next.1 - one.1 < 1.0);
+    let layers: Vec<Vec<usize>> = layers.map(|it| it.iter().map(|it| it.0).collect()).collect();
+    let filled = layers.iter().map(|layer| layer.iter().map(|it| room(*it)).sum::<f64>());
+    let across = || places.iter().map(|(_, (across, _))| *across);
+    let taken = across().fold(f64::MIN, f64::max) - across().fold(f64::MAX, f64::min);
+    if taken <= LOOSE * filled.fold(0.0, f64::max) {
+        return;
+    }
+    let mut at: HashMap<usize, f64> = places.iter().map(|(vertex, _)| (*vertex, 0.0)).collect();
+    for layer in std::iter::repeat_n(&layers, ROUNDS).flatten() {
+        let middle = |vertex: &usize| {
+            let others = &neighbours[*vertex];
+            others.iter().map(|other| at[other]).sum::<f64>() / others.len().max(1) as f64
+        };
+        // Vertices that are too near give way downwards or upwards; the mean of both fits, too.
+        let mut down: Vec<f64> = layer.iter().map(middle).collect();
+        let mut up = down.clone();
+        let apart = |place: usize| f64::midpoint(room(layer[place - 1]), room(layer[place]));
+        for place in 1..layer.len() {
+            let back = layer.len() - place;
+            down[place] = down[place].max(down[place - 1] + apart(place));
+            up[back - 1] = up[back - 1].min(up[back] - apart(back));
+        }
+        let means = down.into_iter().zip(up).map(|(down, up)| f64::midpoint(down, up).round());
+        at.extend(layer.iter().copied().zip(means));
+    }
+    for (vertex, (across, _)) in places {
+        *across = at[vertex];
+    }
 }

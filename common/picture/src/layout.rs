@@ -1,9 +1,9 @@
 //! The places of steps and lines: each section in layers from left to right, inner ones in boxes.
 
-use dagmar_common::graph::{Composite, CompositeMode, EdgeKind, Graph, NodeKind};
+use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
-use crate::layers::{Link, Vertex, arrange};
+use crate::layers::{Link, Vertex, arrange, layers};
 
 /// The width of a letter, the room in a step for its symbol and its sides, and that around the
 /// content of a box.
@@ -12,6 +12,8 @@ const STEP_HEIGHT: f64 = 28.0;
 const STEP_MARGIN: f64 = 34.0;
 const HEAD: f64 = 30.0;
 const PADDING: f64 = 12.0;
+/// A longer condition is cut.
+const CONDITION_LETTERS_MAX: usize = 24;
 
 /// A graph with a place for everything, in pixels.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -28,7 +30,7 @@ pub struct Shape {
     /// The dot path, in which `*` stands for every item of a map.
     pub path: String,
     pub name: String,
-    /// The way in which a composite runs its content: `each region of regions`.
+    /// The way in which a composite runs its content, `each region of regions`, and a condition.
     pub note: String,
     pub kind: ShapeKind,
     pub x: f64,
@@ -76,12 +78,20 @@ fn section(graph: &Graph, number: SectionNo) -> Picture {
     }
     let vertices: Vec<Vertex> =
         inner.iter().map(|it| Vertex { width: it.width, height: it.height }).collect();
+    // A link that is not drawn puts each step for the end of a section behind all others.
+    let (drawn, layers) = (links.len(), layers(nodes.len(), &links));
+    let condition = |place: &usize| graph.condition(number, nodes[*place]);
+    let others = (0..nodes.len()).filter(|it| condition(it).is_none_or(|it| it.closing.is_none()));
+    if let Some(from) = others.max_by_key(|place| layers[*place]) {
+        let last = (0..nodes.len()).filter(|it| condition(it).is_some_and(|it| it.ends_section));
+        links.extend(last.map(|to| Link { from, to, kind: EdgeKind::State }));
+    }
     let arranged = arrange(&vertices, &links);
     let mut whole = Picture { width: arranged.width, height: arranged.height, ..<_>::default() };
     for (picture, (x, y)) in inner.into_iter().zip(arranged.places) {
         whole.take(picture, x, y);
     }
-    let lines = arranged.lines.into_iter().zip(links);
+    let lines = arranged.lines.into_iter().zip(links).take(drawn);
     whole.lines.extend(lines.map(|(points, link)| Line { kind: link.kind, points }));
     whole
 }
@@ -90,19 +100,15 @@ fn section(graph: &Graph, number: SectionNo) -> Picture {
 fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Picture {
     let name = graph.section(section).name(node).to_owned();
     let path = graph.path(section, node, &[]);
-    let width = width_of(&name) + STEP_MARGIN;
+    let when = graph.condition(section, node).map(when).unwrap_or_default();
+    let gap = if when.is_empty() { 0.0 } else { PADDING };
+    let width = width_of(&name) + gap + width_of(&when) + STEP_MARGIN;
     let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
         let kind = ShapeKind::Step;
-        return shape(Shape {
-            path,
-            name,
-            note: String::new(),
-            kind,
-            ..at_origin(width, STEP_HEIGHT)
-        });
+        return shape(Shape { path, name, note: when, kind, ..at_origin(width, STEP_HEIGHT) });
     };
     let composite = graph.composite(composite);
-    let note = note(composite);
+    let note = format!("{} {when}", note(composite)).trim().to_owned();
     let parts = composite.sections().into_iter().map(|body| {
         let content = self::section(graph, body);
         match composite.branches().iter().find(|branch| branch.body == body) {
@@ -161,6 +167,16 @@ impl Picture {
 
 pub fn width_of(text: &str) -> f64 {
     text.chars().count() as f64 * LETTER
+}
+
+fn when(condition: &Condition) -> String {
+    match condition.when.as_deref() {
+        None => "switched off".to_owned(),
+        // The condition of a plain approval.
+        Some("true") => String::new(),
+        Some(when) if when.chars().count() <= CONDITION_LETTERS_MAX => format!("when {when}"),
+        Some(when) => format!("when {when:.CONDITION_LETTERS_MAX$}…"),
+    }
 }
 
 fn note(composite: &Composite) -> String {

@@ -96,6 +96,15 @@ fn steps_stand_apart_and_inner_ones_in_their_boxes() {
 }
 
 #[test]
+fn a_tangled_graph_is_drawn_together() {
+    let back =
+        |to: u32| [to * to % 13, to * to * to % 29].map(|by| (to.saturating_sub(by + 1), to));
+    let edges: Vec<(u32, u32)> = (1..200).flat_map(back).collect();
+    let picture = check(&graph(vec![stubs(200, &edges).finish()], Vec::new()));
+    assert!(picture.height < 1_800.0, "{}", picture.height);
+}
+
+#[test]
 fn a_long_line_goes_around_the_steps_that_it_passes() {
     let picture =
         check(&graph(vec![stubs(4, &[(0, 1), (1, 2), (2, 3), (0, 3)]).finish()], Vec::new()));

@@ -13,6 +13,7 @@ use crate::svg::{Links, begin, escaped};
 const ROW: f64 = 24.0;
 const AXIS: f64 = 24.0;
 const LANE: f64 = 700.0;
+const INDENT: f64 = 12.0;
 const TICKS: u64 = 5;
 const TOOK: f64 = 70.0;
 
@@ -30,7 +31,10 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
         label => format!("{}: {label}", row.path.rsplit('.').next().unwrap_or_default()),
     };
     let names: Vec<String> = rows.iter().map(name).collect();
-    let left = names.iter().map(|name| width_of(name)).fold(0.0, f64::max) + 30.0;
+    let depth = |row: &Row| row.path.matches('.').count() as f64;
+    let indent = |row: &Row| INDENT * (depth(row) - rows.first().map_or(0.0, depth));
+    let widths = rows.iter().zip(&names).map(|(row, name)| indent(row) + width_of(name));
+    let left = widths.fold(0.0, f64::max) + 30.0;
     let length = end.0.saturating_sub(start.0).max(1) as f64;
     let place = |at: WallTime| left + LANE * (at.0 - start.0) as f64 / length;
     let height = AXIS + ROW * rows.len() as f64;
@@ -53,7 +57,8 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
         let spoken = words::node_status_spoken(row.status);
         let _ = write!(
             out,
-            "<g><title>{path}: {spoken}</title><text x=\"0\" y=\"{:.1}\">{symbol} {name}</text>",
+            "<g><title>{path}: {spoken}</title><text x=\"{}\" y=\"{:.1}\">{symbol} {name}</text>",
+            indent(row),
             top + 16.0
         );
         for bar in bars(row, start, end) {
