@@ -2,6 +2,7 @@
 
 use rustix::process::Signal;
 
+use crate::cluster::Cluster;
 use crate::room::{Room, until};
 
 const MIXED: &str = "
@@ -43,6 +44,7 @@ fn a_pipeline_and_its_runs_are_drawn() {
     assert_eq!(page.matches("<svg").count(), 2, "{page}");
     assert!(page.contains("&lt;n> is 5") && page.ends_with("</html>\n"), "{page}");
     assert!(page.contains("<li>each.1.work &amp; rest: failed: exit 1"), "{page}");
+    assert!(page.contains("<title>each.1.work &amp; rest: failed</title>"), "{page}");
     let missing = room.dagmar(&["timeline", "r/no"]);
     assert_eq!((missing.code, missing.out.as_str()), (Some(7), ""), "{}", missing.err);
 
@@ -51,6 +53,12 @@ fn a_pipeline_and_its_runs_are_drawn() {
     let load = timeline.split("<g><title>").find(|row| row.starts_with("load: done"));
     let load = load.expect("the step has a row");
     assert!(load.contains("<title>before the run was retried: attempt 1: "), "{load}");
+
+    let red = r"a: {command: [printf, '\033[31mred\033[0m']}";
+    room.write("red.yaml", &format!("steps:\n  {red}\n  tell: {{type: stub, when: failure()}}"));
+    assert_eq!(room.dagmar(&["run", "red.yaml", "--run-id", "red"]).code, Some(0));
+    let page = drawn(&["graph", "red", "-o", "html"]);
+    assert!(page.contains("a | red\n") && page.contains(">when failure()<"), "{page}");
 }
 
 #[test]
@@ -97,7 +105,9 @@ fn wait_tells_how_runs_ended() {
 
 #[test]
 fn bash_completes_runs_and_their_steps() {
-    let room = Room::with(MIXED);
+    let cluster = Cluster::with(MIXED);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "report-2", "--detach"]).code, Some(0));
+    let room = &cluster.room;
     assert_eq!(room.dagmar(&["run", "--run-id", "report-1"]).code, Some(1));
     std::fs::create_dir(room.path("bin")).expect("the room can be written");
     let program = env!("CARGO_BIN_EXE_test-dagmar");
@@ -119,6 +129,11 @@ fn bash_completes_runs_and_their_steps() {
     };
     assert_eq!(completed("dagmar show rep"), "report-1");
     assert_eq!(completed("dagmar logs report-1/"), "report-1/load report-1/each report-1/after");
+    assert_eq!(completed("dagmar logs report-1/each[1].w"), r"report-1/each[1].work\ \&\ rest");
+    assert_eq!(completed("dagmar graph rep"), "report-1");
+    assert_eq!(completed("dagmar graph pipe"), "pipeline.yaml");
+    let on = cluster.address.replace(':', " : ");
+    assert_eq!(completed(&format!("dagmar show --on {on} --token-file c/token rep")), "report-2");
     assert_eq!(completed("dagmar timel"), "timeline");
 }
 

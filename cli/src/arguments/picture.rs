@@ -3,11 +3,12 @@
 use clap::{Args, ValueEnum};
 
 use super::ParameterArguments;
-use crate::commands::runs;
+use crate::commands::{runs, runs_and_files};
 
 #[derive(Clone, Debug, Args)]
 pub struct GraphArguments {
     /// A pipeline file, or a run: its steps then have their states
+    #[arg(add = runs_and_files())]
     pub what: String,
     #[arg(short, long, value_enum, default_value_t = GraphFormat::Mermaid)]
     pub output: GraphFormat,

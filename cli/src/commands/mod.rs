@@ -87,7 +87,7 @@ use crate::local::client::Client;
 use crate::render::Screen;
 use crate::wiring::Wires;
 
-pub use completion::{answer_shell, runs};
+pub use completion::{answer_shell, runs, runs_and_files};
 pub use dev::signal;
 
 /// One invocation of the program: its directory, its streams, and its wiring.
