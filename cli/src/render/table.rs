@@ -69,7 +69,7 @@ pub fn runs(rows: &[RunRow], now: WallTime, screen: &Screen) -> Vec<String> {
             Cell::plain(&cut(summary.run_id.as_str(), RUN_WIDTH_MAX)),
             Cell::marked(row.mark()),
             Cell::plain(&steps),
-            Cell::plain(&age(now.since(summary.submitted))),
+            Cell::plain(&age(now.since(summary.first.unwrap_or(summary.submitted)))),
             Cell::plain(&took),
             Cell::plain(&cut_inside(&escaped(&summary.pipeline), PIPELINE_WIDTH_MAX)),
             Cell::plain(&escaped(&why)),

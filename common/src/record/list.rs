@@ -31,10 +31,31 @@ pub struct Page {
 
 impl ListQuestion {
     pub fn wants(&self, run: &RunSummary) -> bool {
+        // A retried run has begun twice.
+        let mut begins = run.first.into_iter().chain([run.submitted]);
         (self.statuses.is_empty() || self.statuses.contains(&run.status))
             && (self.pipeline.is_empty() || run.is_of(&self.pipeline))
             && (self.tag.is_empty() || self.tag == run.tag)
-            && self.since.is_none_or(|since| run.submitted >= since)
-            && self.until.is_none_or(|until| run.submitted < until)
+            && begins.any(|at| {
+                self.since.is_none_or(|since| at >= since)
+                    && self.until.is_none_or(|until| at < until)
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixture;
+    use super::*;
+
+    #[test]
+    fn a_retried_run_is_found_at_its_first_time_too() {
+        let run = RunSummary::of(&fixture::record(), "p");
+        let run = RunSummary { first: Some(WallTime(2)), submitted: WallTime(5), ..run };
+        let is_found = |at| {
+            let (since, until) = (Some(WallTime(at)), Some(WallTime(at + 1)));
+            ListQuestion { since, until, ..ListQuestion::default() }.wants(&run)
+        };
+        assert_eq!([2, 3, 5].map(is_found), [true, false, true]);
     }
 }
