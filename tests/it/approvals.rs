@@ -57,7 +57,9 @@ fn a_refused_step_fails() {
     assert_eq!(refused.out, "r/sure is refused\n", "{refused:?}");
     assert_eq!(run.end().code, Some(1));
     assert_eq!(room.dagmar(&["logs", "r/back"]).out, "rolled back\n");
-    assert!(room.dagmar(&["show", "r"]).out.contains("refused"));
+    assert!(room.dagmar(&["show", "r"]).out.contains("refused by "));
+    let timeline = room.dagmar(&["timeline", "r"]).out;
+    assert!(timeline.contains("class=\"bar failed\""), "{timeline}");
 }
 
 #[test]

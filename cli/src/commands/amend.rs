@@ -6,7 +6,9 @@ use std::sync::Arc;
 use dagmar_common::parameter;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::record::{RunRecord, Submission};
+use dagmar_common::value::Value;
 use dagmar_coordinator::services::{Runs, Story};
+use serde_json::Value as Json;
 
 use crate::arguments::{AmendArguments, RunArguments};
 use crate::failure::{Done, Failure};
@@ -106,7 +108,13 @@ fn submission(
     };
     let name = Some(record.run_id.clone());
     let submission = run::submission(session, (&source, compiled), &name, &like, code)?;
-    Ok(Submission { run: record.run_id, ..submission })
+    let mut new = submission.context.to_json();
+    if let (Some(earlier), Some(Json::Array(all))) =
+        (context[run::IDENTITIES].as_array(), new.get_mut(run::IDENTITIES))
+    {
+        all.splice(..0, earlier.iter().cloned());
+    }
+    Ok(Submission { run: record.run_id, context: Value::from_json(&new), ..submission })
 }
 
 fn jobs(record: &RunRecord) -> Option<u32> {

@@ -18,7 +18,8 @@ pub fn perform(session: &Session, arguments: &ApproveArguments) -> Done {
     if found.is_interrupted {
         return Err(interrupted(&found.run).into());
     }
-    let answer = Approval { path: found.path.clone(), is_approved: !refuse, text: message.clone() };
+    let (path, comment) = (found.path.clone(), message.clone());
+    let answer = Approval { path, is_approved: !refuse, by: String::new(), comment };
     let path = found.runs.approve(&found.run, &answer)?;
     let mut out = stdout();
     let word = if *refuse { "refused" } else { "approved" };

@@ -52,7 +52,8 @@ fn side(session: &Session, text: &str) -> Result<Side, Problem> {
 pub fn side_of(found: Found) -> Result<Side, Problem> {
     let story = found.runs.story(&found.run)?;
     let graph = story.decode_graph()?;
-    let mut side = Side::new(story.record, graph, found.code);
+    let code = found.code_of(&story.record);
+    let mut side = Side::new(story.record, graph, code);
     for entry in story.entries {
         side.push(entry?);
     }

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_coordinator::services::{Approval, Runs, Story, page_of};
+use dagmar_coordinator::services::{Approval, NewCode, Runs, Story, page_of};
 use dagmar_coordinator_core::retry::Wanted;
 
 use crate::local::live;
@@ -140,7 +140,7 @@ impl Runs for DirectoryRuns {
         run: &RunId,
         request: RequestId,
         wanted: Wanted,
-        code: Option<Digest>,
+        code: Option<NewCode>,
     ) -> Result<u64, Problem> {
         if let Some(file) = &self.0.opened {
             return Err(only_shown(file));
@@ -181,8 +181,7 @@ impl Runs for DirectoryRuns {
                 }
                 Ok(output) => {
                     let said = output.map(|it| it.stderr).unwrap_or_default();
-                    let said = String::from_utf8_lossy(&said);
-                    return Err(Problem::new(Code::NothingToRetry, said.trim()));
+                    return Err(problem_in(&String::from_utf8_lossy(&said)));
                 }
             }
         }
@@ -191,6 +190,20 @@ impl Runs for DirectoryRuns {
     fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
         self.ask(run, |runs| runs.why(run, path))
     }
+}
+
+/// Reads the problem that another process of this program has printed.
+fn problem_in(said: &str) -> Problem {
+    let read = || {
+        let (number, rest) = said.split_once("error[E")?.1.split_once("]: ")?;
+        let mut lines = rest.lines().map(str::trim);
+        let problem = Problem::new(Code::from_number(number.parse().ok()?)?, lines.next()?);
+        Some(lines.fold(problem, |problem, line| match line.strip_prefix("try: ") {
+            Some(help) => problem.try_this(help),
+            None => problem.because(line),
+        }))
+    };
+    read().unwrap_or_else(|| Problem::new(Code::NothingToRetry, said.trim()))
 }
 
 /// The reason of a run that neither works nor has ended.

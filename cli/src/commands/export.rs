@@ -142,6 +142,6 @@ fn plan(
     let mut context = run::context(source, compiled);
     context[run::CODE] = code.to_string().into();
     let graph = depot.keep(&compiled::seal(&compiled.graph))?;
-    let identity = git::begin(session.project.root(), ls::now()).finish();
+    let identity = git::begin(session.project.root(), None, ls::now()).finish();
     Ok(Plan { graph, context, code: identity })
 }

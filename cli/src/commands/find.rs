@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
-use dagmar_common::record::{CodeIdentity, Counts, RunStatus, RunSummary};
+use dagmar_common::record::{CodeIdentity, Counts, RunRecord, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::Ended;
 use dagmar_coordinator::history::archive::Archive;
@@ -110,6 +110,16 @@ pub struct Found {
     /// Name of the pipeline; if empty, the record's context has it.
     pub pipeline: String,
     pub code: Vec<CodeIdentity>,
+}
+
+impl Found {
+    /// The commits of the run: those that this directory has noted, or those that a cluster got.
+    pub fn code_of(&self, record: &RunRecord) -> Vec<CodeIdentity> {
+        match self.code.is_empty() {
+            true => git::in_context(&record.context.to_json()),
+            false => self.code.clone(),
+        }
+    }
 }
 
 /// Lookups of a run that changes hands meanwhile.

@@ -121,7 +121,7 @@ pub fn perform(session: &Session, arguments: &HostArguments) -> Done {
     };
     live.note_jobs(arguments.jobs)?;
     let interrupts = signals::listen();
-    let looking = git::begin(session.project.root(), ls::now());
+    let looking = git::begin(session.project.root(), Some(live.dir()), ls::now());
     let engine = session.wires.open(&live, Opening::New)?;
     let changes = engine.follow(Detail::Steps)?;
     let socket = OwnerSocket::open(&live, engine.runs())?;

@@ -73,7 +73,7 @@ impl First {
 pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Done {
     let (opening, verbosity) = (first.opening(), view.verbosity);
     let interrupts = signals::listen();
-    let looking = git::begin(session.project.root(), ls::now());
+    let looking = git::begin(session.project.root(), Some(live.dir()), ls::now());
     let (engine, changes) = match begin(session, &live, first, verbosity) {
         Ok(begun) => begun,
         Err(problem) => {

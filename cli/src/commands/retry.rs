@@ -13,7 +13,7 @@ use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::blobs;
 use dagmar_coordinator::history::retry::{check_files, plan, refusal, steps};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::{NewCode, Runs};
 use dagmar_coordinator_core::retry::{NoRetry, Plan, Wanted};
 use dagmar_coordinator_core::ruleset::LEVEL;
 
@@ -28,7 +28,7 @@ use crate::reference::{Reference, bracketed, dotted};
 use super::find::{choose, find, gone, interrupted, no_such_step, settled, taken_over};
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, cancel, causes, edited, finish, own, remote, reproduce, run, stdout};
+use super::{Session, cancel, causes, edited, finish, ls, own, remote, reproduce, run, stdout};
 
 pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     let reference = Reference::parse_run("retry", &arguments.run)?;
@@ -144,7 +144,10 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
         Some(then) => Some(run::copy_project(session, verbosity)?).filter(|now| *now != then),
         None => None,
     };
-    let kept = cluster.retry(&found.run, cancel::request()?, wanted, code)?;
+    let (earlier, root) = (git::in_context(&context), session.project.root());
+    let new =
+        |manifest| NewCode { manifest, identities: git::for_context(&earlier, root, ls::now()) };
+    let kept = cluster.retry(&found.run, cancel::request()?, wanted, code.map(new))?;
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{}  retry: {}", found.run, keeps(kept)));
         if let Some(file) = changed.filter(|file| !file.is_gone) {

@@ -13,21 +13,21 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
-pub use dagmar_coordinator::history::blobs::PROJECT as CODE;
+pub use dagmar_coordinator::history::blobs::{IDENTITIES, PROJECT as CODE};
 use dagmar_coordinator::history::track;
 
 use crate::arguments::{AloneArguments, RunArguments};
 use crate::failure::{Done, Failure};
 use crate::house;
 use crate::local::code::{self, CodeSnapshot};
-use crate::local::{check_run_id, embedded, in_place};
+use crate::local::{check_run_id, embedded, git, in_place};
 use crate::render::Screen;
 use crate::render::text::escaped;
 use crate::wiring::{Compiled, PipelineSource};
 
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, cancel, export, finish, host, inside, own, remote, reuse, source};
+use super::{Session, alone, cancel, export, finish, host, inside, ls, own, remote, reuse, source};
 
 /// The field with the limit of `--jobs`, which a retry keeps.
 pub const JOBS: &str = "jobs";
@@ -203,6 +203,9 @@ pub fn submission(
     }
     if let Some(code) = code {
         context[CODE] = code.to_string().into();
+    }
+    if session.cluster.is_some() {
+        context[IDENTITIES] = git::for_context(&[], session.project.root(), ls::now());
     }
     Ok(Submission {
         request: cancel::request()?,

@@ -17,11 +17,12 @@ use crate::arguments::SendArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::client::Client;
+use crate::local::git;
 use crate::render::text::escaped;
 
 use super::find::find;
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, causes, finish, own, pause, remote, retry, reuse, run};
+use super::{Session, cancel, causes, finish, ls, own, pause, remote, retry, reuse, run};
 
 pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let Some(cluster) = &session.cluster else {
@@ -50,6 +51,8 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let (code, store) =
         (run::copy_project(session, verbosity)?, Store::open(&here.project.catalog())?);
     context[run::CODE] = code.to_string().into();
+    context[run::IDENTITIES] =
+        git::for_context(&archive.manifest.code, here.project.root(), ls::now());
     let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
     context[EDITED] = edited.into_iter().collect();

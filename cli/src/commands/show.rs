@@ -65,7 +65,7 @@ fn json(session: &Session, found: &Found, has_begun: &Cell<bool>) -> Result<(), 
     let page = Page {
         record: &story.record,
         graph: &graph,
-        code: &found.code,
+        code: &found.code_of(&story.record),
         is_interrupted: found.is_interrupted,
     };
     has_begun.set(true);
@@ -117,7 +117,10 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     }
     selection.found(found)?;
     let mut out = stdout();
-    let origin = Origin { parameters: &story.record.parameters_at_start, code: &found.code };
+    let origin = Origin {
+        parameters: &story.record.parameters_at_start,
+        code: &found.code_of(&story.record),
+    };
     let mut lines = table::head(&summary, found.is_interrupted, &origin, &session.out);
     if let Some(outlook) = outlook(session, found, &summary)? {
         lines.push(format!("  ends        {}", words::outlook(outlook, ls::now())));

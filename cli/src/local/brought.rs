@@ -20,8 +20,8 @@ use dagmar_coordinator::history::{blobs, index};
 use dagmar_coordinator::services::{Entries, Runs};
 use dagmar_worker::logs::segments::Segments;
 
-use super::Project;
 use super::client::Client;
+use super::{Project, git};
 
 /// Files that one request asks for.
 const FILES_MAX: usize = 10_000;
@@ -54,7 +54,8 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
         story.entries = located(story.entries, output);
         let context = record.context.to_json();
         let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-        let extras = Extras { pipeline, code: Vec::new(), logs: Some(&aside), sources: None };
+        let extras =
+            Extras { pipeline, code: git::in_context(&context), logs: Some(&aside), sources: None };
         let written = archive::write(&history, story, extras);
         let _ = fs::remove_dir_all(&aside);
         written?;

@@ -19,14 +19,14 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
-use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::again::{Earlier, Planned, Taken};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunSummary, Submission, words};
-use dagmar_coordinator::services::{Approval, Runs, Story};
+use dagmar_coordinator::services::{Approval, NewCode, Runs, Story};
 use dagmar_coordinator_core::retry::Wanted;
 use dagmar_proto::client::{self, Certificate, Connection, Credentials, Places};
 use dagmar_proto::convert::{
@@ -412,8 +412,9 @@ impl Runs for Client {
             run_id: run.as_str().to_owned(),
             path: answer.path.clone().unwrap_or_default(),
             refuse: !answer.is_approved,
-            comment: answer.text.clone(),
-            caller: std::env::var("USER").unwrap_or_default(),
+            comment: answer.comment.clone(),
+            caller: std::env::var("USER")
+                .unwrap_or_else(|_| format!("user {}", rustix::process::getuid().as_raw())),
         };
         let approved = self.ask(|mut service| async move { service.approve_step(request).await });
         approved.map(|answer| answer.path.into())
@@ -424,7 +425,7 @@ impl Runs for Client {
         run: &RunId,
         request: RequestId,
         wanted: Wanted,
-        code: Option<Digest>,
+        code: Option<NewCode>,
     ) -> Result<u64, Problem> {
         let all_failed = wanted == Wanted::AllFailed;
         let steps = match wanted {
@@ -432,8 +433,16 @@ impl Runs for Client {
             Wanted::Failed | Wanted::AllFailed => Vec::new(),
         };
         let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
-        let code_snapshot = code.map(|code| code.0.to_vec()).unwrap_or_default();
-        let request = v1::RetryRunRequest { request_id, run_id, steps, all_failed, code_snapshot };
+        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities.to_string()));
+        let (code_snapshot, code_identities_json) = code.unwrap_or_default();
+        let request = v1::RetryRunRequest {
+            request_id,
+            run_id,
+            steps,
+            all_failed,
+            code_snapshot,
+            code_identities_json,
+        };
         // A large run is read twice for the answer.
         let retry =
             |mut service: RunServiceClient<_>| async move { service.retry_run(request).await };

@@ -12,6 +12,7 @@ use dagmar_common::problem::Problem;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::files;
+use dagmar_coordinator::history::blobs::IDENTITIES;
 
 /// Changed files listed by name; the rest are counted.
 const CHANGES_NAMED_MAX: usize = 20;
@@ -24,13 +25,19 @@ pub struct CodeLookup {
     found: Receiver<CodeIdentity>,
 }
 
-/// Starts the lookup on its own thread, so that no step waits for it.
-pub fn begin(dir: &Path, since: WallTime) -> CodeLookup {
+/// Starts the lookup on its own thread, so that no step waits for it. The `live` directory gets
+/// the answer at once, for `show` and for the time after a kill.
+pub fn begin(dir: &Path, live: Option<&Path>, since: WallTime) -> CodeLookup {
     let (sender, found) = channel();
-    let dir = dir.to_owned();
+    let (dir, live) = (dir.to_owned(), live.map(Path::to_owned));
     let look = move || {
+        let code = identity(&dir, since);
+        if let Some(live) = live.filter(|_| !code.identifier.is_empty()) {
+            // The end of the run writes the identity again, and reports a fault.
+            let _ = remember(&live, &code);
+        }
         // Sending fails if the run did not wait for the answer.
-        let _ = sender.send(identity(&dir, since));
+        let _ = sender.send(code);
     };
     // If no thread can be started, the sender is dropped and the identity says `unknown`.
     let _ = std::thread::Builder::new().name("code-identity".to_owned()).spawn(look);
@@ -154,7 +161,20 @@ pub fn remember(live: &Path, code: &CodeIdentity) -> Result<(), Problem> {
 pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Problem> {
     let bytes = files::read_if_there(&remembered_in(live))?.unwrap_or_default();
     let one = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);
-    Ok(bytes.split(|byte| *byte == b'\n').filter_map(one).collect())
+    let mut all: Vec<_> = bytes.split(|byte| *byte == b'\n').filter_map(one).collect();
+    all.dedup();
+    Ok(all)
+}
+
+/// The identities in the context of a run on a cluster, oldest first.
+pub fn in_context(context: &Value) -> Vec<CodeIdentity> {
+    context[IDENTITIES].as_array().into_iter().flatten().filter_map(from_json).collect()
+}
+
+/// The identities for such a context: earlier ones, and that of the code around `dir`.
+pub fn for_context(earlier: &[CodeIdentity], dir: &Path, now: WallTime) -> Value {
+    let code = begin(dir, None, now).finish();
+    earlier.iter().chain([&code]).map(to_json).collect()
 }
 
 pub fn to_json(code: &CodeIdentity) -> Value {
@@ -217,7 +237,8 @@ mod tests {
         let dirty = identity(dir, NOON);
         assert_eq!((dirty.dependable, &*dirty.message), (false, "changes found in a.py"));
         assert_eq!(dirty.url, "https://example.org/house.git");
-        assert_eq!(begin(dir, NOON).finish(), dirty);
+        assert_eq!(begin(dir, Some(dir), NOON).finish(), dirty);
+        assert_eq!(remembered(dir), Ok(vec![dirty]), "known before the run has ended");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The record of a run: the source of archives and of every rendering of a run log.
 
 pub mod again;
+pub mod answer;
 pub mod compare;
 mod described;
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{AttemptRecord, Counts, NodeRecord, NodeStatus, RunRecord, StoryEntry, spread};
+use super::{AttemptRecord, Counts, NodeRecord, NodeStatus, RunRecord, StoryEntry, answer, spread};
 use crate::graph::{Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::time::WallTime;
@@ -276,11 +276,12 @@ impl<'a> Level<'a> {
         self.nodes.get_or_init(named).get(name).copied()
     }
 
-    /// The time at which somebody approved a step: when the first one behind it began.
+    /// The time at which somebody answered a step; if that is not recorded, when the first step
+    /// behind it began.
     fn answered(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
         self.graph.condition(self.number, node)?.approval.as_ref()?;
         let behind = self.section.edges(node).iter().map(|(_, to)| self.begins[to.0 as usize]);
-        behind.flatten().min().map(|began| began.max(ready))
+        self.ends[node.0 as usize].or(behind.flatten().min()).map(|end| end.max(ready))
     }
 
     /// Notes the times of a node, or of a step inside of it.
@@ -359,7 +360,7 @@ fn began(node: &NodeRecord, since: WallTime) -> Option<WallTime> {
 }
 
 fn end(node: &NodeRecord) -> Option<WallTime> {
-    node.deciding().map(|last| last.began.plus(last.took))
+    node.deciding().map(|last| last.began.plus(last.took)).or_else(|| answer::time(&node.reason))
 }
 
 #[cfg(test)]
@@ -445,9 +446,15 @@ mod tests {
     }
 
     #[test]
-    fn an_approval_took_until_the_next_step_began() {
+    fn an_approval_took_until_its_answer_or_until_the_next_step_began() {
         let rows = rows_with("extract", (Some("sure?"), false), |node| node.attempts.clear());
         assert_eq!((rows[0].began, rows[0].ended), (rows[0].ready, Some(WallTime(NOON + 1_000))));
+        let answered = WallTime(NOON + 871);
+        let rows = rows_with("extract", (Some("sure?"), false), |node| {
+            node.attempts.clear();
+            node.reason = answer::text(true, "anna", "", answered).into();
+        });
+        assert_eq!((rows[0].ended, rows[1].ready), (Some(answered), Some(answered)));
     }
 
     #[test]

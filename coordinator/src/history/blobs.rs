@@ -13,6 +13,8 @@ use crate::services::{Entries, Story};
 
 /// The key under which the context of a run names the manifest of its project.
 pub const PROJECT: &str = "code_snapshot";
+/// The field with the commits from which the projects of a run were copied, the oldest first.
+pub const IDENTITIES: &str = "code_identities";
 
 /// The key for the manifest of a project that was exported with a run. Its steps had run in place.
 pub const EXPORTED: &str = "exported_project";

@@ -18,7 +18,7 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::Wanted;
 
-use super::{Approval, Blobs, Here, Logs, Runs, Story, paging};
+use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
 use crate::history::archive::Archive;
 use crate::history::retry::{Differing, Projects};
 use crate::history::{Ended, History, Mirror, blobs, retry};
@@ -239,7 +239,7 @@ impl Runs for AllRuns {
         run: &RunId,
         request: RequestId,
         wanted: Wanted,
-        code: Option<Digest>,
+        code: Option<NewCode>,
     ) -> Result<u64, Problem> {
         self.until_archived(run)?;
         let standing = self.live.progress(run, 0);
@@ -260,7 +260,8 @@ impl Runs for AllRuns {
         let mut submission = Submission::again(record, story.graph, request);
         if let Some(code) = code {
             let mut context = submission.context.to_json();
-            context[blobs::PROJECT] = code.to_string().into();
+            context[blobs::PROJECT] = code.manifest.to_string().into();
+            context[blobs::IDENTITIES] = code.identities;
             submission.context = Value::from_json(&context);
         }
         let steps = retry::steps(&plan, self.live.level()?)?;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
-use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_coordinator_core::ask::{self, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Import, RetryStep, StagedPart, Submit};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
@@ -17,7 +17,8 @@ use dagmar_coordinator_core::{State, stored};
 
 use super::here::{Here, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary};
 use super::why::{self, Pace};
-use super::{Approval, Runs, Story, explained, goes_on, reading, watching};
+use super::{Approval, NewCode, Runs, Story, explained, goes_on, reading, watching};
+use crate::clock;
 
 /// Steps that wait for an approval, as an error names them.
 const APPROVALS_NAMED_MAX: usize = 5;
@@ -219,7 +220,7 @@ impl Runs for Here {
         run: &RunId,
         request: RequestId,
         wanted: Wanted,
-        _code: Option<Digest>,
+        _code: Option<NewCode>,
     ) -> Result<u64, Problem> {
         let Wanted::Named(steps) = wanted else { return Err(goes_on(run)) };
         // Each step is a request of its own, with the same id when the client repeats all.
@@ -239,7 +240,10 @@ impl Runs for Here {
     fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Problem> {
         for _ in 0..TRIES_MAX {
             let approval = self.asked_for(run, answer)?;
-            let command = approval.answered(answer.is_approved, &answer.text);
+            let Approval { is_approved, by, comment, .. } = answer;
+            let by = if by.is_empty() { "the local token" } else { by };
+            let text = record::answer::text(*is_approved, by, comment, clock::wall());
+            let command = approval.answered(*is_approved, &text);
             let reply = self.handle.propose(command).map_err(|stopped| self.stopped(stopped))?;
             // Dropped: another person was faster, or a change of leader lost the answer.
             if reply != Reply::Dropped {

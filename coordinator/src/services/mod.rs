@@ -155,14 +155,14 @@ pub trait Runs: Send + Sync + 'static {
     }
 
     /// Begins the next generation of an ended run, and returns how many steps keep their results.
-    /// With `code`, the manifest of a project, steps find its files in place of those of the run.
+    /// With `code`, steps find these files in place of those of the run.
     /// In a run that goes on, named steps run again beside the others.
     fn retry(
         &self,
         run: &RunId,
         _request: RequestId,
         _wanted: Wanted,
-        _code: Option<Digest>,
+        _code: Option<NewCode>,
     ) -> Result<u64, Problem> {
         Err(goes_on(run))
     }
@@ -177,14 +177,23 @@ fn goes_on(run: &RunId) -> Problem {
         .try_this(format!("dagmar why {run}"))
 }
 
+/// The files of a project for a retry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewCode {
+    pub manifest: Digest,
+    /// The commits of all generations, for the context of the run; null if they are not known.
+    pub identities: serde_json::Value,
+}
+
 /// The answer to a step that waits for an approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Approval {
     /// The dot path of the step; None: the only one that waits.
     pub path: Option<String>,
     pub is_approved: bool,
-    /// Recorded with the step: who has answered, and why.
-    pub text: String,
+    /// The name of the person; empty if the caller has given none.
+    pub by: String,
+    pub comment: String,
 }
 
 /// Judges by earlier runs of its pipeline when a run should end.

@@ -22,7 +22,7 @@ use dagmar_proto::v1::run_service_server::{RunService, RunServiceServer};
 
 use dagmar_coordinator_core::retry::Wanted;
 
-use super::{Approval, Caller, Runs, Story, outlook, source};
+use super::{Approval, Caller, NewCode, Runs, Story, outlook, source};
 use crate::sweeper::Kept;
 
 /// The largest submission, graph included; the transport refuses larger ones.
@@ -261,20 +261,13 @@ impl RunService for RunDoor {
             Caller::Member(member) => member.name,
             Caller::Local | Caller::Nobody => local,
         };
-        let mut text = if refuse { "refused" } else { "approved" }.to_owned();
-        if !by.is_empty() {
-            text += &format!(" by {by}");
-        }
-        if !comment.is_empty() {
-            text += &format!(": {comment}");
-        }
-        if text.len() > APPROVAL_BYTES_MAX {
+        if by.len() + comment.len() > APPROVAL_BYTES_MAX {
             let problem = Problem::new(Code::Usage, "the comment is too long");
             return Err(to_status(&problem.because(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
         }
         let run = run_id(&run)?;
         let path = (!path.is_empty()).then_some(path);
-        let answer = Approval { path, is_approved: !refuse, text };
+        let answer = Approval { path, is_approved: !refuse, by, comment };
         let path = self.ask(move |runs| runs.approve(&run, &answer)).await?;
         Ok(Response::new(v1::ApproveStepResponse { path: path.to_string() }))
     }
@@ -293,6 +286,8 @@ impl RunService for RunDoor {
         };
         let code = (!request.code_snapshot.is_empty()).then_some(request.code_snapshot);
         let code = digests(code.as_slice()).map_err(malformed)?.pop();
+        let identities = serde_json::from_str(&request.code_identities_json).unwrap_or_default();
+        let code = code.map(|manifest| NewCode { manifest, identities });
         let kept = self.ask(move |runs| runs.retry(&run, id, wanted, code)).await?;
         Ok(Response::new(v1::RetryRunResponse { kept }))
     }
@@ -381,7 +376,13 @@ pub(super) fn malformed(malformed: Malformed) -> Status {
 }
 
 fn unreadable(malformed: &Malformed) -> Problem {
-    Problem::new(Code::Usage, malformed.to_string())
+    let problem = Problem::new(Code::Usage, malformed.to_string());
+    match malformed.0 {
+        "request_id" => problem
+            .because("16 random bytes tell a repeated request from a new one")
+            .try_this("head -c 16 /dev/urandom | base64    makes a `requestId` for JSON"),
+        _ => problem,
+    }
 }
 
 /// Run ids name directories, so a request with anything else is refused.
