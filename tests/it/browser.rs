@@ -63,6 +63,12 @@ impl Browser {
         self.tell("/url", &json!({ "url": address }));
     }
 
+    /// Goes on in a new tab.
+    pub fn open_tab(&self) {
+        let tab = self.tell("/window/new", &json!({ "type": "tab" }));
+        self.tell("/window", &json!({ "handle": tab["handle"] }));
+    }
+
     /// The visible text of the page.
     pub fn text(&self) -> String {
         let script = json!({ "script": "return document.body.innerText", "args": [] });

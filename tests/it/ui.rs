@@ -176,11 +176,13 @@ fn pages_that_nobody_sees_hold_no_connection() {
 #[test]
 fn a_step_is_approved_on_the_page() {
     let Some(browser) = Browser::open() else { return };
-    let sure = "sure: {type: approval, message: 'Ship it?'}";
+    let sure = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
+    let sure = format!("first: {{type: approval}}\n  {sure}");
     let room = Room::with(&format!("steps:\n  {sure}\n  ship: {{needs: [sure], command: echo}}\n"));
     let run = room.begin("one");
     let (page, address) = page(&room, &[]);
     browser.go(&format!("{address}/run/one"));
+    browser.click("Approve");
     browser.until_text("Ship it?");
     browser.click("Approve");
     browser.until_text("ship\n✓ done");
@@ -208,6 +210,56 @@ fn a_step_is_shown_as_running_as_soon_as_it_runs() {
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
     room.until_nothing_runs();
+}
+
+#[test]
+fn the_page_follows_what_is_typed_on_a_terminal() {
+    let Some(browser) = Browser::open() else { return };
+    let room = Room::with(
+        r"
+steps:
+  a:
+    command: |
+      printf '\rbar 1\rbar 2'
+      until [ -s go ]; do sleep 0.01; done
+      echo rows=$(cat go) | tee raw.csv >> $DAGMAR_OUTPUT
+      echo; echo the end
+    catalog: {put: [raw.csv]}
+  b: {needs: [a], command: test -e fixed}
+",
+    );
+    let run = room.begin("one");
+    let (_page, address) = page(&room, &[]);
+    browser.go(&format!("{address}/run/one"));
+    browser.until_text("a bar 2");
+    run.signal(Signal::KILL);
+    run.end();
+    browser.until_text("a\n⏸ interrupted");
+    let resumed = room.start(&["resume", "one"]);
+    browser.until_text("a\n● running");
+    room.write("go", "10");
+    assert_eq!(resumed.end().code, Some(1));
+    browser.until_text("a the end");
+    browser.until_text("b\n✗ failed");
+    room.write("fixed", "");
+    assert_eq!(room.dagmar(&["retry", "one"]).code, Some(0));
+    browser.until_text("b\n✓ done");
+    browser.until_text("raw.csv of a\n8 bytes");
+    browser.click("pipeline.yaml");
+    browser.until_text("1 run,");
+    room.write("go", "100");
+    room.remove("fixed");
+    assert_eq!(room.dagmar(&["run", "--run-id", "two"]).code, Some(1));
+    browser.until_text("2 runs,");
+    // A new tab needs no token.
+    browser.open_tab();
+    let (server, _) = address.split_once('#').expect("the address has a token");
+    browser.go(&format!("{server}#/compare/two"));
+    browser.until_text("rows = 100");
+    room.write("pipeline.yaml", "steps: {c: {command: echo}}");
+    browser.click("two");
+    browser.click("Retry");
+    browser.until_text("\nE0308 ");
 }
 
 /// Lines of output and items of a map, both far beyond what a page draws at once.

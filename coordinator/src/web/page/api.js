@@ -19,6 +19,20 @@ export function setToken(token) {
   sessionStorage.setItem(TOKEN, token);
 }
 
+// A new tab gets the token from the open tabs of the same server. In `localStorage` the token would
+// stay for whichever program listens on this port later.
+export function shareToken() {
+  const tabs = new BroadcastChannel(TOKEN);
+  tabs.onmessage = ({ data: given }) => {
+    const own = sessionStorage.getItem(TOKEN);
+    if (own && !given) tabs.postMessage(own);
+    if (own || !given) return;
+    setToken(given);
+    location.reload();
+  };
+  if (!sessionStorage.getItem(TOKEN)) tabs.postMessage("");
+}
+
 // The beginning of an address with the token, if it is good for every coordinator.
 export function tokenForAll() {
   const token = sessionStorage.getItem(TOKEN) ?? "";
@@ -95,6 +109,22 @@ async function read(response, take) {
       if (take(one) === false) return reader.cancel();
     }
   }
+}
+
+const ENTRIES_READ = 2000;
+
+// The record of a run, and the steps among the first entries of its history.
+export async function readRun(runId, signal) {
+  const read = { record: null, nodes: [] };
+  let left = ENTRIES_READ;
+  await stream("RunService/GetRun", { runId }, (part) => {
+    read.record ??= part.record;
+    const { entries = [] } = part.entries ?? {};
+    read.nodes.push(...entries.flatMap(({ node }) => node ?? []));
+    left -= entries.length;
+    return left > 0;
+  }, signal);
+  return { ...read, isWhole: left > 0 };
 }
 
 export function bytesOf(base64) {

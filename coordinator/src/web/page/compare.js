@@ -1,25 +1,29 @@
 // Two runs beside each other: what differs comes first.
 
 import { useEffect, useState } from "preact/hooks";
-import { call, stream } from "page/api";
+import { call, readRun } from "page/api";
 import { State, Wide, html } from "page/parts";
-import { at, clock, link, took } from "page/words";
+import { at, clock, link, took, valueOf } from "page/words";
 
 const CHOICES = 50;
 // Times that differ by less say nothing.
 const SLOWER_BY = 1.3;
+// Longer values are cut.
+const LETTERS = 80;
 
 async function read(runId, signal) {
-  let record = null;
-  await stream("RunService/GetRun", { runId }, (part) => {
-    record = part.record;
-    return false;
-  }, signal);
+  const { record, nodes } = await readRun(runId, signal);
+  const results = ({ outputs = [] }) =>
+    new Map(outputs.filter(isResult).map(valueOf).map(({ name, text }) => [name, text]));
+  const outputs = new Map(nodes.map((node) => [node.path, results(node)]));
   const timeline = await call("PictureService/GetTimeline", { runId, pageSize: 1000 }, signal);
   const parameters = new Map((record.parametersAtStart ?? []).map((it) => [it.name, it.json]));
   const rows = new Map((timeline.rows ?? []).map((row) => [row.path, row]));
-  return { run: timeline.summary, parameters, rows };
+  return { run: timeline.summary, parameters, rows, outputs };
 }
+
+// Other names with a space are remarks for the run log.
+const isResult = ({ name }) => /^(file |metric |\S*$)/.test(name);
 
 export function Compare({ one, other, tell }) {
   const [both, setBoth] = useState(null);
@@ -81,11 +85,18 @@ function Step({ path, sides }) {
   const times = rows.map((row) => (row?.endTime ? at(row.endTime) - at(row.startTime) : 0));
   const isSlower = times[0] > 100 && times[0] > times[1] * SLOWER_BY;
   const isOther = rows[0]?.status !== rows[1]?.status;
+  const outputs = sides.map((side) => side.outputs.get(path));
+  const names = outputs.every(Boolean) ? outputs.flatMap((values) => [...values.keys()]) : [];
+  const changed = [...new Set(names)].filter((it) => outputs[0].get(it) !== outputs[1].get(it));
+  const value = (name, text = "–") => html`<div key=${name}>
+    <code>${name} = ${text.slice(0, LETTERS)}${text.length > LETTERS && "…"}</code></div>`;
+  const mark = isOther ? "other result" : changed.length ? "other values" : isSlower && "slower";
   const cell = (row, place) => html`<td key=${place}>${row
     ? html`<a href=${link("run", sides[place].run.runId, path)}><${State} of=${row.status} /></a>
-        ${" "}${times[place] > 0 && took(times[place])}`
+        ${" "}${times[place] > 0 && took(times[place])}
+        ${changed.map((name) => value(name, outputs[place].get(name)))}`
     : html`<span class="quiet">not there</span>`}</td>`;
-  return html`<tr class=${isOther || isSlower ? "differs" : ""}>
+  return html`<tr class=${mark ? "differs" : ""}>
     <th scope="row">${path}</th>${rows.map(cell)}
-    <td>${isOther ? "◀ other result" : isSlower ? "◀ slower" : ""}</td></tr>`;
+    <td>${mark && `◀ ${mark}`}</td></tr>`;
 }

@@ -3,7 +3,7 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { AWAY, HIDDEN, bytesOf, pause, shown, stream } from "page/api";
 import { Told, html } from "page/parts";
-import { plural } from "page/words";
+import { isLive, lifeOf, plural } from "page/words";
 
 // Lines that the page draws at once: the newest that match the search.
 const DRAWN = 2000;
@@ -14,7 +14,9 @@ const ESCAPES = /\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[@-Z\\-_])
 
 const NOTHING = { count: 0, found: 0, earlier: 0, lost: 0 };
 
-export function Logs({ runId, path, attempt, generation }) {
+export function Logs({ runId, path, attempt, run }) {
+  const latest = useRef(null);
+  latest.current = run;
   const box = useRef(null);
   const screen = useRef(null);
   const [search, setSearch] = useState("");
@@ -36,7 +38,10 @@ export function Logs({ runId, path, attempt, generation }) {
             output ??= begin();
             output.take(piece);
           }, stop.signal);
-          return (output ?? begin()).finish();
+          (output ?? begin()).finish();
+          // A run can lose its process and get another before the page has seen that.
+          await pause(1000, stop.signal);
+          if (!isLive(latest.current)) return;
         } catch (error) {
           if (stop.signal.aborted) return;
           if (error.code !== HIDDEN) setProblem(error);
@@ -50,7 +55,7 @@ export function Logs({ runId, path, attempt, generation }) {
     };
     read().catch((error) => stop.signal.aborted || setProblem(error));
     return () => stop.abort();
-  }, [runId, path, attempt, generation]);
+  }, [runId, path, attempt, lifeOf(run)]);
   useEffect(() => screen.current.find(search), [search]);
   const { count, found, earlier, lost } = counts;
   return html`
@@ -74,6 +79,9 @@ export function Logs({ runId, path, attempt, generation }) {
 
 const isAtEnd = (box) => box.scrollHeight - box.scrollTop - box.clientHeight < 30;
 
+// A progress bar writes its line again after each carriage return.
+const lastState = (line) => line.slice(line.trimEnd().lastIndexOf("\r") + 1);
+
 // The pieces of a stream as lines.
 class Output {
   constructor(screen) {
@@ -88,8 +96,9 @@ class Output {
     this.open.set(key, one);
     if (omitted) this.screen.add({ ...one, text: `… ${omitted} bytes left out …` });
     const lines = (one.rest + one.decoder.decode(bytesOf(data), { stream: true })).split("\n");
-    one.rest = lines.pop();
+    one.rest = lastState(lines.pop());
     for (const text of lines) this.screen.add({ path, isStderr, text });
+    this.screen.hold([...this.open.values()].filter(({ rest }) => rest));
     if (end) this.finish();
   }
 
@@ -98,6 +107,7 @@ class Output {
       if (rest) this.screen.add({ path, isStderr, text: rest });
     }
     this.open.clear();
+    this.screen.hold([]);
   }
 }
 
@@ -114,14 +124,25 @@ class Screen {
   begin() {
     if (this.lines?.length && !isAtEnd(this.box)) this.place = this.box.scrollTop;
     this.lines = [];
+    this.held = [];
     this.lost = 0;
     this.again();
   }
 
-  add({ path, isStderr, text }) {
+  lineOf({ path, isStderr, text }) {
     const from = path === this.asked ? "" : `${path} `;
-    const plain = text.replace(/\r$/, "").replace(/^.*\r/, "").replace(ESCAPES, "") || " ";
-    this.lines.push({ from, isStderr, text: plain });
+    const plain = lastState(text).replaceAll("\r", "").replace(ESCAPES, "") || " ";
+    return { from, isStderr, text: plain };
+  }
+
+  // Shows the lines that have no end yet below all others, in place of those that were held before.
+  hold(open) {
+    this.held = open.map((one) => this.lineOf({ ...one, text: one.rest }));
+    this.drawSoon();
+  }
+
+  add(line) {
+    this.lines.push(this.lineOf(line));
     if (this.lines.length > 1.1 * KEPT) {
       this.lost += this.lines.splice(0, this.lines.length - KEPT).length;
       this.again();
@@ -155,9 +176,11 @@ class Screen {
     this.isDue = false;
     const { box, lines, search, found } = this;
     const follows = this.place === null && isAtEnd(box);
+    const matches = (line) => !search || (line.from + line.text).toLowerCase().includes(search);
+    this.drawnHeld?.forEach((element) => element.remove());
     for (; this.looked < lines.length; this.looked++) {
       const line = lines[this.looked];
-      if (!search || (line.from + line.text).toLowerCase().includes(search)) found.push(line);
+      if (matches(line)) found.push(line);
     }
     const first = Math.max(0, found.length - this.most);
     const elements = found.slice(Math.max(first, this.drawn)).map(elementOf);
@@ -165,8 +188,11 @@ class Screen {
     else box.append(...elements);
     while (box.childElementCount > this.most) box.firstElementChild.remove();
     Object.assign(this, { drawn: found.length, isNew: false });
-    const counts = { count: lines.length + this.lost, found: found.length };
-    this.tell({ ...counts, earlier: first, lost: this.lost });
+    this.drawnHeld = this.held.filter(matches).map(elementOf);
+    box.append(...this.drawnHeld);
+    const count = lines.length + this.held.length + this.lost;
+    const all = found.length + this.drawnHeld.length;
+    this.tell({ count, found: all, earlier: first, lost: this.lost });
     if (follows) requestAnimationFrame(() => (box.scrollTop = box.scrollHeight));
     if (this.place !== null && box.scrollHeight > this.place + box.clientHeight) {
       box.scrollTop = this.place;

@@ -2,7 +2,7 @@
 
 import { render } from "preact";
 import { useEffect, useState } from "preact/hooks";
-import { AWAY, coordinators, setToken, takeToken, tokenForAll } from "page/api";
+import { AWAY, coordinators, setToken, shareToken, takeToken, tokenForAll } from "page/api";
 import { Cluster } from "page/cluster";
 import { Compare } from "page/compare";
 import { Told, html } from "page/parts";
@@ -88,11 +88,16 @@ function Page() {
     <nav><a class="brand" href=${link()}>Dagmar</a> <a href=${link()}>Runs</a>
       <a href=${link("schedules")}>Schedules</a> <a href=${link("workers")}>Workers</a></nav>
     <main>
-      ${problem && html`<${Told} problem=${problem} />`}
+      ${problem && html`<${Told} problem=${forBrowser(problem)} />`}
       ${problem?.code === FORBIDDEN && html`<${Token} />`}
       ${problem?.code === AWAY && others.length > 0 && html`<${Others} addresses=${others} />`}
       ${shown()}
     </main>`;
+}
+
+// The form for the token takes the place of the advice for terminals.
+function forBrowser({ code, message, details, help = [] }) {
+  return { code, message, details, help: help.filter((line) => !line.includes("--token-file")) };
 }
 
 function Token() {
@@ -109,3 +114,4 @@ function Token() {
 }
 
 render(html`<${Page} />`, document.body);
+shareToken();

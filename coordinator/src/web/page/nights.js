@@ -1,36 +1,35 @@
 // A pipeline's last runs side by side: a column for each run, a row for each step.
 
-import { useEffect, useState } from "preact/hooks";
+import { useRef } from "preact/hooks";
 import { call } from "page/api";
-import { Wide, html } from "page/parts";
+import { Wide, html, useFresh } from "page/parts";
 import { duration } from "page/runs";
-import { at, clock, countsOf, link, plural, stateOf } from "page/words";
+import {
+  begun, clock, countsOf, isInterrupted, isLive, link, plural, rowIn, stateOf,
+} from "page/words";
 
 const RUNS = 30;
 const STEPS = 500;
 
-async function read(pipeline, signal) {
+// The steps of the `known` nights are read again only if they can have changed.
+async function read(pipeline, known, signal) {
   const list = await call("RunService/ListRuns", { pipeline, pageSize: RUNS }, signal);
   const one = async (run) => {
+    const same = known.find((night) => JSON.stringify(night.run) === JSON.stringify(run));
+    if (same && !isLive(run)) return same;
     const request = { runId: run.runId, most: STEPS };
     const { steps = [] } = await call("RunService/GetProgress", request, signal);
-    return { run, steps: new Map(steps.map((step) => [step.name, step])) };
+    return { run, steps: new Map(steps.map((step) => [step.name, rowIn(run, step)])) };
   };
   const nights = await Promise.all((list.runs ?? []).map(one));
   // A retried run stays in its night.
   return nights.sort((one, other) => begun(other.run) - begun(one.run));
 }
 
-const begun = (run) => at(run.firstSubmitTime ?? run.submitTime);
-
 export function Nights({ pipeline, tell }) {
-  const [nights, setNights] = useState(null);
-  useEffect(() => {
-    const stop = new AbortController();
-    const failed = (problem) => stop.signal.aborted || tell(problem);
-    read(pipeline, stop.signal).then(setNights, failed);
-    return () => stop.abort();
-  }, [pipeline]);
+  const known = useRef([]);
+  const ask = async (signal) => (known.current = await read(pipeline, known.current, signal));
+  const nights = useFresh(ask, tell, [pipeline]);
   return html`
     <h1>${pipeline}</h1>
     ${nights && (nights.length ? html`<${Grid} nights=${nights} />`
@@ -56,7 +55,7 @@ function Grid({ nights }) {
 function Head({ run }) {
   const time = new Date(begun(run));
   const part = (options) => time.toLocaleDateString(undefined, options);
-  const { kind, symbol, word } = stateOf(run.status);
+  const { kind, symbol, word } = stateOf(isInterrupted(run) ? "INTERRUPTED" : run.status);
   const says = `${run.runId}: ${word}, ${clock(time)}, ${duration(run)}`;
   return html`<a class="cell ${kind}" href=${link("run", run.runId)} title=${says}>
     <small>${part({ weekday: "short" })}<br />${part({ month: "numeric", day: "numeric" })}</small>

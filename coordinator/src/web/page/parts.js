@@ -4,7 +4,7 @@ import { h } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import htm from "htm";
 import { mayChange, pause, shown, wholeOf } from "page/api";
-import { stateOf } from "page/words";
+import { stateOf, valueOf } from "page/words";
 
 export const html = htm.bind(h);
 
@@ -78,14 +78,26 @@ export function Told({ problem }) {
   </div>`;
 }
 
-// Named values of the API: their names, and their JSON as text.
-export function Values({ title, values = [] }) {
+// Named values of the API: plain ones below the title, then metrics and files.
+export function Values({ title, files = "Files", values = [] }) {
+  const all = values.map(valueOf);
+  const of = (wanted) => all.filter(({ kind }) => kind === wanted);
+  const metrics = of("metric");
+  // A function returns a metric as a parameter, too.
+  const isMetric = (one) => metrics.some((it) => it.name === one.name && it.text === one.text);
+  return html`
+    <${List} title=${title} values=${of("").filter((one) => !isMetric(one))} />
+    <${List} title="Metrics" values=${metrics} />
+    <${List} title=${files} values=${of("file")} />`;
+}
+
+function List({ title, values }) {
   if (values.length === 0) return null;
   return html`
     <h3>${title}</h3>
     <dl class="values">
-      ${values.map(({ name, json }) => html`
-        <div key=${name}><dt>${name}</dt><dd><${Value} json=${json ?? "null"} /></dd></div>`)}
+      ${values.map(({ name, text }) => html`
+        <div key=${name}><dt>${name}</dt><dd><${Value} json=${text} /></dd></div>`)}
     </dl>`;
 }
 

@@ -1,18 +1,20 @@
 // One run: its timeline, and everything about the run or the step that is selected.
 
 import { useEffect, useState } from "preact/hooks";
-import { call, requestId, stream } from "page/api";
+import { call, readRun, requestId } from "page/api";
 import { Graph } from "page/graph";
 import { Logs } from "page/logs";
 import { Rights, State, Told, Values, Wide, html } from "page/parts";
 import { duration } from "page/runs";
 import { Timeline, useNow, useTimeline } from "page/timeline";
-import { at, clock, countsOf, exitOf, isRunning, link, span, stateOf, took } from "page/words";
+import {
+  at, clock, countsOf, exitOf, isLive, isRunning, link, rowIn, span, stateOf, took, valueOf,
+} from "page/words";
 
 const ROWS = 200;
 
 // Changes whenever something has happened in a run.
-const standing = (run) => JSON.stringify([run.generation, run.status, run.counts]);
+const standing = (run) => JSON.stringify([run.generation, run.status, run.reason, run.counts]);
 
 export function Run({ runId, path, tell }) {
   const [parts, setParts] = useState(new Map([["", ROWS]]));
@@ -35,7 +37,7 @@ export function Run({ runId, path, tell }) {
       ${run.tag && html`<span class="tag">${run.tag}</span>`}
       <${Took} run=${run} />
       <span class="quiet">${clock(at(run.submitTime))}</span>
-      ${isRunning(run) && html`<${Outlook} run=${run} />`}
+      ${isLive(run) && html`<${Outlook} run=${run} />`}
       <span class="quiet">${countsOf(run.counts)}</span>
       <a href=${link("compare", runId)}>compare</a>
       <${Rights}>${isRunning(run) ? html`<${Pause} ...${{ run, tell, again }} />
@@ -147,7 +149,7 @@ function Why({ runId, path, when }) {
   const reason = ({ path: place, sentence, details = [], asks }) => html`
     <li>${place && place !== path && html`<a href=${link("run", runId, place)}>${place}</a>: `}
       ${sentence}${asks && html` <${Rights}>
-        <${Approve} runId=${runId} path=${place || path} /><//>`}
+        <${Approve} key=${place} runId=${runId} path=${place || path} /><//>`}
       ${details.map((detail) => html`<div class="quiet">${detail}</div>`)}</li>`;
   return html`<ul class="why">${(value?.reasons ?? []).map(reason)}</ul>`;
 }
@@ -162,29 +164,27 @@ function Approve({ runId, path }) {
   };
   if (answer) return html`<span role="status">${answer}</span>`;
   return html`<span role="group" aria-label="answer">
-    <button class="small" onClick=${tell(false)}>Approve</button>
+    <button class="small" onClick=${tell(false)}>Approve</button>${" "}
     <button class="small danger" onClick=${tell(true)}>Refuse</button></span>`;
 }
 
 function Whole({ runId, run }) {
-  const ask = async (signal) => {
-    let record = null;
-    // The record is the first part; the rest is as long as the run.
-    await stream("RunService/GetRun", { runId }, (part) => {
-      record = part.record;
-      return false;
-    }, signal);
-    return record;
-  };
+  const ask = (signal) => readRun(runId, signal);
   const { value } = useAnswer(ask, [runId, run.generation, run.status]);
-  const [before, after] = [value?.parametersAtStart, value?.parametersAtEnd];
+  const { record, nodes = [], isWhole } = value ?? {};
+  const [before, after] = [record?.parametersAtStart, record?.parametersAtEnd];
+  const files = nodes.flatMap(({ path, outputs = [] }) => outputs
+    .filter((output) => valueOf(output).kind === "file")
+    .map(({ name, json }) => ({ name: `${name} of ${path}`, json })));
+  const which = isWhole && files.length <= ROWS ? "Files" : "The first files";
   const hasChanged = !isRunning(run) && JSON.stringify(before) !== JSON.stringify(after);
   return html`
     <h2>Why</h2>
     <${Why} runId=${runId} path="" when=${standing(run)} />
-    <${Logs} runId=${runId} path="" generation=${run.generation} />
+    <${Logs} runId=${runId} path="" run=${run} />
     <${Values} title="Parameters" values=${before} />
-    ${hasChanged && html`<${Values} title="Parameters at the end" values=${after} />`}`;
+    ${hasChanged && html`<${Values} title="Parameters at the end" values=${after} />`}
+    ${!isRunning(run) && html`<${Values} files=${which} values=${files.slice(0, ROWS)} />`}`;
 }
 
 function Step({ runId, path, run, tell, again }) {
@@ -192,7 +192,7 @@ function Step({ runId, path, run, tell, again }) {
   const when = [runId, path, standing(run)];
   const ask = (signal) => call("PictureService/GetTimeline", { runId, path }, signal);
   const { value } = useAnswer(ask, when);
-  const row = value?.rows?.find((one) => one.path === path);
+  const row = rowIn(run, value?.rows?.find((one) => one.path === path));
   const attempts = row?.attempts ?? [];
   const parameters = attempts.at(-1)?.parameters;
   const mayRetry = !isRunning(run) || stateOf(row?.status).word === "failed";
@@ -203,8 +203,8 @@ function Step({ runId, path, run, tell, again }) {
     <${Why} runId=${runId} path=${path} when=${when.join()} />
     ${attempts.length === 0 && row?.reason && html`<p>${row.reason}</p>`}
     ${attempts.length > 0 && html`<${Attempts} ...${{ attempts, attempt, setAttempt }} />`}
-    <${Logs} ...${{ runId, path, attempt, generation: run.generation }} />
-    <${Values} title="Parameters of the step" values=${parameters} />
+    <${Logs} ...${{ runId, path, attempt, run }} />
+    <${Values} title="Parameters of the step" files="Files of earlier steps" values=${parameters} />
     <${Values} title="Results" values=${row?.outputs} />`;
 }
 
@@ -212,13 +212,14 @@ function Attempts({ attempts, attempt, setAttempt }) {
   const row = (one, place) => {
     const isChosen = one.number === attempt;
     const { word } = stateOf(one.status);
+    const hasNoEnd = ["running", "interrupted"].includes(word);
     return html`<tr key=${place}>
       <th scope="row">${attempts.length > 1
         ? html`<button class="small" aria-pressed=${isChosen}
             onClick=${() => setAttempt(isChosen ? 0 : one.number)}>attempt ${one.number}</button>`
         : "attempt 1"}</th>
       <td>${word} ${exitOf(one)}</td>
-      <td class="number">${word === "running" ? "" : took(span(one.duration))}</td>
+      <td class="number">${hasNoEnd ? "" : took(span(one.duration))}</td>
       <td>${one.worker}</td>
       <td title=${clock(at(one.startTime))}>${new Date(one.startTime).toLocaleTimeString()}</td>
     </tr>`;

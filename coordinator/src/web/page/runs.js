@@ -3,7 +3,7 @@
 import { useState } from "preact/hooks";
 import { call } from "page/api";
 import { State, Wide, html, useFresh } from "page/parts";
-import { ago, at, clock, countsOf, isInterrupted, isRunning, link, took } from "page/words";
+import { ago, at, begun, clock, countsOf, isInterrupted, isRunning, link, took } from "page/words";
 
 // The words of `dagmar ls --state`, and the statuses of the API.
 const STATUSES = {
@@ -93,7 +93,8 @@ function List({ runs, isFiltered }) {
       <td>${run.tag}</td>
       <td>${countsOf(run.counts)}</td>
       <td class="number">${duration(run)}</td>
-      <td title=${clock(at(run.submitTime))}>${ago(at(run.submitTime))}</td>
+      <td title=${clock(begun(run))}>${ago(begun(run))}${run.firstSubmitTime &&
+        html`<span class="quiet">, retried ${ago(at(run.submitTime))}</span>`}</td>
     </tr>`;
   return html`
     <${Wide}><table class="runs">

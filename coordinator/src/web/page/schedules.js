@@ -26,7 +26,7 @@ function List({ shown, tell, again }) {
   const row = (one) => html`<tr key=${one.name}>
     <th scope="row">${one.name}</th>
     <td>${one.nextTime ? clock(at(one.nextTime)) : "never"}</td>
-    <td><${Recent} times=${one.recent} /></td>
+    <td><${Recent} times=${one.recent?.filter(({ isRemoved }) => !isRemoved)} /></td>
     <td><code>${one.cron}</code> ${one.timeZone}
       ${one.overlaps && html`<br /><small>begins also while the last run goes on</small>`}
       ${one.skipsMissed && html`<br /><small>leaves out missed times</small>`}</td>

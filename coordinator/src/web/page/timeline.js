@@ -3,7 +3,9 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { call, pause, shown, stream } from "page/api";
 import { State, html } from "page/parts";
-import { at, countsOf, exitOf, isRunning, link, plural, span, stateOf, took } from "page/words";
+import {
+  at, countsOf, exitOf, isLive, lifeOf, link, plural, rowIn, span, stateOf, took,
+} from "page/words";
 
 const ROWS = 200;
 // A change is shown at once, and then no more often than this.
@@ -22,6 +24,8 @@ export function useTimeline(runId, parts, selected, tell, round) {
   const wanted = useRef(null);
   const bell = useRef(null);
   wanted.current = { parts, selected };
+  const life = lifeOf(shown?.run);
+  const rests = Boolean(shown) && !isLive(shown.run);
   useEffect(() => {
     const stop = new AbortController();
     bell.current = new Bell();
@@ -43,9 +47,28 @@ export function useTimeline(runId, parts, selected, tell, round) {
     };
     keep(runId, bell.current, read, take, tell, stop.signal).catch(() => {});
     return () => stop.abort();
-  }, [runId, round]);
-  useEffect(() => bell.current.ring(), [parts, selected, runId, round]);
+  }, [runId, round, life]);
+  useEffect(() => bell.current.ring(), [parts, selected, runId, round, life]);
+  useEffect(() => {
+    const stop = new AbortController();
+    if (rests) awaitLife(runId, life, () => bell.current.ring(), stop.signal).catch(() => {});
+    return () => stop.abort();
+  }, [runId, life, rests]);
   return shown?.runId === runId ? shown : null;
+}
+
+// No stream tells that somebody resumes or retries a run, so the page asks; less often about
+// large runs, which take long to read.
+async function awaitLife(runId, life, ring, signal) {
+  let took = 0;
+  while (!signal.aborted) {
+    await pause(LOOKED_AGAIN_WITHIN + 10 * Math.min(took, TRIED_AGAIN_AFTER), signal);
+    await shown(signal);
+    const began = performance.now();
+    const { summary } = await call("RunService/GetProgress", { runId }, signal).catch(() => ({}));
+    if (summary && lifeOf(summary) !== life) ring();
+    took = performance.now() - began;
+  }
 }
 
 // Shows what a step does now; its times come with the next reading, which takes longer.
@@ -160,11 +183,11 @@ async function keep(runId, bell, read, take, tell, signal) {
 
 function couldBegin({ run, parts }) {
   const isReady = (row) => row.status === "NODE_STATUS_READY";
-  return isRunning(run) && [...parts.values()].some(({ rows }) => rows.some(isReady));
+  return isLive(run) && [...parts.values()].some(({ rows }) => rows.some(isReady));
 }
 
 export function Timeline({ shown, selected, parts, setParts }) {
-  const now = useNow(isRunning(shown.run));
+  const now = useNow(isLive(shown.run));
   const start = at(shown.run.submitTime);
   const since = shown.run.generation ? start : -Infinity;
   const scale = { start, since, length: Math.max(1, (at(shown.run.endTime) ?? now) - start), now };
@@ -192,7 +215,7 @@ export function Timeline({ shown, selected, parts, setParts }) {
       const isOpen = parts.has(row.path);
       const isSelected = row.path === selected;
       rows.push(html`<${Row} key=${row.path} runId=${shown.runId}
-        ...${{ row, depth, scale, isOpen, isSelected, toggle }} />`);
+        row=${rowIn(shown.run, row)} ...${{ depth, scale, isOpen, isSelected, toggle }} />`);
       if (isOpen) add(row.path, depth + 1);
     }
   };

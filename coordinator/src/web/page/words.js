@@ -17,6 +17,7 @@ const STATES = {
   ATTEMPT_STATUS_SUCCEEDED: ["done", "✓", "done"],
   ATTEMPT_STATUS_FAILED: ["failed", "✗", "failed"],
   ATTEMPT_STATUS_CANCELLED: ["cancelled", "⊘", "cancelled"],
+  INTERRUPTED: ["cancelled", "⏸", "interrupted"],
   ATTEMPT_STATUS_LOST: ["failed", "✗", "worker lost"],
   ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "end unknown"],
 };
@@ -26,6 +27,9 @@ const INTERRUPTED = "interrupted";
 
 export const isInterrupted = (run) => Boolean(run.reason?.startsWith(INTERRUPTED));
 
+// Changes when a run is retried, loses its process, or gets another: its streams are then void.
+export const lifeOf = (run = {}) => `${run.generation ?? 0} ${isInterrupted(run)}`;
+
 export function stateOf(status, reason) {
   if (isInterrupted({ reason })) return { kind: "cancelled", symbol: "⏸", word: "" };
   const [kind, symbol, word] = STATES[status] ?? ["waiting", "◌", "waiting"];
@@ -33,9 +37,19 @@ export function stateOf(status, reason) {
 }
 
 export const isRunning = (run) => run?.status === "RUN_STATUS_RUNNING";
+export const isLive = (run) => isRunning(run) && !isInterrupted(run);
+
+// A row of a timeline as people should see it: nothing runs in a run without a process.
+export function rowIn(run, row) {
+  if (!isInterrupted(run) || row?.status !== "NODE_STATUS_LEASED") return row;
+  const status = "INTERRUPTED";
+  const stopped = (one) => (one.status === "ATTEMPT_STATUS_RUNNING" ? { ...one, status } : one);
+  return { ...row, status, startTime: undefined, attempts: row.attempts?.map(stopped) };
+}
 
 // Times of the API in milliseconds.
 export const at = (time) => (time ? Date.parse(time) : undefined);
+export const begun = (run) => at(run.firstSubmitTime ?? run.submitTime);
 export const span = (duration) => parseFloat(duration ?? "0") * 1000;
 
 // `8ms`, `0.2s`, `41s`, `3m12s`, `2h05m`, `1d01h`.
@@ -75,6 +89,20 @@ export function exitOf(attempt) {
 
 export function plural(count, thing) {
   return `${count} ${thing}${count === 1 ? "" : "s"}`;
+}
+
+function size(bytes) {
+  const units = ["KiB", "MiB", "GiB", "TiB"];
+  const power = Math.min(units.length, Math.floor(Math.log2(bytes || 1) / 10));
+  if (power === 0) return plural(bytes, "byte");
+  return `${(bytes / 1024 ** power).toFixed(1)} ${units[power - 1]}`;
+}
+
+// A named value of the API with its kind: the names of files and metrics begin with that word.
+export function valueOf({ name, json = "null" }) {
+  const [, kind = "", rest] = /^(?:(file|metric) )?(.*)$/s.exec(name);
+  const [, hash, bytes] = (kind === "file" && /^"(\w{12})\w* (\d+)/.exec(json)) || [];
+  return { kind, name: rest, text: hash ? `${size(Number(bytes))}, hash ${hash}` : json };
 }
 
 // The parts of a run by state: `3 done, 1 failed`.
