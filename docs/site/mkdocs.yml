@@ -11,6 +11,7 @@ markdown_extensions:
   - toc: {permalink: true}
 nav:
   - Start: README.md
+  - The first five minutes: docs/tour.md
   - Pipelines:
       - The pipeline file: docs/pipelines.md
       - Python steps: docs/python.md

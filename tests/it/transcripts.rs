@@ -99,6 +99,8 @@ impl Scene {
 
     /// Types each line behind a `$`, and compares what follows with what the page says.
     fn talk(&self, room: &Room, text: &str) {
+        // Each command has a shell of its own, which gets the variables of earlier ones.
+        let mut variables = String::new();
         for turn in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
             let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
             let is_killed = expected.lines().any(|line| line == "Killed");
@@ -106,7 +108,10 @@ impl Scene {
                 true => format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed"),
                 false => command.to_owned(),
             };
-            let all = shell(room, &format!("exec 2>&1\n{typed}")).out;
+            let all = shell(room, &format!("exec 2>&1\n{variables}{typed}")).out;
+            if command.starts_with("eval ") {
+                variables += &format!("{command}\n");
+            }
             if let Err(missing) = follows(&all, expected) {
                 let (page, section) = (self.page, self.section);
                 panic!("{page}, {section}:\n$ {command}\nsays not {missing:?}, but\n{all}");

@@ -2,7 +2,7 @@
 
 use super::Scene;
 
-pub const PAGES: [&str; 22] = [
+pub const PAGES: [&str; 23] = [
     "README.md",
     "docs/argo-tutorial.md",
     "docs/argo.md",
@@ -25,6 +25,7 @@ pub const PAGES: [&str; 22] = [
     "docs/sdk.md",
     "docs/security.md",
     "docs/step-functions.md",
+    "docs/tour.md",
 ];
 
 /// A pipeline for the sections that take one for granted.
@@ -46,6 +47,22 @@ END
 ";
 
 pub const SCENES: &[Scene] = &[
+    Scene {
+        page: "docs/tour.md",
+        section: "The first run",
+        before: "rm pipeline.yaml",
+        words: &[],
+    },
+    Scene { page: "docs/tour.md", section: "A step fails", before: "", words: &[] },
+    Scene {
+        page: "docs/tour.md",
+        section: "Every day on a cluster",
+        before: "
+            printf 'bin\\n.*\\n' > .gitignore
+            git init -q; git add train.yaml; git -c user.name=a -c user.email=a@b commit -qm first",
+        words: &[],
+    },
+    Scene { page: "docs/tour.md", section: "Mistakes", before: "", words: &[] },
     Scene { page: "README.md", section: "Your first pipeline", before: "", words: &[] },
     Scene { page: "README.md", section: "Parameters and outputs", before: "", words: &[] },
     Scene {
@@ -138,7 +155,7 @@ pub const SCENES: &[Scene] = &[
         page: "docs/cluster.md",
         section: "Try one on your machine",
         before: "echo 'steps: {a: {command: echo}}' > report.yaml",
-        words: &[("$ eval \"$(dagmar dev env)\"\n$ ", "$ eval \"$(dagmar dev env)\"; ")],
+        words: &[],
     },
     Scene {
         page: "docs/configuration.md",
