@@ -5,6 +5,7 @@ use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::graph::{self, SecretSource};
+use dagmar_common::ids::RunNo;
 use dagmar_common::large;
 use dagmar_common::limits::WRITTEN_SECTION_BYTES_MAX;
 use dagmar_common::value::Value;
@@ -17,7 +18,11 @@ use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
 use crate::history::notify;
+use crate::notes;
 use crate::services::stage;
+
+/// The beginning of the subject of a note that people were asked. The run and the ticket follow.
+const ASKED: &str = "asked ";
 
 /// A queue of open questions. Its thread starts with the first, because few runs have any.
 pub struct Decider {
@@ -78,22 +83,35 @@ impl Work {
         Ok(())
     }
 
-    /// Tells the notifiers of the run and of this coordinator that a step waits for an approval.
+    /// Tells the notifiers of the run and of this coordinator that a step waits for an approval,
+    /// unless an earlier leader has done so.
     fn tell_people(&self, question: Box<Question>) -> Result<(), Stopped> {
         let look = move |state: &State| {
+            let subject = format!("{ASKED}{} {}", question.run.0, question.ticket);
+            if notes::all(state).any(|(known, _)| known == subject) {
+                return None;
+            }
             let record = state.run(question.run)?.record();
             let open = approvals(state, question.run);
             let path = open.into_iter().find(|one| one.is_of(&question))?.path;
-            Some((record, path, question.approval.unwrap_or_default()))
+            Some((record, path, question.approval.unwrap_or_default(), subject))
         };
-        let Some((record, path, message)) = self.driver.read(look)? else { return Ok(()) };
+        let Some((record, path, message, subject)) = self.driver.read(look)? else { return Ok(()) };
         let own = record.context.to_json()[notify::NOTIFIER].clone();
         let notifiers: Vec<Json> =
             [own, self.notifier.clone()].into_iter().filter(Json::is_object).collect();
         if notifiers.is_empty() {
             return Ok(());
         }
-        let tell = move || notify::approval(&record.run_id, &path, &message, &notifiers);
+        self.driver.propose_all(self.driver.read(outdated)?)?;
+        let driver = self.driver.clone();
+        let tell = move || {
+            if notify::approval(&record.run_id, &path, &message, &notifiers)
+                && let Err(problem) = notes::write(&driver, &subject, &Json::Null)
+            {
+                tracing::debug!("the next leader tells of {path} again: {problem}");
+            }
+        };
         if let Err(error) = std::thread::Builder::new().name("asker".to_owned()).spawn(tell) {
             tracing::warn!(%error, "nobody was told of an approval: no thread");
         }
@@ -117,6 +135,15 @@ impl Work {
         };
         Ok(Command::Decided { run, node, ticket, verdict })
     }
+}
+
+/// The commands that remove the notes on questions of runs that have left the state.
+fn outdated(state: &State) -> Vec<Command> {
+    let removal = |(subject, _): (&str, &[u8])| {
+        let (run, _) = subject.strip_prefix(ASKED)?.split_once(' ')?;
+        state.run(RunNo(run.parse().ok()?)).is_none().then(|| notes::removal(subject))
+    };
+    notes::all(state).filter_map(removal).collect()
 }
 
 /// Whether the answer is that of a person, because the condition of an approval is true.

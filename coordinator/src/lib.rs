@@ -52,6 +52,7 @@ pub mod handle;
 pub mod history;
 pub mod links;
 mod messenger;
+mod notes;
 mod notices;
 pub mod opening;
 pub mod output;

@@ -3,8 +3,11 @@
 //! The name of a run has its moment in it, so no change of leader and no restart makes a second
 //! one.
 
+mod past;
+
 use std::collections::HashMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +19,8 @@ use dagmar_common::record::words::format_count;
 use dagmar_common::schedule::{Schedule, Times};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator_core::State;
-use dagmar_pipeline::{latest_time, next_time, stamp};
-use dagmar_proto::convert::{submission, wall_time};
+use dagmar_pipeline::{next_time, stamp};
+use dagmar_proto::convert::submission;
 use dagmar_proto::v1;
 use prost::Message as _;
 use serde_json::Value as Json;
@@ -26,14 +29,19 @@ use crate::clock;
 use crate::handle::Handle;
 use crate::history::blobs;
 use crate::history::notify;
+use crate::notes;
 use crate::peers::{Leader, Roster};
 use crate::services::Runs;
+
+pub use past::{Past, RECENT_MAX};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A run that begins later than this is told as late.
 pub const LATE_AFTER: Span = Span::from_secs(60);
 /// A moment that is older is left out.
-const LATE_MAX: i64 = 24 * 3_600 * 1_000_000;
+const LATE_MAX: Span = Span::from_secs(24 * 3_600);
+/// A notice counts no more missed moments than this.
+const MISSED_MAX: usize = 100;
 /// A schedule whose run could not begin is tried again after this time.
 const AGAIN_AFTER: i64 = 5 * 60 * 1_000_000;
 /// The length of [`stamp`].
@@ -82,8 +90,8 @@ pub type Kept = (Arc<str>, Arc<[u8]>);
 
 pub fn all(driver: &Handle) -> Result<Vec<Kept>, Problem> {
     let list = |state: &State| {
-        let all = state.recurring().map(|(name, kept)| (name.clone(), kept.clone()));
-        all.collect()
+        let all = state.recurring().filter(|(name, _)| !notes::is_note(name));
+        all.map(|(name, kept)| (name.clone(), kept.clone())).collect()
     };
     driver.read(list).map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
 }
@@ -103,21 +111,65 @@ pub fn run_at(name: &str, schedule: &Schedule, moment: WallTime) -> Option<RunId
     Some(RunId::new(&format!("{name}-{}", stamp(schedule, moment)?)))
 }
 
-/// The runs that did not begin right before the latest moment, the last first. None if the run of
-/// that moment is there: then they were told before.
-fn missed(
-    name: &str,
-    schedule: &Schedule,
-    (since, latest): (WallTime, WallTime),
-    is_there: &dyn Fn(&RunId) -> bool,
-) -> Vec<RunId> {
-    let before = |moment: &WallTime| latest_time(schedule, since, WallTime(moment.0 - 1));
-    let mut runs =
-        std::iter::successors(Some(latest), before).map_while(|it| run_at(name, schedule, it));
-    if runs.next().is_none_or(|latest| is_there(&latest)) {
-        return Vec::new();
+/// An event for the notifier, and its text.
+type Notice = (&'static str, String);
+
+/// Decides about all moments up to `now`. `begin` gets the run of the latest moment unless that is
+/// too long ago, and returns the earlier run that is in its way.
+fn decide(
+    (message, schedule): (&v1::Schedule, &Schedule),
+    past: &mut Past,
+    now: WallTime,
+    is_there: impl Fn(&RunId) -> bool,
+    begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Problem>,
+) -> Result<Vec<Notice>, Problem> {
+    let named = |moment| Some((moment, run_at(&message.name, schedule, moment)?));
+    // A smaller step back is the usual difference between the clocks of two leaders.
+    if past.decided.since(now) > LATE_AFTER {
+        past.decided = now;
+        let early = past.begun.iter().copied().filter(|moment| *moment > now).filter_map(named);
+        let text = |run| format!("{run} began by a clock that was ahead, and does not begin again");
+        return Ok(early.map(|(_, run)| ("schedule.early", text(run))).collect());
     }
-    runs.take_while(|run| !is_there(run)).collect()
+    let Some((moment, run)) = past.open(schedule, now).next().and_then(named) else {
+        return Ok(Vec::new());
+    };
+    let open = past.open(schedule, now).map_while(named).take(MISSED_MAX + 1);
+    let open = open.take_while(|(moment, run)| !past.begun.contains(moment) && !is_there(run));
+    let open: Vec<RunId> = open.map(|(_, run)| run).collect();
+    let mut notices: Vec<Notice> = open.get(1..).and_then(missed).into_iter().collect();
+    let patience = if message.skips_missed { LATE_AFTER } else { LATE_MAX };
+    let left_out = if open.is_empty() {
+        None
+    } else if now.since(moment) > patience {
+        Some(format!("{run} was missed: it could not begin in time"))
+    } else if let Some(earlier) = begin(&run)? {
+        Some(format!("{run} is left out: {earlier} goes on; try: dagmar why {earlier}"))
+    } else {
+        let late = ("schedule.late", format!("{run} begins late: it could not begin in time"));
+        notices.extend((now.since(moment) > LATE_AFTER).then_some(late));
+        None
+    };
+    past.decided = moment;
+    match left_out {
+        Some(text) => notices.push(("schedule.missed", text)),
+        None => past.begun.push(moment),
+    }
+    Ok(notices)
+}
+
+/// One notice for runs that never began, which are given with the last first.
+fn missed(runs: &[RunId]) -> Option<Notice> {
+    let which = match runs {
+        [] => return None,
+        [one] => format!("{one} was missed"),
+        [last, .., first] => {
+            let more = if runs.len() == MISSED_MAX { " or more" } else { "" };
+            let count = format_count(runs.len() as u64, "run");
+            format!("{count}{more} were missed, {first} to {last}")
+        }
+    };
+    Some(("schedule.missed", format!("{which}: no coordinator led, or no run could begin")))
 }
 
 struct Work {
@@ -125,24 +177,25 @@ struct Work {
     agenda: Agenda,
 }
 
-/// Schedules by name: the text of each, and the time at which it is due.
+/// Schedules by name: the text of each, and the time in which nothing of it is due.
 #[derive(Default)]
-struct Agenda(HashMap<Arc<str>, (Arc<[u8]>, WallTime)>);
+struct Agenda(HashMap<Arc<str>, (Arc<[u8]>, Range<WallTime>)>);
 
 impl Agenda {
-    /// Calls `begin` if the schedule is new, changed or due. `begin` returns its next moment.
+    /// Calls `begin` if the schedule is new, changed or due, or if the clock was set back. `begin`
+    /// returns the next moment.
     fn look(
         &mut self,
         (name, kept): Kept,
         now: WallTime,
         begin: impl FnOnce(&[u8]) -> Result<WallTime, Problem>,
     ) -> Result<(), Problem> {
-        if self.0.get(&name).is_some_and(|(text, next)| *text == kept && *next > now) {
+        if self.0.get(&name).is_some_and(|(text, quiet)| *text == kept && quiet.contains(&now)) {
             return Ok(());
         }
         let begun = begin(&kept);
         let next = *begun.as_ref().unwrap_or(&WallTime(now.0 + AGAIN_AFTER));
-        self.0.insert(name, (kept, next));
+        self.0.insert(name, (kept, now..next));
         begun.map(|_| ())
     }
 }
@@ -168,9 +221,7 @@ impl Work {
         }
         for (name, kept) in all(&self.needs.driver)? {
             let (now, needs) = (clock::wall(), &self.needs);
-            // Until now nobody here has looked after this schedule.
-            let is_new = !self.agenda.0.contains_key(&name);
-            let begin = |kept: &[u8]| needs.begin_latest(kept, now, is_new);
+            let begin = |kept: &[u8]| needs.begin_latest(kept, now);
             if let Err(problem) = self.agenda.look((name.clone(), kept), now, begin) {
                 needs.tell("schedule.failed", &format!("{name} made no run: {problem}"));
             }
@@ -180,62 +231,35 @@ impl Work {
 }
 
 impl Needs {
-    /// Begins the run of the latest moment if it is not there, and returns the next moment. Tells
-    /// of earlier ones without a run if the schedule `is_new` here.
-    fn begin_latest(&self, kept: &[u8], now: WallTime, is_new: bool) -> Result<WallTime, Problem> {
+    /// Begins the run of the latest moment, tells of moments without a run, and returns the next.
+    fn begin_latest(&self, kept: &[u8], now: WallTime) -> Result<WallTime, Problem> {
         let message = v1::Schedule::decode(kept)
             .map_err(|error| Problem::new(Code::Damaged, format!("it cannot be read: {error}")))?;
         let schedule = times_of(&message)?;
-        let created = message.create_time.as_ref().map_or(now, wall_time);
-        let since = created.max(WallTime(now.0 - LATE_MAX));
-        if let Some(moment) = latest_time(&schedule, since, now) {
-            let is_there = |run: &RunId| self.runs.progress(run, 0).is_ok();
-            let missed = match is_new {
-                true => missed(&message.name, &schedule, (since, moment), &is_there),
-                false => Vec::new(),
-            };
-            if let Some(last) = missed.first() {
-                let others = match missed.len() {
-                    1 => "was missed".to_owned(),
-                    all => {
-                        format!("and {} before it were missed", format_count(all as u64 - 1, "run"))
-                    }
-                };
-                self.tell(
-                    "schedule.missed",
-                    &format!("{last} {others}: no coordinator led, or an earlier run went on"),
-                );
-            }
-            self.begin(message, &schedule, moment, now)?;
+        let mut past = Past::read(&self.driver, &message)?;
+        let before = past.decided;
+        let is_there = |run: &RunId| self.runs.progress(run, 0).is_ok();
+        let begin = |run: &RunId| self.begin(&message, run);
+        let notices = decide((&message, &schedule), &mut past, now, is_there, begin)?;
+        if past.decided != before
+            && let Err(problem) = past.write(&self.driver, &message.name)
+        {
+            tracing::warn!("the next leader decides again about {}: {problem}", message.name);
+        }
+        for (event, text) in notices {
+            self.tell(event, &text);
         }
         Ok(next_time(&schedule, now).unwrap_or(WallTime(i64::MAX)))
     }
 
-    fn begin(
-        &self,
-        message: v1::Schedule,
-        schedule: &Schedule,
-        moment: WallTime,
-        now: WallTime,
-    ) -> Result<(), Problem> {
-        let name = &message.name;
-        let Some(run) = run_at(name, schedule, moment) else { return Ok(()) };
-        if self.runs.progress(&run, 0).is_ok() {
-            return Ok(());
-        }
-        let is_late = now.since(moment) > LATE_AFTER;
-        if is_late && message.skips_missed {
-            self.tell("schedule.missed", &format!("{run} was missed: it could not begin in time"));
-            return Ok(());
-        }
+    /// Begins a run, or returns the earlier run that is in its way.
+    fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Problem> {
         if !message.overlaps
-            && let Some(earlier) = self.still_running(name)?
+            && let Some(earlier) = self.still_running(&message.name)?
         {
-            let text = format!("{run} is left out: {earlier} goes on; try: dagmar why {earlier}");
-            self.tell("schedule.missed", &text);
-            return Ok(());
+            return Ok(Some(earlier));
         }
-        let request = message.submission.unwrap_or_default();
+        let request = message.submission.clone().unwrap_or_default();
         let tag = if request.tag.is_empty() { TAG.to_owned() } else { request.tag.clone() };
         let request = v1::SubmitRequest {
             request_id: Digest::of(run.as_str().as_bytes()).0[..16].to_vec(),
@@ -248,10 +272,7 @@ impl Needs {
             .map_err(|fault| Problem::new(Code::Damaged, format!("its run: {fault}")))?;
         self.runs.submit(submission)?;
         tracing::info!(%run, "begins by itself");
-        if is_late {
-            self.tell("schedule.late", &format!("{run} begins late: it could not begin in time"));
-        }
-        Ok(())
+        Ok(None)
     }
 
     /// An earlier run of this schedule that goes on.
@@ -279,21 +300,45 @@ impl Needs {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_times_before_the_latest_are_missed_too() {
-        const MINUTE: i64 = 60_000_000;
-        let message = v1::Schedule { cron: "* * * * *".to_owned(), ..v1::Schedule::default() };
-        let times = times_of(&message).unwrap();
-        let run = |minute: i64| run_at("n", &times, WallTime(minute * MINUTE)).unwrap();
-        let missed = |there: &[i64]| {
-            let there: Vec<RunId> = there.iter().map(|minute| run(*minute)).collect();
-            let since_and_latest = (WallTime(100 * MINUTE), WallTime(105 * MINUTE));
-            missed("n", &times, since_and_latest, &|run| there.contains(run))
+    const HOUR: i64 = 3_600_000_000;
+
+    /// Looks at a schedule at some hours since 1970, and returns what each look does. Runs are
+    /// removed at once, and at the hour `busy` an earlier run goes on.
+    fn looks(cron: &str, hours: &[i64], busy: i64) -> Vec<String> {
+        let (name, cron, time_zone) = ("n".to_owned(), cron.to_owned(), "UTC".to_owned());
+        let message = v1::Schedule { name, cron, time_zone, ..v1::Schedule::default() };
+        let (times, mut past) = (times_of(&message).unwrap(), Past::new(WallTime(0)));
+        let look = |hour: &i64| {
+            let mut done = Vec::new();
+            let begin = |run: &RunId| {
+                done.extend((*hour != busy).then(|| run.to_string()));
+                Ok((*hour == busy).then(|| RunId::new("earlier")))
+            };
+            let told =
+                decide((&message, &times), &mut past, WallTime(hour * HOUR), |_| false, begin);
+            done.extend(told.unwrap().iter().map(|it| it.1.split(':').next().unwrap().to_owned()));
+            done.join("; ").replace("n-197001", "").replace("-0600", "")
         };
-        assert_eq!(missed(&[102]), [run(104), run(103)]);
-        assert_eq!(missed(&[]), [run(104), run(103), run(102), run(101)]);
-        assert_eq!(missed(&[104]), []);
-        assert_eq!(missed(&[105]), [], "they were told when that run began");
+        hours.iter().map(look).collect()
+    }
+
+    #[test]
+    fn times_in_an_outage_are_told_once_however_old_they_are() {
+        let monday = "04; 2 runs were missed, 02 to 03; 04 begins late";
+        assert_eq!(looks("0 6 * * *", &[6, 81, 82], 0), ["01", monday, ""]);
+        assert_eq!(looks("0 6 * * FRI", &[6, 81, 82], 0), ["", "02 was missed", ""]);
+    }
+
+    #[test]
+    fn a_time_that_was_left_out_stays_out() {
+        assert_eq!(looks("0 6 * * *", &[6, 15, 30], 6), ["01 is left out", "", "02"]);
+    }
+
+    #[test]
+    fn runs_go_on_when_a_clock_that_was_ahead_is_right_again() {
+        let early = "02 began by a clock that was ahead, and does not begin again";
+        let done = looks("0 6 * * *", &[30, 1, 6, 30, 54], 0);
+        assert_eq!(done, ["02; 01 was missed", early, "01", "", "03"]);
     }
 
     #[test]
@@ -315,6 +360,7 @@ mod tests {
         assert_eq!(look(AGAIN_AFTER, b"text", tomorrow.clone()), (2, true));
         assert_eq!(look(AGAIN_AFTER * 2, b"text", full()), (2, true));
         assert_eq!(look(AGAIN_AFTER * 2, b"changed", tomorrow.clone()), (3, true));
-        assert_eq!(look(AGAIN_AFTER * 100, b"changed", tomorrow), (4, true));
+        assert_eq!(look(AGAIN_AFTER * 100, b"changed", tomorrow.clone()), (4, true));
+        assert_eq!(look(0, b"changed", tomorrow), (5, true), "the clock was set back");
     }
 }

@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, channel};
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::Room;
+use crate::room::{Room, until};
 
 const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";
 
@@ -67,11 +67,19 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
     let settings = Settings { variables, ..Settings::default() };
     let room = Room::with("steps: {sure: {type: approval, message: 'Ship it?'}}");
-    let cluster = Cluster::with_settings(room, settings);
+    let mut cluster = Cluster::with_settings(room, settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let told = bodies.recv().expect("the coordinator works");
     assert_eq!((&told["event"], &told["step"]), (&"run.asks".into(), &"sure".into()));
     assert_eq!(told["text"], "r asks: Ship it? (dagmar approve r/sure)");
+    // The next life of the coordinator does not ask again.
+    until("the log has the note", || {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rqa", "note asked"]).arg(cluster.room.path("c"));
+        grep.status().expect("there is a grep").success().then_some(())
+    });
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
     assert_eq!(bodies.recv().expect("the coordinator works")["event"], "run.ended");
 }

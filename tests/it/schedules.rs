@@ -161,6 +161,25 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     let run = listed.split_whitespace().find(|word| word.starts_with("often-2"));
     let run = run.unwrap_or_else(|| panic!("no run: {listed}"));
     assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
+    // The past outlives the removal of the run, a new text and the coordinator.
+    crate::room::until("the run is removed", || {
+        (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
+    });
+    assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaces"));
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    let later = cluster.dagmar(&["schedule", "ls"]).out;
+    let has_next_run = later.contains("often-2") && !later.contains(run);
+    assert!(later.contains("removed") || has_next_run, "{later}");
+
+    assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar rerun"));
+    assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
+    cluster.room.write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    assert!(cluster.dagmar(&["schedule", "add"]).err.contains("runs another pipeline"));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "add", "--name", "often.eu"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(7));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(7));
     let wrong = cluster.room.dagmar(&["schedule", "add"]);

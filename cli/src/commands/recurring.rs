@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use dagmar_common::problem::{Code, Problem, shell_word};
-use dagmar_common::record::RunSummary;
+use dagmar_common::record::{RunSummary, pipeline_of};
 use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{submit_request, wall_time};
 use dagmar_proto::v1;
@@ -16,7 +16,8 @@ use crate::arguments::{ParameterArguments, RunArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::local::client::Client;
-use crate::render::schedules::{Recurring, moment, recurring};
+use crate::render::schedules::{Last, Recurring, moment, recurring};
+use crate::render::text::escaped;
 
 /// None for actions that are about this machine.
 pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> Option<Done> {
@@ -32,6 +33,16 @@ pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> 
         }
         ScheduleAction::Ls => ls(session, cluster),
         ScheduleAction::Remove { schedule } => remove(cluster, schedule),
+        ScheduleAction::Start { name, if_due: false }
+            if matches!(named(cluster, name), Ok(Some(_))) =>
+        {
+            let message = format!("{name} is a schedule of the cluster, which keeps to its times");
+            Err(Problem::new(Code::Usage, message)
+                .because("`schedule start` is for schedules of this machine")
+                .try_this("dagmar run FILE    runs a pipeline on the cluster now")
+                .try_this("dagmar rerun RUN    repeats a run of the schedule")
+                .into())
+        }
         ScheduleAction::Install { .. } | ScheduleAction::Start { .. } => return None,
     })
 }
@@ -49,23 +60,45 @@ fn add(
         Problem::new(Code::Usage, format!("{shown} does not say when it runs"))
             .try_this("schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days")
     })?;
+    let stem = source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let name = if wanted.name.is_empty() { stem } else { wanted.name.clone() };
+    let replaced = named(cluster, &name)?;
+    if let Some(other) = &replaced
+        && wanted.name.is_empty()
+        && other.pipeline != pipeline_of(&run::context(&source, &compiled))
+    {
+        return Err(taken(other, &shown).into());
+    }
     let code = run::copy_project(session, super::follow::Verbosity::Normal)?;
     let arguments = RunArguments::default();
     let submission = run::submission(session, (&source, compiled), &None, &arguments, Some(code))?;
-    let stem = source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let wanted = v1::Schedule {
-        name: if wanted.name.is_empty() { stem } else { wanted.name },
+        name: name.clone(),
         cron: schedule.times.as_str().to_owned(),
         time_zone: schedule.time_zone.unwrap_or_default(),
         submission: Some(submit_request(submission)),
         ..wanted
     };
-    let name = wanted.name.clone();
     let next = cluster.set_schedule(wanted)?;
     let mut out = stdout();
     writeln!(out, "{name} runs by itself on the cluster, next on {}", local(next))?;
+    if let Some(old) = replaced {
+        let (pipeline, times) = (escaped(&old.pipeline), escaped(&times(&old)));
+        writeln!(out, "  replaces the schedule of this name, which ran {pipeline} at {times}")?;
+    }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+fn named(cluster: &Client, name: &str) -> Result<Option<v1::ScheduleSummary>, Problem> {
+    Ok(cluster.schedules()?.into_iter().find(|schedule| schedule.name == name))
+}
+
+fn taken(other: &v1::ScheduleSummary, file: &str) -> Problem {
+    let (name, pipeline) = (&other.name, escaped(&other.pipeline));
+    Problem::new(Code::Usage, format!("the schedule {name} runs another pipeline: {pipeline}"))
+        .try_this(format!("dagmar schedule add {file} --name OTHER    keeps both"))
+        .try_this(format!("dagmar schedule add {file} --name {name}    replaces that schedule"))
 }
 
 /// The times of a schedule, with the options that it was added with.
@@ -82,11 +115,15 @@ fn ls(session: &Session, cluster: &Client) -> Done {
     if known.is_empty() {
         session.hint("nothing runs by itself there yet: dagmar schedule add FILE");
     }
-    let last = |due: v1::DueTime| due.run.and_then(|run| RunSummary::try_from(run).ok());
+    let last = |due: v1::DueTime| match due.run.and_then(|run| RunSummary::try_from(run).ok()) {
+        Some(run) => Last::Run(Box::new(run)),
+        None if due.is_removed => Last::Removed,
+        None => Last::Missed,
+    };
     let row = |one: v1::ScheduleSummary| Recurring {
         next: local(one.next_time.as_ref().map(wall_time)),
         times: times(&one),
-        last: one.recent.into_iter().next().map(last),
+        last: one.recent.into_iter().next().map_or(Last::NotYet, last),
         name: one.name,
         pipeline: one.pipeline,
     };
@@ -100,7 +137,11 @@ fn ls(session: &Session, cluster: &Client) -> Done {
 }
 
 fn remove(cluster: &Client, schedule: &Path) -> Done {
-    let name = schedule.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+    let mut name = schedule.to_string_lossy();
+    let is_file = schedule.is_file() || name.ends_with(".yaml") || name.ends_with(".yml");
+    if is_file && named(cluster, &name)?.is_none() {
+        name = schedule.file_stem().unwrap_or_default().to_string_lossy();
+    }
     cluster.remove_schedule(&name)?;
     let mut out = stdout();
     writeln!(out, "{name} runs by itself no more")?;

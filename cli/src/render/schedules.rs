@@ -20,23 +20,33 @@ pub struct Row {
 /// A schedule of a cluster.
 pub struct Recurring {
     pub name: String,
-    /// The run of the last time that was due, or none if it was missed.
-    pub last: Option<Option<RunSummary>>,
+    pub last: Last,
     pub next: String,
     pub times: String,
     pub pipeline: String,
+}
+
+/// The outcome of the last time at which a schedule was due.
+pub enum Last {
+    NotYet,
+    Missed,
+    Removed,
+    Run(Box<RunSummary>),
 }
 
 pub fn recurring(rows: &[Recurring], screen: &Screen) -> Vec<String> {
     let heads = ["SCHEDULE", "LAST", "RUN", "NEXT", "TIMES", "PIPELINE"];
     let mut table = Table::new(&heads, &["TIMES", "RUN"]);
     for row in rows {
-        let run = row.last.as_ref().map(Option::as_ref);
-        let state = run.map(|run| run.map_or(MISSED, |run| mark_of_run(run.status)));
-        let run = run.flatten().map_or("", |run| run.run_id.as_str());
+        let (state, run) = match &row.last {
+            Last::NotYet => (Cell::plain("-"), ""),
+            Last::Missed => (Cell::marked(MISSED), ""),
+            Last::Removed => (Cell::plain("removed"), ""),
+            Last::Run(run) => (Cell::marked(mark_of_run(run.status)), run.run_id.as_str()),
+        };
         table.row(vec![
             Cell::plain(&escaped(&row.name)),
-            state.map_or_else(|| Cell::plain("-"), Cell::marked),
+            state,
             Cell::plain(run),
             Cell::plain(&row.next),
             Cell::plain(&escaped(&row.times)),

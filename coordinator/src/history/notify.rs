@@ -52,9 +52,8 @@ pub fn end(history: &History, run: &RunId, notifier: &Json) -> Result<(), Proble
     })
 }
 
-/// Tells notifiers that a step waits for an approval. They are asked once: `dagmar why` knows it,
-/// too.
-pub fn approval(run: &RunId, path: &str, question: &str, notifiers: &[Json]) {
+/// Tells notifiers that a step waits for an approval, and returns whether all have heard.
+pub fn approval(run: &RunId, path: &str, question: &str, notifiers: &[Json]) -> bool {
     let command = format!("dagmar approve {}", shell_word(&format!("{run}/{path}")));
     let text = match question {
         "" => format!("{run} waits for an approval: {command}"),
@@ -67,11 +66,14 @@ pub fn approval(run: &RunId, path: &str, question: &str, notifiers: &[Json]) {
         "step": path,
         "question": question,
     });
+    let mut have_heard = true;
     for notifier in notifiers {
         if let Err(why) = tell(notifier, &message) {
             tracing::warn!(%run, "nobody was told that {path} waits for an approval: {why}");
+            have_heard = false;
         }
     }
+    have_heard
 }
 
 /// Tells a notifier of something that is no end of a run. Null is no notifier.

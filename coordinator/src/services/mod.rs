@@ -61,6 +61,7 @@ pub use paging::page_of;
 pub use peers::PeerDoor;
 pub use runs::RunDoor;
 pub use schedules::Schedules;
+pub(crate) use schedules::keep;
 pub use status::ClusterStatus;
 pub use still::Still;
 pub use worker::Workers;

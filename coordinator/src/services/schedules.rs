@@ -12,7 +12,7 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_pipeline::{latest_time, next_time};
-use dagmar_proto::convert::{submission, timestamp, wall_time};
+use dagmar_proto::convert::{submission, timestamp};
 use dagmar_proto::v1;
 use dagmar_proto::v1::schedule_service_server::{ScheduleService, ScheduleServiceServer};
 use prost::Message as _;
@@ -23,12 +23,11 @@ use super::worker::blocking;
 use super::{Runs, source};
 use crate::clock;
 use crate::handle::Handle;
-use crate::recurring::{self, LATE_AFTER, run_at, times_of};
+use crate::notes;
+use crate::recurring::{self, LATE_AFTER, Past, RECENT_MAX, run_at, times_of};
 
 /// Room for the moment in the name of a run.
 const NAME_BYTES_MAX: usize = 40;
-/// The last due times of a schedule that a list tells: two weeks of nights.
-const RECENT_MAX: usize = 14;
 
 pub struct Schedules(Arc<Kept>);
 
@@ -43,22 +42,21 @@ impl Schedules {
     }
 }
 
-impl Kept {
-    /// Returns when the change is durable.
-    fn keep(&self, name: &str, kept: Option<Vec<u8>>) -> Result<(), Problem> {
-        let command = Command::Recur { name: name.to_owned(), kept };
-        for _ in 0..TRIES_MAX {
-            let reply = self.driver.propose(command.clone());
-            match reply.map_err(|it| Problem::new(Code::Interrupted, it.to_string()))? {
-                // A change of leader dropped the command.
-                Reply::Dropped => {}
-                Reply::Refused(refusal) => return Err(refused(refusal)),
-                _ => return Ok(()),
-            }
+/// Changes a schedule or a note, and returns when the change is durable.
+pub(crate) fn keep(driver: &Handle, command: &Command) -> Result<(), Problem> {
+    for _ in 0..TRIES_MAX {
+        let reply = driver.propose(command.clone());
+        match reply.map_err(|it| Problem::new(Code::Interrupted, it.to_string()))? {
+            // A change of leader dropped the command.
+            Reply::Dropped => {}
+            Reply::Refused(refusal) => return Err(refused(refusal)),
+            _ => return Ok(()),
         }
-        Err(deposed())
     }
+    Err(deposed())
+}
 
+impl Kept {
     fn all(&self) -> Result<Vec<v1::Schedule>, Problem> {
         let all = recurring::all(&self.driver)?.into_iter();
         Ok(all.filter_map(|(_, kept)| v1::Schedule::decode(&*kept).ok()).collect())
@@ -76,7 +74,12 @@ impl Kept {
         submission(request.clone()).map_err(|fault| malformed(fault.to_string()))?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
         let now = clock::wall();
-        let create_time = Some(timestamp(now));
+        // With the same times, a schedule keeps its past.
+        let same = self.all()?.into_iter().find(|known| {
+            (&known.name, &known.cron, &known.time_zone)
+                == (&wanted.name, &wanted.cron, &wanted.time_zone)
+        });
+        let create_time = same.and_then(|same| same.create_time).or(Some(timestamp(now)));
         let kept = v1::Schedule { create_time, submission: Some(request), ..wanted };
         let (name, kept) = (kept.name.clone(), kept.encode_to_vec());
         if kept.len() > SUBMIT_INLINE_BYTES_MAX {
@@ -86,15 +89,14 @@ impl Kept {
             return Err(Problem::new(Code::Usage, message)
                 .try_this("dagmar schedule install FILE    on a machine that submits it"));
         }
-        self.keep(&name, Some(kept))?;
+        keep(&self.driver, &Command::Recur { name, kept: Some(kept) })?;
         Ok(next_time(&times, now).unwrap_or(now))
     }
 
-    fn summary(&self, schedule: v1::Schedule) -> Option<v1::ScheduleSummary> {
+    fn summary(&self, schedule: v1::Schedule, past: &Past) -> Option<v1::ScheduleSummary> {
         let (times, now) = (times_of(&schedule).ok()?, clock::wall());
-        let created = schedule.create_time.as_ref().map(wall_time)?;
         let find = |run: &RunId| Some((&self.runs.progress(run, 0).ok()?.summary).into());
-        let recent = recent(&schedule.name, &times, created, now, &find);
+        let recent = recent(&schedule.name, &times, past, now, &find);
         let context = schedule.submission.map(|run| run.context_json).unwrap_or_default();
         let context: serde_json::Value = serde_json::from_str(&context).unwrap_or_default();
         Some(v1::ScheduleSummary {
@@ -114,16 +116,18 @@ impl Kept {
 fn recent(
     name: &str,
     times: &Schedule,
-    created: WallTime,
+    past: &Past,
     now: WallTime,
     find: &dyn Fn(&RunId) -> Option<v1::RunSummary>,
 ) -> Vec<v1::DueTime> {
+    let created = past.created;
     let before = |moment: &WallTime| latest_time(times, created, WallTime(moment.0 - 1));
     let due = std::iter::successors(latest_time(times, created, now), before);
     let tell = |moment: WallTime| {
         let run = find(&run_at(name, times, moment)?);
-        let is_just_beginning = run.is_none() && now.since(moment) < LATE_AFTER;
-        (!is_just_beginning).then(|| v1::DueTime { time: Some(timestamp(moment)), run })
+        let is_removed = run.is_none() && past.begun.contains(&moment);
+        let is_just_beginning = run.is_none() && !is_removed && now.since(moment) < LATE_AFTER;
+        (!is_just_beginning).then(|| v1::DueTime { time: Some(timestamp(moment)), run, is_removed })
     };
     due.take(RECENT_MAX).filter_map(tell).collect()
 }
@@ -144,8 +148,12 @@ impl ScheduleService for Schedules {
         _request: Request<v1::ListSchedulesRequest>,
     ) -> Result<Response<v1::ListSchedulesResponse>, Status> {
         let list = |schedules: &Kept| {
-            let all = schedules.all()?.into_iter();
-            Ok(all.filter_map(|schedule| schedules.summary(schedule)).collect())
+            let mut all = Vec::new();
+            for schedule in schedules.all()? {
+                let past = Past::read(&schedules.driver, &schedule)?;
+                all.extend(schedules.summary(schedule, &past));
+            }
+            Ok(all)
         };
         let schedules = blocking(&self.0, list).await?;
         Ok(Response::new(v1::ListSchedulesResponse { schedules }))
@@ -161,7 +169,9 @@ impl ScheduleService for Schedules {
                 let message = format!("the cluster has no schedule {name}");
                 return Err(Problem::new(Code::NotFound, message).try_this("dagmar schedule ls"));
             }
-            schedules.keep(&name, None)
+            let past = notes::removal(&Past::subject(&name));
+            keep(&schedules.driver, &Command::Recur { name, kept: None })?;
+            keep(&schedules.driver, &past)
         };
         blocking(&self.0, remove).await?;
         Ok(Response::new(v1::RemoveScheduleResponse {}))
@@ -184,7 +194,8 @@ mod tests {
                     .any(|it| run_at("n", &times, WallTime(it * MINUTE)).as_ref() == Some(run))
             };
             let find = |run: &RunId| (!gone(run)).then(v1::RunSummary::default);
-            let told = recent("n", &times, WallTime(100 * MINUTE), WallTime(now), &find);
+            let told =
+                recent("n", &times, &Past::new(WallTime(100 * MINUTE)), WallTime(now), &find);
             told.into_iter().map(|due| due.run.is_some()).collect::<Vec<_>>()
         };
         assert_eq!(runs(&[], 103 * MINUTE), [true, true, true]);
