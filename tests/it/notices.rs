@@ -78,6 +78,9 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
         grep.args(["-rqa", "note asked"]).arg(cluster.room.path("c"));
         grep.status().expect("there is a grep").success().then_some(())
     });
+    // Written is not yet durable, but a later entry that is acknowledged proves that.
+    cluster.room.write("idle.yaml", "steps: {a: {command: echo, resources: {cpus: 999}}}");
+    assert_eq!(cluster.dagmar(&["run", "idle.yaml", "--detach"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
