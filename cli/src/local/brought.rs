@@ -23,7 +23,7 @@ use dagmar_coordinator::services::{Entries, Runs};
 use dagmar_worker::logs::segments::Segments;
 
 use super::client::Client;
-use super::{Project, logs};
+use super::{Project, git, logs};
 
 /// Files that one request asks for.
 const FILES_MAX: usize = 10_000;
@@ -60,7 +60,8 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
         story.entries = located(story.entries, output);
         let context = record.context.to_json();
         let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-        let extras = Extras { pipeline, code: Vec::new(), logs: Some(&aside), sources: None };
+        let extras =
+            Extras { pipeline, code: git::in_context(&context), logs: Some(&aside), sources: None };
         let written = archive::write(&history, story, extras);
         let _ = fs::remove_dir_all(&aside);
         written?;
