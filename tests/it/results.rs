@@ -69,6 +69,36 @@ fn files_outside_of_the_project_and_the_executable_bit_count() {
 }
 
 #[test]
+fn objects_promised_values_and_the_place_of_an_item_count() {
+    let steps = "
+parameters: {same: [a, a]}
+steps:
+  make: {command_type: python, command: steps.make, returns: [{name: all, kind: object}]}
+  take: {needs: [make], cache: true, command_type: python, command: steps.take, returns: [x]}
+  two: {cache: true, command: 'v=1; w=2', returns: [w]}
+  each:
+    type: map
+    iterate_on: same
+    iterate_as: one
+    max_parallel: 1
+    branch: {steps: {tell: {cache: true, command: 'echo at=$DAGMAR_ITEM >> $DAGMAR_OUTPUT'}}}
+";
+    let room = Room::with(steps);
+    let make = "import os\ndef make(): return {os.getpid()}\n";
+    room.write("steps.py", &format!("{make}def take(all): return list(all)[0]\n"));
+    let values = |name: &str| {
+        run(&room, name, &[]);
+        room.record(name).expect("the run has a log")["parameters"].clone()
+    };
+    let first = values("r1");
+    assert_eq!(first["at"], serde_json::json!([0, 1]));
+    room.write("pipeline.yaml", &steps.replace("[w]", "[v]"));
+    let second = values("r2");
+    assert_ne!(first["x"], second["x"]);
+    assert_eq!(second["v"], 1);
+}
+
+#[test]
 fn a_retry_runs_a_step_in_any_case() {
     let room = Room::with("steps:\n  s: {cache: true, command: echo ran >> ran}\n");
     assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(0));

@@ -8,8 +8,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_catalog::{Given, Named, concerns, hash};
-use dagmar_common::data::{Pattern, is_object};
+use dagmar_catalog::{Given, Named, VARIABLE, concerns, hash};
+use dagmar_common::data::Pattern;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
@@ -31,10 +31,14 @@ pub fn recipe(
     let mut add = |name: String, text: &str| {
         recipe.insert(name, Digest::of(text.as_bytes()).to_string());
     };
-    let Task { function, surroundings, catalog, .. } = &*start.task;
+    let Task { function, surroundings, catalog, returns, .. } = &*start.task;
     add("command".to_owned(), &format!("{function:?}"));
     add("image".to_owned(), &format!("{:?}", surroundings.container));
     add("Python environment".to_owned(), &format!("{:?}", surroundings.python));
+    add("directory".to_owned(), &format!("{:?}", surroundings.working_dir));
+    add("what it returns".to_owned(), &format!("{returns:?}"));
+    let put = (&catalog.put, catalog.is_hash_only, catalog.is_optional);
+    add("files that it hands on".to_owned(), &format!("{put:?}"));
     for (name, value) in &surroundings.env {
         add(format!("variable {name}"), value);
     }
@@ -43,7 +47,7 @@ pub fn recipe(
     }
     let got: Vec<_> = catalog.got().filter_map(|text| Pattern::new(text).ok()).collect();
     for (path, file) in start.scope.files() {
-        if !is_object(&path) && got.iter().any(|pattern| pattern.matches(&path)) {
+        if got.iter().any(|pattern| pattern.matches(&path)) {
             add(format!("input {path}"), &file.blob.to_string());
         }
     }
@@ -60,12 +64,30 @@ pub fn recipe(
         recipe.insert(format!("file {name}"), format!("{}{program}", hash(file)?));
         Ok(())
     })?;
-    let found = outside.into_iter().filter(|(fact, _)| concerns(&start.task, &named, fact));
+    let found = outside.into_iter().chain(our_variables(start));
+    let found = found.filter(|(fact, _)| concerns(&start.task, &named, fact));
     for (fact, hash) in found {
         let hash = hash.ok_or_else(|| io::Error::other(format!("its {fact} is not known")))?;
         recipe.insert(fact, hash.to_string());
     }
     Ok(recipe)
+}
+
+/// The variables that tell a trial its place. Like others, they count where a command names them.
+fn our_variables(start: &Start) -> impl Iterator<Item = (String, Option<Digest>)> {
+    let Start { name, before, .. } = start;
+    let all: [(&[&str], String); 6] = [
+        (&["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"], name.run_id.to_string()),
+        (&["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"], name.tag.to_string()),
+        (&["DAGMAR_STEP"], name.path.to_string()),
+        (&["DAGMAR_ITEM"], format!("{:?}", name.indices)),
+        (&["DAGMAR_TRIAL", "DAGMAR_IDEMPOTENCY_KEY"], format!("{}/{}", name.run_id, name.path)),
+        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{before:?}")),
+    ];
+    all.into_iter().flat_map(|(names, text)| {
+        let hash = Digest::of(text.as_bytes());
+        names.iter().map(move |name| (format!("{VARIABLE}{name}"), Some(hash)))
+    })
 }
 
 #[cfg(test)]
