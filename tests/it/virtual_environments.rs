@@ -3,6 +3,7 @@
 use serde_json::Value as Json;
 
 use crate::room::{Room, Said, Working};
+use crate::shells::typed;
 
 /// Writes a package with one module, so that no index is asked.
 const PACKAGE: &str = r#"
@@ -18,7 +19,9 @@ with zipfile.ZipFile("tiny-1.0-py3-none-any.whl", "w") as wheel:
 const STEPS: &str = "
 python: {requirements: requirements.txt}
 steps:
-  make: {command: 'true'}
+  make: {command: 'true', python: false}
+  script: {needs: [one], command: 'python -c \"import tiny\"'}
+  words: {needs: [one], command: [python, -c, import tiny]}
   one: {needs: [make], command_type: python, command: report.name, returns: [name]}
   other: {needs: [make], command_type: python, command: report.name}
   last: {needs: [one, other], command_type: python, command: report.name}
@@ -51,7 +54,11 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     let packages = |step: &str| -> Json { record["steps"][step]["code_identities"][1].clone() };
     assert_eq!(packages("one")["code_identifier_type"], "python-packages");
     assert_eq!(packages("one"), packages("last"));
-    assert_eq!(packages("make"), Json::Null, "a shell needs no environment");
+    assert_eq!(packages("make"), Json::Null, "the step does without the environment");
+    let mut shell = room.command(&["shell", "--in-place", "first/one"]);
+    shell.env("HOME", room.path("home")).env_remove("XDG_CACHE_HOME");
+    let said = typed(shell, "python -c 'import tiny; print(tiny.name)'\n");
+    assert!(said.out.starts_with("tiny\n"), "{said:?}");
 
     let again = run(&room, "again");
     assert_eq!(again.code, Some(0), "{}", again.err);
@@ -85,4 +92,46 @@ fn an_environment_is_built_once_for_each_list_of_packages() {
     room.remove("requirements.txt");
     let missing = run(&room, "missing");
     assert!(missing.err.contains("its packages cannot be read from"), "{}", missing.err);
+}
+
+/// Builds the package in its folder, so that no index is asked for a tool.
+const BACKEND: &str = r#"
+import os, zipfile
+def build(folder, file, text):
+    name, info = "own-1-py3-none-any.whl", "own-1.dist-info"
+    with zipfile.ZipFile(f"{folder}/{name}", "w") as wheel:
+        wheel.writestr(file, text)
+        wheel.writestr(f"{info}/METADATA", "Metadata-Version: 2.1\nName: own\nVersion: 1\n")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+        all = wheel.namelist() + [f"{info}/RECORD"]
+        wheel.writestr(f"{info}/RECORD", "".join(f"{one},,\n" for one in all))
+    return name
+def build_wheel(folder, *_, **__): return build(folder, "own.py", open("own.py").read())
+def build_editable(folder, *_, **__): return build(folder, "own.pth", os.getcwd())
+"#;
+
+#[test]
+fn a_package_of_the_project_outlives_its_workspace_and_follows_its_code() {
+    let room = Room::with(
+        "
+python: {requirements: requirements.txt}
+steps:
+  builds: {command: 'true'}
+  uses: {needs: [builds], command: 'python -c \"import own\"'}
+",
+    );
+    std::fs::create_dir(room.path("lib")).expect("the room can be written");
+    room.write("requirements.txt", "--no-index\n-e ./lib\n");
+    room.write("lib/backend.py", BACKEND);
+    let system = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']";
+    room.write("lib/pyproject.toml", system);
+    let cache = Room::new();
+    for name in ["one", "two"] {
+        room.write("lib/own.py", &format!("print('{name}')"));
+        let mut command = room.command(&["run", "--isolated", "--run-id", name]);
+        command.env("XDG_CACHE_HOME", cache.path(""));
+        let run = Working::start(command).end();
+        assert_eq!(run.code, Some(0), "{}", run.err);
+        assert_eq!(room.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
+    }
 }

@@ -1,14 +1,17 @@
-//! Virtual environments for Python functions: one for each list of packages, built once.
+//! Virtual environments for steps: one for each list of packages, built once.
 //!
 //! The first step that needs an environment builds it: its process begins as a *builder*, this
 //! program executed again, and becomes the step when all packages are there. So the log of the step
 //! has the output of the build, and a cancel or a time limit ends it like the step itself. Other
 //! steps that need the same environment wait for a lock beside it.
 
+mod local;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -20,11 +23,15 @@ use dagmar_common::ids::Digest;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use self::local::Local;
 use crate::regular;
 use crate::task::packages::{by_content, folders_of};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
+
+/// The variable that names an active virtual environment.
+pub const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
 
 /// The exit code of a step whose environment could not be built.
 const NOT_BUILT: u8 = 125;
@@ -50,12 +57,20 @@ pub struct VirtualEnvironment {
     /// The file of the requirements or the lockfile.
     file: Option<PathBuf>,
     is_locked: bool,
+    /// The directory to which paths of packages are relative.
+    project: PathBuf,
+    /// The folders of packages of which the environment gets copies.
+    copied: Vec<PathBuf>,
 }
 
 impl VirtualEnvironment {
     /// The environment of a task of the project in `directory`, among `all` that were built. None
-    /// if the task describes none.
-    pub fn of(task: &Task, directory: &Path, all: &Path) -> Result<Option<Self>, String> {
+    /// if the task describes none. `is_copy`: the directory goes with the trial.
+    pub fn of(
+        task: &Task,
+        (directory, is_copy): (&Path, bool),
+        all: &Path,
+    ) -> Result<Option<Self>, String> {
         let Some(wanted) = &task.surroundings.python else { return Ok(None) };
         let PythonEnvironment { version, packages, requirements, lockfile } = wanted;
         let is_locked = !lockfile.is_empty();
@@ -66,10 +81,34 @@ impl VirtualEnvironment {
             add_text(file, &mut text, 0)
                 .map_err(|error| format!("its packages cannot be read from {name}: {error}"))?;
         }
+        let local = text.lines().filter_map(|line| Local::named_by(line, directory, is_copy));
+        let local: Vec<Local> = local.collect();
+        for package in &local {
+            text += &package.state().map_err(|error| {
+                format!("its package {} cannot be read: {error}", package.path.display())
+            })?;
+        }
+        let copied = local.into_iter().filter(|it| !it.is_linked && it.path.is_dir());
+        let copied = copied.map(|package| package.path).collect();
         let hash = Digest::of(text.as_bytes()).to_string();
         let (version, packages) = (version.clone(), packages.clone());
-        let place = all.join(&hash[..32]);
-        Ok(Some(VirtualEnvironment { place, version, packages, file, is_locked }))
+        let (place, project) = (all.join(&hash[..32]), directory.to_owned());
+        Ok(Some(VirtualEnvironment { place, version, packages, file, is_locked, project, copied }))
+    }
+
+    /// The variables that make this the active environment of a task.
+    pub fn variables(
+        &self,
+        task: &Task,
+        inherited: &[(OsString, OsString)],
+    ) -> [(String, Vec<u8>); 2] {
+        let own = task.surroundings.env.iter().find(|(name, _)| name == "PATH");
+        let inherited = inherited.iter().find(|(name, _)| name == "PATH");
+        let rest = own.map(|(_, path)| path.as_bytes());
+        let rest = rest.or(inherited.map(|(_, path)| path.as_bytes()));
+        let place = self.place.as_os_str().as_bytes();
+        let path = [place, b"/bin:", rest.unwrap_or(b"/usr/local/bin:/usr/bin:/bin")].concat();
+        [(VIRTUAL_ENV.to_owned(), place.to_vec()), ("PATH".to_owned(), path)]
     }
 
     pub fn interpreter(&self) -> PathBuf {
@@ -134,23 +173,38 @@ impl VirtualEnvironment {
         let mut make = match (has_uv, self.version.as_str()) {
             (true, "") => command("uv", &["venv", "--quiet"]),
             (true, version) => command("uv", &["venv", "--quiet", "--python", version]),
+            (false, "") => command("python3", &["-m", "venv"]),
             (false, version) => command(&format!("python{version}"), &["-m", "venv"]),
         };
-        run("the environment", make.arg(&self.place))?;
-        let mut pip = match has_uv {
-            true => command("uv", &["pip", "install", "--python"]),
-            false => Command::new(&python),
-        };
-        match has_uv {
-            true => pip.arg(&python),
-            false => pip.args(["-m", "pip", "install", "--disable-pip-version-check"]),
-        };
+        run("the environment", make.arg(&self.place).env_remove(VIRTUAL_ENV))?;
         if self.file.is_some() || !self.packages.is_empty() {
+            let mut pip = self.installer(has_uv);
             pip.args(self.is_locked.then_some("--no-deps")).args(&self.packages);
             pip.args(self.file.iter().flat_map(|file| [OsStr::new("-r"), file.as_os_str()]));
             run("its packages", &mut pip)?;
         }
+        // Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
+        // setuptools trusts the folder `build` of a package unless it is given another one.
+        for (number, package) in self.copied.iter().enumerate() {
+            let settings = self.place.join("setuptools.cfg");
+            let text = format!("[build]\nbuild_base = {}/build/{number}\n", self.place.display());
+            fs::write(&settings, text).map_err(cannot)?;
+            let mut pip = self.installer(has_uv);
+            pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
+            run("its packages", pip.arg(package))?;
+        }
         self.note_packages(&python).map_err(cannot)
+    }
+
+    fn installer(&self, has_uv: bool) -> Command {
+        let python = self.interpreter();
+        let mut pip = Command::new(if has_uv { Path::new("uv") } else { &python });
+        match has_uv {
+            true => pip.args(["pip", "install", "--python"]).arg(&python),
+            false => pip.args(["-m", "pip", "install", "--disable-pip-version-check"]),
+        };
+        pip.current_dir(&self.project);
+        pip
     }
 
     /// Lists the installed packages with their versions, which a name alone does not tell.
@@ -211,7 +265,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize) -> io::Result<()> {
             add_text(&file.with_file_name(other), text, depth + 1)?;
         }
     }
-    text.push_str(&own);
+    text.extend(own.lines().flat_map(|line| [line, "\n"]));
     Ok(())
 }
 

@@ -137,6 +137,7 @@ impl Named {
         };
         if let Some(own) = &task.surroundings.python {
             [&own.requirements, &own.lockfile].into_iter().for_each(|name| named.add_word(name));
+            own.packages.iter().filter(|it| it.contains('/')).for_each(|path| named.take(path));
         }
         let value = |name: &str| {
             let mut own = task.surroundings.env.iter();

@@ -359,7 +359,7 @@ fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<Tenant>, Problem> 
 
 /// Tasks get a clean environment: nothing of the daemon's but what each program expects.
 fn inherited() -> Vec<(OsString, OsString)> {
-    const INHERITED: [&str; 14] = [
+    const INHERITED: [&str; 18] = [
         "PATH",
         "HOME",
         "USER",
@@ -374,6 +374,10 @@ fn inherited() -> Vec<(OsString, OsString)> {
         "HTTP_PROXY",
         "HTTPS_PROXY",
         "NO_PROXY",
+        "SSL_CERT_FILE",
+        "SSL_CERT_DIR",
+        "REQUESTS_CA_BUNDLE",
+        "PIP_CERT",
     ];
     variables(INHERITED)
 }

@@ -314,7 +314,7 @@ impl Processes {
         }
         let lock = self.lock_of(start)?;
         let mut waiting = std::mem::take(&mut trials.waiting);
-        let own = &secrets.variables;
+        let own = &words.variables(&start.task, &self.environment, &secrets.variables);
         let prepared = trials.environments.prepare(start, words.tells_exports, own, &mut waiting);
         trials.waiting = waiting;
         let prepared = prepared.map_err(|error| NotAsked::without_parameters(fence, &error))?;

@@ -1,5 +1,6 @@
 //! The command line of a task: its program, its arguments, and the shell around a script.
 
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -43,18 +44,31 @@ pub(super) fn command_line(
     if let Some(order) = Order::of(task, directory, python.library()) {
         words = words.and_then(|words| words.behind(&order.words()));
     }
+    if let Some(terminal) = terminal {
+        words = words.and_then(|words| words.on_terminal(terminal));
+    }
+    // The builder comes first, so that a shell in the step finds the packages, too.
     let environment = python.environment(task, directory)?;
     if let Some(environment) = environment.as_ref().filter(|it| !it.is_built()) {
         words = words.and_then(|words| words.behind(&environment.words()));
-    }
-    if let Some(terminal) = terminal {
-        words = words.and_then(|words| words.on_terminal(terminal));
     }
     let words = words.ok_or("its command is empty or holds a NUL character")?;
     Ok(Words { environment, ..words })
 }
 
 impl Words {
+    /// The variables that the worker has found for a task: its `secrets`, and those of its virtual
+    /// environment.
+    pub fn variables(
+        &self,
+        task: &Task,
+        inherited: &[(OsString, OsString)],
+        secrets: &[(String, Vec<u8>)],
+    ) -> Vec<(String, Vec<u8>)> {
+        let active = self.environment.iter().flat_map(|it| it.variables(task, inherited));
+        active.chain(secrets.iter().cloned()).collect()
+    }
+
     /// Adds the words of a program that runs before the command, or around it.
     fn behind(self, first: &[String]) -> Option<Words> {
         let mut words = Packed::new();

@@ -8,6 +8,7 @@ mod written;
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,8 @@ pub struct ScopeKey {
     task: usize,
     /// How the steps before a handler or a closing step ended.
     before: usize,
+    /// The hash of the variables that the worker has found, which may differ between attempts.
+    found: u64,
 }
 
 /// The environments that the supervisor knows.
@@ -147,27 +150,27 @@ impl Environments {
         Environments { texts, workspaces, ..self }
     }
 
-    /// Prepares the environment of a trial with its `secrets`, and its file of exports if it
-    /// `tells_exports`. Adds to
-    /// `batch` what the supervisor does not have yet. Call [`release`](Self::release) once for each
-    /// success.
+    /// Prepares the environment of a trial with the variables that were `found` for it, such as
+    /// secrets, and its file of exports if it `tells_exports`. Adds to `batch` what the supervisor
+    /// does not have yet. Call [`release`](Self::release) once for each success.
     pub fn prepare(
         &mut self,
         start: &Start,
         tells_exports: bool,
-        secrets: &[(String, Vec<u8>)],
+        found: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<Prepared> {
-        let has_own = !start.task.surroundings.env.is_empty() || !secrets.is_empty();
+        let has_own = !start.task.surroundings.env.is_empty() || !found.is_empty();
         let task = Some(&start.task).filter(|_| has_own);
         let before = start.before.as_ref().map_or(0, |before| Arc::as_ptr(before) as usize);
-        let key = ScopeKey { before, ..key_of(start.name.run, &start.scope, task) };
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(found);
+        let key = ScopeKey { before, found: hash, ..key_of(start.name.run, &start.scope, task) };
         if !self.is_whole(&key) {
             // Trials of an environment whose file is gone still leave it.
             let users = self.known.remove(&key).map_or(0, |damaged| damaged.users);
             let map = parameters::map_scope(&start.scope, &start.name.maps);
             let map = map.map(|scope| self.for_items(start, scope, batch)).transpose()?;
-            let shared = self.for_steps(start, map, secrets, batch)?;
+            let shared = self.for_steps(start, map, found, batch)?;
             let shared = Shared { users, ..shared };
             if !shared.values.is_empty() {
                 self.latest = Some(key);
@@ -224,10 +227,10 @@ impl Environments {
         &mut self,
         start: &Start,
         map: Option<ScopeKey>,
-        secrets: &[(String, Vec<u8>)],
+        found: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<Shared> {
-        let has_own = !start.task.surroundings.env.is_empty() || !secrets.is_empty();
+        let has_own = !start.task.surroundings.env.is_empty() || !found.is_empty();
         let is_plain = !has_own && map.is_none() && start.before.is_none();
         let beyond = if is_plain { self.beyond_latest(start) } else { None };
         let around = map.and_then(|key| self.known.get(&key));
@@ -263,7 +266,7 @@ impl Environments {
             }
             entries.push_entry(name, value.as_bytes());
         }
-        for (name, value) in secrets {
+        for (name, value) in found {
             entries.push_entry(name, value);
         }
         let (file, written) = self.write(start, "json", &values)?;
@@ -428,7 +431,7 @@ pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
 fn key_of(run: RunNo, scope: &Scope, task: Option<&Arc<Task>>) -> ScopeKey {
     let base = scope.base.as_ref().map_or(0, |base| Arc::as_ptr(base) as usize);
     let task = task.map_or(0, |task| Arc::as_ptr(task) as usize);
-    ScopeKey { run, overlay: scope.overlay.identity(), base, task, before: 0 }
+    ScopeKey { run, overlay: scope.overlay.identity(), base, task, before: 0, found: 0 }
 }
 
 /// The file of `$DAGMAR_FAILURES`, beside that of `$DAGMAR_PARAMETERS`.

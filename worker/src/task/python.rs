@@ -14,7 +14,7 @@ use dagmar_common::ids::Digest;
 use dagmar_supervisor::packed::Packed;
 
 use crate::tenant::Tenant;
-use crate::virtual_environment::{self, VirtualEnvironment};
+use crate::virtual_environment::{self, VIRTUAL_ENV, VirtualEnvironment};
 
 /// Declares the files of `sdk/python/dagmar` with their texts.
 macro_rules! package {
@@ -61,9 +61,6 @@ const PACKAGE: [(&str, &str); 31] = package![
 const STAND_IN: &str = include_str!("../../../sdk/python/dagmar/_stand_in.py");
 const STAND_INS: [&str; 2] = ["magnus.py", "runnable.py"];
 
-/// The variable that names an active virtual environment.
-const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
-
 /// The Python side of a worker.
 pub struct Python {
     /// The directory that holds the package `dagmar`.
@@ -72,6 +69,8 @@ pub struct Python {
     virtual_env: Option<PathBuf>,
     /// The folder of the environments that are built for steps; all workers of a user share it.
     environments: PathBuf,
+    /// The project of the trials that have no copy.
+    in_place: PathBuf,
     /// The user of steps, if that is not the one of this process.
     tenant: Option<Tenant>,
 }
@@ -102,7 +101,13 @@ impl Python {
         let is_it = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
         let virtual_env = inherited.iter().find(is_it).map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::place(inherited, root);
-        Ok(Python { library: fs::canonicalize(library)?, virtual_env, environments, tenant })
+        let (library, in_place) = (fs::canonicalize(library)?, PathBuf::new());
+        Ok(Python { library, virtual_env, environments, in_place, tenant })
+    }
+
+    /// Names the project that outlives its trials.
+    pub fn in_place(self, project: &Path) -> Python {
+        Python { in_place: project.to_owned(), ..self }
     }
 
     /// The directory that holds the package `dagmar`.
@@ -116,8 +121,9 @@ impl Python {
         task: &Task,
         directory: &Path,
     ) -> Result<Option<VirtualEnvironment>, String> {
+        let project = (directory, directory != self.in_place);
         // The task names files, which its user must be able to read.
-        let look = || VirtualEnvironment::of(task, directory, &self.environments);
+        let look = || VirtualEnvironment::of(task, project, &self.environments);
         match &self.tenant {
             None => look(),
             Some(tenant) => tenant.act(look).map_err(|error| error.to_string())?,
@@ -225,6 +231,7 @@ mod tests {
             fs::write(root.join(place).join("bin/python3"), "").unwrap();
         }
         let python = |virtual_env: Option<&str>| Python {
+            in_place: PathBuf::new(),
             library: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),

@@ -6,7 +6,7 @@ use dagmar_common::limits::{COMMAND_BYTES_MAX, COMMAND_WORD_BYTES_MAX, SCRIPT_BY
 use super::fields::{Field, Fields};
 use super::keys;
 use super::notebook;
-use super::surroundings::Defaults;
+use super::surroundings::{Defaults, names_interpreter};
 use crate::diagnostic::{Code, Finding, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::did_you_mean;
@@ -39,7 +39,8 @@ pub(crate) fn read(
         }
         _ => {}
     }
-    for key in ["python", "warm"].into_iter().filter_map(|name| step.get(name)) {
+    let interpreter = step.get("python").filter(|field| names_interpreter(*field));
+    for key in interpreter.into_iter().chain(step.get("warm")) {
         let message = format!(
             "`{}` belongs to a Python function, and this is a command for a shell",
             key.key.value

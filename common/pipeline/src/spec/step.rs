@@ -217,10 +217,8 @@ fn read_task<'t>(
         fields.get(key).map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };
     let mut surroundings = own.surroundings;
-    let is_python =
-        matches!(function, Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)));
     // A container has the Python of its image.
-    surroundings.python.take_if(|_| !is_python || surroundings.container.is_some());
+    surroundings.python.take_if(|_| surroundings.container.is_some());
     StepKind::Task(Box::new(Task {
         function,
         max_attempts: policy.max_attempts,

@@ -63,10 +63,10 @@ impl Defaults<'_> {
             all.surroundings.container = read_image(field, report);
         }
         if let Some(field) = fields.get("python") {
-            let is_environment = matches!(field.value.view(), View::Map(_));
-            (all.python, all.surroundings.python) = match is_environment {
-                true => (None, python::read(field, report)),
-                false => (read_path(field, report).or(all.python), None),
+            (all.python, all.surroundings.python) = match field.value.view() {
+                View::Map(_) => (None, python::read(field, report)),
+                _ if !names_interpreter(field) => (None, None),
+                _ => (read_path(field, report).or(all.python), None),
             };
         }
         let names = fields.get("import_as");
@@ -155,6 +155,14 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
         return None;
     }
     Some(image.value.to_owned())
+}
+
+/// Whether `python` names an interpreter, and is neither an environment to build nor `false`.
+pub fn names_interpreter(field: Field<'_>) -> bool {
+    match field.value.view() {
+        View::Scalar(scalar) => scalar.text != "false",
+        other => !matches!(other, View::Map(_)),
+    }
 }
 
 /// Reads one name or a list of names of Python modules.

@@ -78,6 +78,7 @@ impl Config {
     /// The Python side of this worker.
     pub(super) fn python(&self) -> io::Result<Python> {
         Python::install(&self.root, &self.environment, self.tenant.clone())
+            .map(|python| python.in_place(&self.directory))
     }
 
     /// All variables in which secrets are looked up.

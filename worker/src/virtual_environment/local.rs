@@ -1,0 +1,86 @@
+//! Packages that a list of requirements names by their paths, such as `./lib` or `-e .`.
+
+use std::fs;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use dagmar_catalog::{hash, is_left_out};
+
+use crate::regular;
+
+/// The files that tell an installer what a folder needs.
+const DESCRIPTIONS: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
+/// The endings of files that count outside of folders with an `__init__.py`. Other files there may
+/// be the data and the results of steps.
+const CODE: [&str; 11] = ["py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs"];
+/// Folders that installers write beside the code.
+const BUILT: [&str; 3] = ["build", "dist", "target"];
+/// A larger file is known by its size and its end, where a wheel has the checksums of its parts.
+const HASHED_BYTES_MAX: u64 = 4 << 20;
+
+/// A folder or an archive with a package.
+pub struct Local {
+    pub path: PathBuf,
+    /// Whether the environment points to the folder, and has no copy.
+    pub is_linked: bool,
+}
+
+impl Local {
+    /// The package of one line of requirements; None if the line names no path. No environment may
+    /// point into a `project` that `is_copy`, because the copy goes with its step.
+    pub fn named_by(line: &str, project: &Path, is_copy: bool) -> Option<Local> {
+        let line = line.split(['#', ';']).next()?.split(" --hash").next()?.trim();
+        let editable = ["--editable", "-e"].iter().find_map(|flag| line.strip_prefix(flag));
+        let name = editable.unwrap_or(line);
+        let name = name.split_once(" @").map_or(name, |(_, place)| place);
+        let name = name.split('[').next()?.trim_matches([' ', '=', '"', '\'', '\\']);
+        let name = name.trim_start_matches("file://").trim_start_matches("file:");
+        let path = project.join(name);
+        let is_path = (editable.is_some() || name.contains(['.', '/'])) && path.exists();
+        let is_linked = editable.is_some() && !(is_copy && path.starts_with(project));
+        is_path.then_some(Local { path, is_linked })
+    }
+
+    /// A text that changes whenever the package has to be installed again.
+    pub fn state(&self) -> io::Result<String> {
+        if !self.path.is_dir() {
+            return content(&self.path);
+        }
+        if !self.is_linked {
+            return sources(&self.path, false);
+        }
+        let described = DESCRIPTIONS.map(|name| content(&self.path.join(name)).unwrap_or_default());
+        Ok(format!("{}\n{}", self.path.canonicalize()?.display(), described.concat()))
+    }
+}
+
+/// The names and the contents of the sources in a folder.
+fn sources(folder: &Path, is_in_package: bool) -> io::Result<String> {
+    let is_in_package = is_in_package || folder.join("__init__.py").exists();
+    let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+    entries.sort_by_cached_key(fs::DirEntry::file_name);
+    let mut text = String::new();
+    for entry in entries {
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let is_built = name == "__pycache__" || !is_in_package && BUILT.contains(&&*name);
+        if name.starts_with('.') || is_built {
+            continue;
+        }
+        let is_code = name.rsplit_once('.').is_some_and(|(_, ending)| CODE.contains(&ending));
+        let found = match entry.file_type()?.is_dir() {
+            true if is_left_out(&path) || path.join("pyvenv.cfg").exists() => continue,
+            true => sources(&path, is_in_package)?,
+            false if (is_in_package || is_code) && path.is_file() => content(&path)?,
+            false => continue,
+        };
+        text.extend(found.lines().map(|line| format!("/{name}{line}\n")));
+    }
+    Ok(text)
+}
+
+fn content(path: &Path) -> io::Result<String> {
+    let mut file = regular::open(path)?;
+    let size = file.metadata()?.len();
+    file.seek(SeekFrom::Start(size.saturating_sub(HASHED_BYTES_MAX)))?;
+    Ok(format!(" {size} {}\n", hash(file.take(size))?))
+}
