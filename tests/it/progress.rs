@@ -34,6 +34,27 @@ fn a_retry_starts_with_what_the_run_has_kept() {
 }
 
 #[test]
+fn a_folder_keeps_its_links_and_is_dropped_with_a_file_that_the_step_reads() {
+    let room = Room::with(
+        "
+steps:
+  a:
+    keep: [ck/]
+    command: |
+      [ -e ck ] || { mkdir -p ck/e1; cp data.txt ck/e1/s; ln -s e1 ck/latest; exit 1; }
+      cat ck/latest/s
+",
+    );
+    room.write("data.txt", "old\n");
+    assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    room.write("data.txt", "new\n");
+    assert_eq!(room.dagmar(&["amend", "r"]).code, Some(1), "the step begins anew");
+    room.write("unread.txt", "");
+    assert_eq!(room.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(room.dagmar(&["logs", "r/a:3"]).out, "new\n");
+}
+
+#[test]
 fn a_step_goes_on_after_its_worker_was_lost_with_its_directory() {
     let mut cluster = Cluster::with(
         "

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_catalog::{Store, hash};
-use dagmar_common::data::{DataFile, Pattern, is_object};
+use dagmar_catalog::{Store, hash, stays_inside};
+use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::Fence;
 use dagmar_common::problem::{Code, Problem};
@@ -84,13 +84,8 @@ pub fn place(
             .because("one is a file and the other a folder")
             .try_this("another name for one of them, or remove what is in the way"));
     }
-    let parent = path.parent().unwrap_or(directory);
+    let parent = make_parent(directory, &file.path)?;
     let fault = |error| Problem::storage("write", &path, &error);
-    fs::create_dir_all(parent).map_err(fault)?;
-    let real = |path: &Path| path.canonicalize().map_err(fault);
-    if !real(parent)?.starts_with(real(directory)?) {
-        return Err(leads_out(&file.path));
-    }
     // A step that runs beside this one never sees half of a file.
     let new = parent.join(format!(".dagmar-{fence}"));
     let copied = store.copy(file.blob, &new).and_then(|()| {
@@ -100,6 +95,30 @@ pub fn place(
         fs::rename(&new, &path).map_err(fault)
     });
     copied.inspect_err(|_| _ = fs::remove_file(&new))
+}
+
+/// Makes a symbolic link in `directory`, in place of one that the project has there.
+pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Problem> {
+    if !can_be_path(name) || !stays_inside(Path::new(name), target) {
+        return Err(leads_out(name));
+    }
+    make_parent(directory, name)?;
+    let path = directory.join(name);
+    let free = if path.is_symlink() { fs::remove_file(&path) } else { Ok(()) };
+    free.and_then(|()| symlink(target, &path)).map_err(|e| Problem::storage("write", &path, &e))
+}
+
+/// Makes the folder of a file, which must lie in `directory`.
+fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Problem> {
+    let path = directory.join(name);
+    let parent = path.parent().unwrap_or(directory);
+    let fault = |error| Problem::storage("write", &path, &error);
+    fs::create_dir_all(parent).map_err(fault)?;
+    let real = |path: &Path| path.canonicalize().map_err(fault);
+    if !real(parent)?.starts_with(real(directory)?) {
+        return Err(leads_out(name));
+    }
+    Ok(parent.to_owned())
 }
 
 /// Makes room for a file in a workspace, where a folder may have its name, or a file that of its

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use dagmar_catalog::{Comparison, Given, Sources, text_of};
 use dagmar_common::data::DataFile;
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::{Digest, Fence};
@@ -23,6 +24,8 @@ use super::{directory_of, get, put};
 /// How often the folders of running steps are looked at.
 const STORED_EVERY: Duration = Duration::from_secs(10);
 const NOTE: &str = "note";
+/// The beginning of the name of a link in a list of files. Readers of files pass over such names.
+const LINK: &str = "link ";
 /// The beginning of the names of the notes' directories.
 pub const KEEPS: &str = "keeps-";
 
@@ -46,7 +49,8 @@ impl Site {
         if start.task.keep.is_empty() {
             return Ok(());
         }
-        let (key, directory) = (key_of(start), directory_of(&start.task, workspace));
+        let key = key_of(start, &self.read_by(start)?);
+        let directory = directory_of(&start.task, workspace);
         match self.place_kept(key, &directory, start.fence) {
             Err(problem) if is_passing(&problem) => return Err(problem),
             Err(problem) => warn!("{} starts anew: {problem}", start.name.path),
@@ -55,6 +59,20 @@ impl Site {
         let (key, patterns) = (key.to_string(), start.task.keep.clone());
         let run = start.name.run_id.to_string();
         self.note(start.fence, &Note { key, run, patterns, directory, stored: String::new() })
+    }
+
+    /// The files of its project that a trial reads, with their hashes.
+    fn read_by(&self, start: &Start) -> Result<String, Problem> {
+        let Some(code) = start.code else { return Ok(String::new()) };
+        let (store, (manifest, _)) = (self.store()?, self.project(code)?);
+        let values: Vec<_> = start.scope.flatten().into_iter().collect();
+        let given = Given::new("", &values).with_copies();
+        let text = |_: &str, blob: Option<Digest>| text_of(&store.path(blob?));
+        // Against an empty project, each file that is read is a change.
+        let (none, all) = (Sources::default(), Sources::of(&manifest));
+        let read = Comparison::new([&none, &all], &given, &text).changes(&start.task);
+        let lines = read.iter().filter_map(|it| Some(format!("{} {}\n", it.what, it.blobs()[1]?)));
+        Ok(lines.collect())
     }
 
     fn place_kept(&self, key: Digest, directory: &Path, fence: Fence) -> Result<(), Problem> {
@@ -67,10 +85,15 @@ impl Site {
         let Some(list) = list else { return Ok(()) };
         self.bring([list])?;
         let store = self.store()?;
-        let files = DataFile::listed(&store.content(list)?)?;
+        let text = store.content(list)?;
+        let files = DataFile::listed(&text)?;
         self.bring(files.iter().map(|file| file.blob))?;
         fs::create_dir_all(directory).map_err(|e| Problem::storage("make", directory, &e))?;
-        files.iter().try_for_each(|file| get::place(store, file, directory, fence))
+        files.iter().try_for_each(|file| get::place(store, file, directory, fence))?;
+        entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
+            Some(name) => get::link(directory, name, Path::new(target)),
+            None => Ok(()),
+        })
     }
 
     /// Stores the folders of a trial, unless they are as they were. After a success they are
@@ -84,7 +107,10 @@ impl Site {
             return self.point(key, (&note.run, fence), None);
         }
         let look = || put::state_of(&note.patterns, &note.directory);
-        let state = put::as_step(self.tenant.as_ref(), look)??;
+        let mut state = put::as_step(self.tenant.as_ref(), look)??;
+        let look = || put::links(&note.patterns, &note.directory);
+        let links = put::as_step(self.tenant.as_ref(), look)??;
+        state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
         if state.is_empty() || state == note.stored {
             return Ok(());
         }
@@ -98,9 +124,20 @@ impl Site {
             has_succeeded: false,
             project: None,
         };
-        let store = self.store()?;
-        let files = put::keep(store, &catalog, &step)?;
-        let text = DataFile::list(&files);
+        let list = self.store_list(&put::keep(self.store()?, &catalog, &step)?, links)?;
+        self.point(key, (&note.run, fence), Some(list))?;
+        self.note(fence, &Note { stored: state, ..note })
+    }
+
+    /// Stores a list of files and links, and brings list and files to the other store.
+    fn store_list(
+        &self,
+        files: &[DataFile],
+        links: Vec<(String, String)>,
+    ) -> Result<Digest, Problem> {
+        let mut all = entries(DataFile::list(files).as_bytes())?;
+        all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
+        let (store, text) = (self.store()?, serde_json::json!(all).to_string());
         let list = Digest::of(text.as_bytes());
         let mut intake = store.intake()?;
         intake.take(list, text.as_bytes(), true)?;
@@ -109,8 +146,7 @@ impl Site {
             let blobs = files.iter().map(|file| file.blob).chain([list]);
             remote.send(store, &blobs.collect::<Vec<_>>())?;
         }
-        self.point(key, (&note.run, fence), Some(list))?;
-        self.note(fence, &Note { stored: state, ..note })
+        Ok(list)
     }
 
     fn point(
@@ -180,9 +216,14 @@ pub fn watch(site: &Arc<Site>, has_begun: &AtomicBool) -> std::io::Result<()> {
     std::thread::Builder::new().name("progress".to_owned()).spawn(work).map(|_| ())
 }
 
-/// The step of one run with everything that it gets.
-fn key_of(start: &Start) -> Digest {
-    let mut text = format!("{}\n{}\n", start.name.run_id, start.name.path);
+/// The names in a list, each with its text.
+fn entries(list: &[u8]) -> Result<Vec<(String, String)>, Problem> {
+    serde_json::from_slice(list).map_err(|error| Problem::new(Code::Damaged, error.to_string()))
+}
+
+/// The step of one run with everything that it gets, and the files of the project that are `read`.
+fn key_of(start: &Start, read: &str) -> Digest {
+    let mut text = format!("{}\n{}\n{read}", start.name.run_id, start.name.path);
     text += &format!("{:?}\n{:?}\n", start.task.function, start.task.surroundings);
     for (name, value) in start.scope.flatten() {
         text += &format!("{name}={}\n", value.spelled());

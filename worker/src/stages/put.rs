@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_catalog::{Manifest, Store, hash};
+use dagmar_catalog::{Manifest, Store, hash, stays_inside};
 use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_common::problem::{Code, Problem};
@@ -131,25 +131,44 @@ pub fn find(
     directory: &Path,
     is_needed: bool,
 ) -> Result<BTreeMap<String, PathBuf>, Problem> {
+    let found = search(text, directory)?.found;
+    if found.is_empty() && is_needed {
+        return Err(nothing(text, directory));
+    }
+    Ok(found)
+}
+
+/// The links to folders of the step that the patterns choose, with their targets.
+pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Problem> {
+    let mut all = BTreeMap::new();
+    for text in patterns {
+        all.extend(search(text, directory)?.links.into_iter().filter_map(|name| {
+            let target = fs::read_link(directory.join(&name)).ok()?.to_str()?.to_owned();
+            stays_inside(Path::new(&name), Path::new(&target)).then_some((name, target))
+        }));
+    }
+    Ok(all.into_iter().collect())
+}
+
+fn search(text: &str, directory: &Path) -> Result<Search, Problem> {
     let fault = |error| Problem::storage("read", directory, &error);
     let root = directory.canonicalize().map_err(fault)?;
     let pattern = Pattern::new(text).map_err(|why| Problem::new(Code::BadGraph, why))?;
-    let mut search = Search { pattern, root: &root, found: BTreeMap::new() };
+    let mut search = Search { pattern, root, found: BTreeMap::new(), links: Vec::new() };
     let base = search.pattern.base().to_owned();
     search.visit(directory.join(&base), base)?;
-    if search.found.is_empty() && is_needed {
-        return Err(nothing(text, directory));
-    }
-    Ok(search.found)
+    Ok(search)
 }
 
-struct Search<'a> {
+struct Search {
     pattern: Pattern,
-    root: &'a Path,
+    root: PathBuf,
     found: BTreeMap<String, PathBuf>,
+    /// Links to folders, which are not followed: they may lead in a circle.
+    links: Vec<String>,
 }
 
-impl Search<'_> {
+impl Search {
     /// Looks at a file, or at everything in a directory.
     fn visit(&mut self, place: PathBuf, path: String) -> Result<(), Problem> {
         let fault = |error| Problem::storage("read", &place, &error);
@@ -164,7 +183,7 @@ impl Search<'_> {
                 let why = "its name holds a control character";
                 return Err(Problem::new(Code::BadProject, message).because(why));
             }
-            if !place.canonicalize().map_err(fault)?.starts_with(self.root) {
+            if !place.canonicalize().map_err(fault)?.starts_with(&self.root) {
                 return Err(leads_out(&path));
             }
             if self.found.len() == FILES_MAX {
@@ -176,13 +195,15 @@ impl Search<'_> {
                 let entry = entry.map_err(fault)?;
                 // A name that is not UTF-8 cannot be written into a pipeline either.
                 let Ok(name) = entry.file_name().into_string() else { continue };
-                // Links to directories may lead in a circle.
-                let is_link = entry.file_type().map_err(fault)?.is_symlink();
-                if NEVER.contains(&&*name) || is_link && entry.path().is_dir() {
+                if NEVER.contains(&&*name) {
                     continue;
                 }
                 let inner = if path.is_empty() { name } else { format!("{path}/{name}") };
-                self.visit(entry.path(), inner)?;
+                if entry.file_type().map_err(fault)?.is_symlink() && entry.path().is_dir() {
+                    self.links.extend(self.pattern.matches(&inner).then_some(inner));
+                } else {
+                    self.visit(entry.path(), inner)?;
+                }
             }
         } else if !metadata.is_file() && self.pattern.base() == path {
             let message = format!("`{path}` is no file, but a pipe, a socket or a device");

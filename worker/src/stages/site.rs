@@ -406,7 +406,7 @@ impl Site {
     }
 
     /// A project, and the time at which all of its files were checked.
-    fn project(&self, code: Digest) -> Result<(Arc<Manifest>, SystemTime), Problem> {
+    pub(super) fn project(&self, code: Digest) -> Result<(Arc<Manifest>, SystemTime), Problem> {
         let project = {
             let mut projects = lock(&self.projects);
             if projects.len() >= PROJECTS_KNOWN_MAX && !projects.contains_key(&code) {
