@@ -125,6 +125,7 @@ impl Kept {
         let (mut left, read) = (Left::default(), |blob| self.blobs.read(blob));
         self.blobs.each_kept(|run| runs.contains(run), &mut |blob| _ = left.blobs.insert(blob))?;
         for run in runs {
+            self.blobs.each_ever_kept(run, &mut |blob| _ = left.blobs.insert(blob))?;
             for archive in Archive::all(&self.history, run)? {
                 let submitted = archive.manifest.record.submitted;
                 left.began = Some(left.began.map_or(submitted, |began| began.min(submitted)));

@@ -141,6 +141,7 @@ fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
     }
     if !old.is_empty() {
         kept.blobs.forget_results(&old)?;
+        kept.blobs.forget_kept(&old)?;
     }
     Ok(old.len())
 }

@@ -184,7 +184,15 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
 #[test]
 fn a_removed_run_leaves_all_hosts_of_a_cluster() {
     let three = Three::with(
-        "steps: {a: {command: 'echo said $who; echo $who > f', catalog: {put: [f]}}}\n",
+        "
+steps:
+  a: {command: 'echo said $who; echo $who > f', catalog: {put: [f]}}
+  again:
+    command: 'echo kept $who >> k; echo $who $DAGMAR_ATTEMPT > o; [ $DAGMAR_ATTEMPT = 3 ]'
+    retry: 3
+    keep: [k]
+    catalog: {put: [o]}
+",
     );
     let (on, _) = three.coordinator("coordinator-2");
     let ran = three.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);

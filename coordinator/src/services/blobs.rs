@@ -3,13 +3,14 @@
 //! Without a shared store the coordinator's own directory has all blobs. With one, the directory is
 //! a cache for hosts that cannot use the store themselves.
 
+mod kept;
+
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use dagmar_catalog::{Notes, OLD_AFTER, SharedStore, Store, can_be_note};
-use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
@@ -134,32 +135,6 @@ impl Blobs {
     /// Removes copies of blobs of the shared store.
     pub fn forget_copies(&self, blobs: &[Digest]) -> Result<(), Problem> {
         if self.shared.is_some() { self.store.remove(blobs) } else { Ok(()) }
-    }
-
-    /// Visits the files that steps of some runs keep for their next attempts. For threads outside
-    /// of the runtime.
-    pub fn each_kept(
-        &self,
-        is_wanted: impl Fn(&RunId) -> bool,
-        visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Problem> {
-        for (list, _) in progress::of(&self.store, is_wanted) {
-            visit(list);
-            match self.read(list) {
-                Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
-                // Without its list a step begins anew.
-                Err(problem) if problem.code == Code::NotFound => {}
-                Err(problem) => return Err(problem),
-            }
-        }
-        Ok(())
-    }
-
-    /// Removes the notes on these files.
-    pub fn forget_kept(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
-        progress::of(&self.store, |run| runs.contains(run)).into_iter().try_for_each(|(_, path)| {
-            std::fs::remove_file(&path).map_err(|error| Problem::storage("remove", &path, &error))
-        })
     }
 
     /// Removes the notes on results of these runs. For threads outside of the runtime.
@@ -305,6 +280,9 @@ impl BlobService for Blobs {
         let v1::KeepProgressRequest { key, fence, digest, run_id } = request.into_inner();
         let (key, list) = (one_digest(&key)?, (!digest.is_empty()).then(|| one_digest(&digest)));
         let list = list.transpose()?;
+        if let Some(list) = list {
+            self.mark_kept(&run_id, list).await.map_err(|problem| to_status(&problem))?;
+        }
         blocking(&self.store, move |store| progress::keep(store, key, (&run_id, fence), list))
             .await?;
         Ok(Response::new(v1::KeepProgressResponse {}))

@@ -1,8 +1,11 @@
 //! Notes of what steps have kept for their next attempts: a small file for each step.
+//!
+//! A file for each run has all lists that were ever noted, so that their files can go with the run.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dagmar_catalog::Store;
@@ -15,6 +18,14 @@ fn folder(store: &Store) -> PathBuf {
     store.root().with_file_name("progress")
 }
 
+fn folder_of_runs(store: &Store) -> PathBuf {
+    store.root().with_file_name("progress-of-runs")
+}
+
+fn file_of(store: &Store, run: &str) -> PathBuf {
+    folder_of_runs(store).join(Digest::of(run.as_bytes()).to_string())
+}
+
 /// Notes a list of files, unless a later lease has noted one already.
 pub fn keep(
     store: &Store,
@@ -22,6 +33,9 @@ pub fn keep(
     (run, fence): (&str, u64),
     list: Option<Digest>,
 ) -> Result<(), Problem> {
+    if let Some(list) = list {
+        remember(store, run, list)?;
+    }
     if find(store, key)?.is_some_and(|(later, _)| later > fence) {
         return Ok(());
     }
@@ -32,12 +46,39 @@ pub fn keep(
             made.map_err(|error| Problem::storage("make", &folder, &error))?;
             files::replace(&path, format!("{fence} {list} {run}").as_bytes())
         }
-        None => match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(Problem::storage("remove", &path, &error))
-            }
-            _ => Ok(()),
-        },
+        None => remove(&path),
+    }
+}
+
+fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Problem> {
+    let path = file_of(store, run);
+    let written = fs::create_dir_all(folder_of_runs(store)).and_then(|()| {
+        let mut file = fs::File::options().create(true).append(true).open(&path)?;
+        // The line before may be torn.
+        file.write_all(format!("\n{list}").as_bytes())?;
+        file.sync_data()
+    });
+    written.map_err(|error| Problem::storage("write", &path, &error))
+}
+
+/// All lists that were ever noted for a run.
+pub fn ever_of(store: &Store, run: &RunId) -> Result<Vec<Digest>, Problem> {
+    let text = files::read_if_there(&file_of(store, run.as_str()))?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
+}
+
+/// Removes all notes of these runs.
+pub fn forget_runs(store: &Store, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    of(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
+    runs.iter().try_for_each(|run| remove(&file_of(store, run.as_str())))
+}
+
+fn remove(path: &Path) -> Result<(), Problem> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Problem::storage("remove", path, &error))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -67,11 +108,11 @@ pub fn of(store: &Store, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, Pat
 
 /// Removes notes from before this time. Their steps have ended, or began anew elsewhere.
 pub fn forget(store: &Store, before: SystemTime) -> Result<(), Problem> {
-    for entry in fs::read_dir(folder(store)).into_iter().flatten().flatten() {
+    let folders = [folder(store), folder_of_runs(store)].map(fs::read_dir);
+    for entry in folders.into_iter().flatten().flatten().flatten() {
         let is_old = entry.metadata().and_then(|it| it.modified()).is_ok_and(|at| at < before);
         if is_old {
-            let path = entry.path();
-            fs::remove_file(&path).map_err(|error| Problem::storage("remove", &path, &error))?;
+            remove(&entry.path())?;
         }
     }
     Ok(())

@@ -24,7 +24,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_catalog::Store;
 use dagmar_common::data;
 use dagmar_common::graph::Task;
-use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, Start};
 use dagmar_common::problem::Problem;
@@ -103,6 +103,7 @@ pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
     code: Option<Digest>,
+    run: Option<RunId>,
     jobs: Sender<Job>,
 }
 
@@ -175,13 +176,13 @@ impl Stages {
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
-    pub fn take_over(&self, fence: Fence) -> Option<Workspace> {
+    pub fn take_over(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
         let path = self.site.workspace_of(fence);
         if self.site.notes_of(fence).exists() {
             // Without the thread, what the trial has kept until now still counts.
             let _ = progress::watch(&self.site, &self.keeps_progress);
         }
-        path.exists().then(|| Workspace { path, code: None, jobs: self.jobs.clone() })
+        path.exists().then(|| Workspace { path, code: None, run, jobs: self.jobs.clone() })
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
@@ -325,8 +326,8 @@ impl Stages {
             match self.done.try_recv().ok()? {
                 Done::Prepared(start, made) => {
                     // The workspace of a trial that was given up is removed here.
-                    let (code, jobs) = (start.code, &self.jobs);
-                    let workspace = |path| Workspace { path, code, jobs: jobs.clone() };
+                    let (code, run) = (start.code, Some(start.name.run_id.clone()));
+                    let workspace = |path| Workspace { path, code, run, jobs: self.jobs.clone() };
                     let made = made.map(|path| path.map(workspace));
                     if self.preparing.remove(&start.fence) {
                         return Some(Staged::Prepared(start, made));
@@ -373,6 +374,12 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
                 warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
             }
             let mut outcome = site.publish(outcome, &ended, &is_wanted);
+            let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
+            if let Some(run) = run.filter(|_| !has_succeeded)
+                && let Err(problem) = site.note_failed(run, &outcome)
+            {
+                warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
+            }
             site.keep(&mut outcome, &ended);
             Some(Done::Published(outcome, ended))
         }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use dagmar_catalog::{Comparison, Given, Sources, text_of};
 use dagmar_common::data::DataFile;
 use dagmar_common::graph::Catalog;
-use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::lease::Start;
+use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -127,6 +127,21 @@ impl Site {
         let list = self.store_list(&put::keep(self.store()?, &catalog, &step)?, links)?;
         self.point(key, (&note.run, fence), Some(list))?;
         self.note(fence, &Note { stored: state, ..note })
+    }
+
+    /// Tells the coordinator to which run the files of a failed trial belong, because a run log
+    /// names only those of the last attempt.
+    pub fn note_failed(&self, run: &RunId, outcome: &Outcome) -> Result<(), Problem> {
+        let files = outcome.outputs.iter().filter_map(|it| DataFile::read(&it.name, &it.value));
+        let files: Vec<_> = files.filter(|file| file.is_stored).collect();
+        let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
+            return Ok(());
+        };
+        let (list, trial) = (self.store_list(&files, Vec::new())?, (run.as_str(), outcome.fence));
+        let key = Digest::of(format!("{run} {}", outcome.fence).as_bytes());
+        // The coordinator remembers each list of a run, also one that no attempt needs any more.
+        remote.keep(key, trial, Some(list))?;
+        remote.keep(key, trial, None)
     }
 
     /// Stores a list of files and links, and brings list and files to the other store.

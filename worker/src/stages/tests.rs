@@ -172,13 +172,13 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
     let mut stages =
         Stages::apart(directory.path(), Box::new(Memory::default()), None, || {}).unwrap();
     stages.remove_others(|fence| fence == Fence(2));
-    let kept = stages.take_over(Fence(2)).unwrap();
+    let kept = stages.take_over(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));
     stages.prepare(start(3, &[], &["x"], &[])).unwrap();
     while workspaces.join("1").exists() {
         std::thread::yield_now();
     }
-    assert!(stages.take_over(Fence(1)).is_none() && kept.path().exists());
+    assert!(stages.take_over(Fence(1), None).is_none() && kept.path().exists());
     assert!(workspaces.join("objects-2").exists());
     // A daemon that stops for a moment leaves all of them to the next one.
     stages.leave();

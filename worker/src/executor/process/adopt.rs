@@ -97,7 +97,8 @@ fn adopt(
             hello.push(&Request::Kill { fence: fence.0 });
         }
         let output = environments.output_of(trial.trial.run, *fence);
-        let workspace = stages.and_then(|stages| stages.take_over(*fence));
+        let run = kept.map(|kept| kept.start.name.run_id.clone());
+        let workspace = stages.and_then(|stages| stages.take_over(*fence, run));
         let began = trial.process.as_ref().map(wall_of);
         let pid = trial.process.map(|process| process.pid);
         let restored = restored(config, (kept, pid), output, workspace);

@@ -1,0 +1,81 @@
+//! The files of runs that no run log names: kept folders, and the files of failed attempts.
+
+use std::collections::BTreeSet;
+
+use dagmar_common::data::DataFile;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::problem::{Code, Problem};
+
+use super::Blobs;
+use crate::services::progress;
+
+impl Blobs {
+    /// Visits the files that steps of some runs keep for their next attempts. For threads outside
+    /// of the runtime.
+    pub fn each_kept(
+        &self,
+        is_wanted: impl Fn(&RunId) -> bool,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Problem> {
+        let lists = progress::of(&self.store, is_wanted).into_iter().map(|(list, _)| list);
+        self.each_listed(lists.collect(), visit)
+    }
+
+    /// The same for all that a run has ever kept, and for the files of its failed attempts.
+    pub fn each_ever_kept(
+        &self,
+        run: &RunId,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Problem> {
+        let lists = progress::ever_of(&self.store, run)?.into_iter().chain(self.marked(run)?);
+        self.each_listed(lists.collect(), visit)
+    }
+
+    fn each_listed(
+        &self,
+        lists: BTreeSet<Digest>,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Problem> {
+        for list in lists {
+            visit(list);
+            match self.read(list) {
+                Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
+                // Without its list a step begins anew.
+                Err(problem) if problem.code == Code::NotFound => {}
+                Err(problem) => return Err(problem),
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the notes on these files.
+    pub fn forget_kept(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+        progress::forget_runs(&self.store, runs)?;
+        let Some(store) = self.shared_results() else { return Ok(()) };
+        for run in runs {
+            for list in self.marked(run)? {
+                let mark = format!("{}/{list}", marks_of(run.as_str()));
+                self.runtime.block_on(store.remove_file(&mark))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the other coordinators of a list, since any of them may remove the run.
+    pub(super) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Problem> {
+        let Some(store) = self.shared_results() else { return Ok(()) };
+        store.put_mark(&format!("{}/{list}", marks_of(run))).await
+    }
+
+    /// The lists of a run that all coordinators have noted.
+    fn marked(&self, run: &RunId) -> Result<Vec<Digest>, Problem> {
+        let Some(store) = self.shared_results() else { return Ok(Vec::new()) };
+        let names = self.runtime.block_on(store.names_after(&marks_of(run.as_str()), ""))?;
+        Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
+    }
+}
+
+/// The folder of the shared store with a mark for each list of a run.
+fn marks_of(run: &str) -> String {
+    format!("kept/{}", Digest::of(run.as_bytes()))
+}
