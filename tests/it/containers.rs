@@ -136,9 +136,36 @@ fn a_step_runs_in_the_container_that_it_names() {
     assert_eq!(run.code, Some(0), "{}", run.err);
     assert_eq!(other.dagmar(&["logs", "o/a"]).out, "hello\nmade of tools\n");
 
+    check_a_name_that_moves(&engine);
+
     let missing = Room::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
     let run = engine.dagmar(&missing, &["run"]).end();
     assert!(run.err.contains("the image `localhost:1/none` cannot be pulled"), "{}", run.err);
+}
+
+fn check_a_name_that_moves(engine: &Engine) {
+    let room = Room::with(
+        "steps: {a: {container: app, cache: true, command: 'echo v=${V:-1} > $DAGMAR_OUTPUT'}}",
+    );
+    let sh = |text: &str| {
+        let done = engine.command("sh").args(["-c", text]).output().expect("sh starts");
+        assert!(done.status.success(), "{done:?}");
+    };
+    let dagmar = |line: &str| engine.dagmar(&room, &line.split(' ').collect::<Vec<_>>()).end();
+    sh("docker tag tools:1 app");
+    dagmar("run --run-id old");
+    dagmar("run --run-id same");
+    assert_eq!(dagmar("why --cache same/a").out, "same/a  took the result of old/a\n");
+    assert_eq!(dagmar("plan --use-cached old").out, "a  keeps its result\n");
+    sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
+    assert_eq!(dagmar("plan --use-cached old").out, "a  runs: image app\n");
+    dagmar("run --run-id new");
+    assert_eq!(room.record("new").expect("the run has a log")["parameters"]["v"], 2);
+    let again = dagmar("reproduce old");
+    assert_eq!(again.code, Some(0), "{again:?}");
+    sh("docker rmi tools:1");
+    let again = dagmar("reproduce old");
+    assert!(again.code == Some(1) && again.err.contains("image of a"), "{again:?}");
 }
 
 #[test]
@@ -193,6 +220,7 @@ steps:
     assert_eq!(run.code, Some(0), "{run:?}");
     let shown = room.dagmar(&["show", "r/eat"]).out;
     assert!(shown.contains("killed: out of memory"), "{shown}");
+    assert!(shown.contains("\n2        done"), "{shown}");
     assert_eq!(room.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
 }
 

@@ -12,7 +12,7 @@ use crate::reference::{Reference, bracketed};
 use crate::render::text::{cut, escaped};
 
 use super::find::{Found, find};
-use super::{Session, causes, stdout};
+use super::{Session, causes, images, stdout};
 
 /// Steps whose results are printed; the others are counted.
 const STEPS_MAX: usize = 20;
@@ -51,7 +51,7 @@ fn side(session: &Session, text: &str) -> Result<Side, Problem> {
 /// A run as one side of a comparison.
 pub fn side_of(found: Found) -> Result<Side, Problem> {
     let story = found.runs.story(&found.run)?;
-    let graph = story.decode_graph()?;
+    let graph = images::unpinned(story.decode_graph()?);
     let mut side = Side::new(story.record, graph, found.code);
     for entry in story.entries {
         side.push(entry?);

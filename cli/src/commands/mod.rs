@@ -28,6 +28,7 @@ mod follow;
 mod gc;
 mod help;
 mod host;
+mod images;
 mod init;
 mod inside;
 mod lineage;

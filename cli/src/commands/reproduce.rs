@@ -28,14 +28,14 @@ use super::diff::{pair, shown, side_of};
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, cancel, finish, own, remote, run, stdout};
+use super::{Session, cancel, finish, images, own, remote, run, stdout};
 
 /// Exits with 0 if all results are the same, and with 1 otherwise.
 pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
     Reference::parse_run("reproduce", &arguments.run)?;
     let found = find(session, &arguments.run)?;
     let earlier = found.run.clone();
-    let story = found.runs.story(&earlier)?;
+    let story = images::pinned_story(&found)?;
     if story.record.status == RunStatus::Running {
         return Err(Problem::new(Code::StillRunning, format!("{earlier} has not ended yet"))
             .try_this(format!("dagmar wait {earlier}"))
@@ -57,6 +57,7 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
         None => here(session, asked, again)?,
     };
     let sides = [side_of(found)?, side_of(find(session, next.as_str())?)?];
+    images::tell_others(session, &sides);
     compare(&sides, arguments.verbose)
 }
 

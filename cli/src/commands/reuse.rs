@@ -22,7 +22,7 @@ use crate::render::text::escaped;
 use super::causes::task_at;
 use super::find::{choose, gone, interrupted, settled};
 use super::own::First;
-use super::{Session, retry, run};
+use super::{Session, images, retry, run};
 
 /// Steps that are named after `run` and `amend`; `plan` names all.
 const NAMED_MAX: usize = 10;
@@ -91,9 +91,12 @@ pub fn plan(
     let comparisons: Vec<_> = comparisons.collect();
     let lost = if own.is_some() { Vec::new() } else { comparisons[0].lost(changed.tasks.iter()) };
     let handed = HandedOn::kept(&changed, own.is_some());
+    let images = images::since(archive, &changed)?;
     let read = |path: &str, task: &Task| {
         let is_handed_on = |file: &str| handed.reaches(file, path, task);
-        then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on))
+        let files =
+            then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on));
+        files.into_iter().chain(images.differing(path, task)).collect()
     };
     let differing = Differing { read: &read, lost };
     let plan = plan_changed(archive, submission, &differing, is_new)?;

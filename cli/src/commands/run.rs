@@ -27,7 +27,9 @@ use crate::wiring::{Compiled, PipelineSource};
 
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, cancel, export, finish, host, inside, own, remote, reuse, source};
+use super::{
+    Session, alone, cancel, export, finish, host, images, inside, own, remote, reuse, source,
+};
 
 /// The field with the limit of `--jobs`, which a retry keeps.
 pub const JOBS: &str = "jobs";
@@ -200,6 +202,9 @@ pub fn submission(
         Ok(variables) => add_variables(&mut compiled.graph, &variables)?,
         // The metrics are told when the run has ended.
         Err(problem) => session.hint(&format!("warning: {problem}")),
+    }
+    if session.cluster.is_some() {
+        images::note(&mut context, &compiled.graph)?;
     }
     if let Some(code) = code {
         context[CODE] = code.to_string().into();

@@ -32,7 +32,7 @@ use crate::render::Screen;
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, cancel, finish, own, reproduce, run};
+use super::{Session, alone, cancel, finish, images, own, reproduce, run};
 
 /// The folder in a live directory through which step and shell meet.
 const FOLDER: &str = "shell";
@@ -42,11 +42,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     let found = find(session, &arguments.step)?;
-    let Some(path) = found.path else {
+    let Some(path) = found.path.clone() else {
         let problem = Problem::new(Code::Usage, "a shell needs a step, and this is a whole run");
         return Err(problem.try_this(format!("dagmar shell {}/STEP", found.run)).into());
     };
-    let Story { record, graph, entries } = found.runs.story(&found.run)?;
+    let Story { record, graph, entries } = images::pinned_story(&found)?;
     let (run, mut context) = (record.run_id.clone(), record.context.to_json());
     let whole = graph::decode(&graph);
     let whole = whole.map_err(|error| Problem::new(Code::Damaged, format!("its graph {error}")))?;

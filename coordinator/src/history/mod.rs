@@ -3,6 +3,7 @@
 pub mod archive;
 pub mod blobs;
 mod ended;
+pub mod images;
 pub mod index;
 mod mirror;
 pub mod notify;

@@ -20,6 +20,7 @@ use dagmar_coordinator_core::retry::Wanted;
 
 use super::{Approval, Blobs, Here, Logs, Runs, Story, paging};
 use crate::history::archive::Archive;
+use crate::history::images::Images;
 use crate::history::retry::{Differing, Projects};
 use crate::history::{Ended, History, Mirror, blobs, retry};
 use crate::room;
@@ -128,9 +129,12 @@ impl Runs for AllRuns {
         let comparisons = then.all.iter().map(|then| Comparison::new([then, &now], &given, &text));
         let comparisons: Vec<_> = comparisons.collect();
         let handed = HandedOn::kept(&graph, true);
+        let images = Images::of_client(&archive, &submission.context)?;
         let read = |path: &str, task: &Task| {
             let is_handed_on = |file: &str| handed.reaches(file, path, task);
-            then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on))
+            let files =
+                then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on));
+            files.into_iter().chain(images.differing(path, task)).collect()
         };
         // Steps have changed nothing but copies.
         let differing = Differing { read: &read, lost: Vec::new() };

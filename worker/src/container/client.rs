@@ -13,6 +13,7 @@ use dagmar_supervisor::environment::{FENCE_NAME, MARK_NAME};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::engine::{Engine, told_by};
+use super::images;
 use super::keeper::Keeper;
 use super::order::Order;
 use super::terminal::{Terminal, pass_on};
@@ -37,8 +38,8 @@ const PERIOD_US: i64 = 100_000;
 /// Runs `words` in the container that is ordered, and returns their exit code.
 pub async fn run(order: &Order, words: Vec<String>) -> Result<u8, String> {
     let engine = Engine::connect().await?;
-    let image = engine.image(&order.image).await?;
-    let id = image.id.unwrap_or_else(|| order.image.clone());
+    let image = images::choose(&engine, order).await?;
+    let id = image.id.clone().unwrap_or_else(|| order.image.clone());
     let user = match rustix::process::geteuid() {
         user if !user.is_root() && engine.is_rootless().await => "0:0".to_owned(),
         user => format!("{}:{}", user.as_raw(), rustix::process::getegid().as_raw()),
@@ -86,7 +87,7 @@ pub async fn run(order: &Order, words: Vec<String>) -> Result<u8, String> {
     }
     engine.remove(&name).await;
     keeper.release();
-    let digest = image.repo_digests.and_then(|all| all.into_iter().next()).unwrap_or(id);
+    let digest = images::digests(image).into_iter().next().unwrap_or(id);
     outputs::add(Path::new(&variable(OUTPUT)), &code::output(code::IMAGE, &digest))
         .and_then(|()| match is_starved {
             true => outputs::add(

@@ -58,6 +58,11 @@ impl Engine {
         self.0.inspect_image(name).await.map_err(|error| told_by(&error))
     }
 
+    /// Finds an image that this machine has.
+    pub async fn image_here(&self, name: &str) -> Option<ImageInspect> {
+        self.0.inspect_image(name).await.ok()
+    }
+
     async fn pull(&self, name: &str) -> Result<(), String> {
         eprintln!("pulling the image {name}");
         // Without a tag the engine would pull all of them.

@@ -7,6 +7,7 @@
 
 mod client;
 mod engine;
+mod images;
 mod keeper;
 mod order;
 mod terminal;
@@ -15,6 +16,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use images::{EARLIER_IMAGE, digests_here};
 pub use order::Order;
 
 /// The first argument that makes a program the client of a container.

@@ -8,7 +8,7 @@ use dagmar_common::data::is_object;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use serde::{Deserialize, Serialize};
 
-use super::ARGUMENT;
+use super::{ARGUMENT, EARLIER_IMAGE};
 use crate::stages::directory_of;
 
 /// The beginning of the names of state directories.
@@ -17,6 +17,8 @@ const STATE: &str = ".dagmar";
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub image: String,
+    /// The digest of the image that the step had in the run which is repeated.
+    pub earlier_image: Option<String>,
     /// The directory of the trial: the only one of the host that the container can change.
     pub project: PathBuf,
     pub working_dir: PathBuf,
@@ -40,8 +42,11 @@ impl Order {
     pub fn of(task: &Task, project: &Path, library: &Path) -> Option<Order> {
         let image = task.surroundings.container.clone()?;
         let set = task.surroundings.env.iter().map(|(name, _)| name);
+        let set = set.filter(|name| *name != EARLIER_IMAGE);
+        let earlier = task.surroundings.env.iter().find(|(name, _)| name == EARLIER_IMAGE);
         Some(Order {
             image,
+            earlier_image: earlier.map(|(_, digest)| digest.clone()),
             project: project.to_owned(),
             working_dir: directory_of(task, project),
             hidden: hidden(task, project),

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use dagmar_catalog::{Notes, PACKAGE, PYTHON, SALT};
+use dagmar_common::code;
 use dagmar_common::data::{CACHE, DataFile, is_object};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
@@ -23,6 +24,7 @@ use tracing::warn;
 use super::recipe::{Recipe, recipe};
 use super::site::Site;
 use super::{Ended, Workspace, directory_of, get, put};
+use crate::container::digests_here;
 use crate::executor::not_started;
 use crate::task::outside;
 
@@ -75,7 +77,7 @@ impl Site {
 
     /// Finds the outputs of an earlier trial with the same recipe.
     fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Problem> {
-        let recipe = self.recipe(start, base)?;
+        let recipe = self.recipe(start, base, None)?;
         if let Some(Stored { run, step, outputs }) = self.read_note(&key(&recipe))? {
             let output = |(name, json, is_variable): (String, String, bool)| OutputValue {
                 name: name.into(),
@@ -146,7 +148,9 @@ impl Site {
         let stored = Stored { run: run.clone(), step: step.clone(), outputs: stored.collect() };
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
-        let kept = self.recipe(&start, base).and_then(|recipe| {
+        let image = outcome.outputs.iter().find(|it| code::kind_of(&it.name) == Some(code::IMAGE));
+        let image = image.map(|output| output.value.bare());
+        let kept = self.recipe(&start, base, image).and_then(|recipe| {
             self.write_note(&key(&recipe), &stored)?;
             self.write_note(&latest_of(&start), &Latest { run, step, recipe })
         });
@@ -156,14 +160,24 @@ impl Site {
         add(&mut outcome.outputs, remark);
     }
 
-    /// `base` is the directory of the project.
-    fn recipe(&self, start: &Start, base: &Path) -> Result<Recipe, Problem> {
+    /// `base` is the directory of the project. `image` is the digest of the image in which the
+    /// trial has run: the name may have moved on since.
+    fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<Recipe, Problem> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         let outside =
             outside::facts([&*start.task], environment, (base, &self.vault), self.salt()?);
         // Steps may have left links to files that only this process can read.
         let found = put::as_step(self.tenant.as_ref(), || recipe(start, base, outside))?;
-        found.map_err(|error| Problem::storage("read the files in", base, &error))
+        let mut recipe =
+            found.map_err(|error| Problem::storage("read the files in", base, &error))?;
+        // A name with a digest says all, also to a worker that has not pulled the image.
+        if let Some(name) =
+            start.task.surroundings.container.as_ref().filter(|it| !it.contains('@'))
+        {
+            let digest = image.or_else(|| digests_here(name).into_iter().next());
+            recipe.insert("image".to_owned(), format!("{name} {}", digest.unwrap_or_default()));
+        }
+        Ok(recipe)
     }
 
     fn salt(&self) -> Result<&[u8], Problem> {

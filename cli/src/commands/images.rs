@@ -1,0 +1,82 @@
+//! The images of containers, for commands that repeat a run or take its results.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use dagmar_common::graph::{self, Graph, Task};
+use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::compare::{Side, compare};
+use dagmar_coordinator::history::archive::Archive;
+use dagmar_coordinator::history::images::{self, Digests, Images, OF_CLIENT};
+use dagmar_coordinator::services::Story;
+use dagmar_worker::container::{EARLIER_IMAGE, digests_here};
+use serde_json::{Value as Json, json};
+
+use super::causes::task_at;
+use super::find::Found;
+use super::{Session, diff};
+
+/// Compares the images of an ended run with those that this machine has for a graph.
+pub fn since(archive: &Archive, graph: &Graph) -> Result<Images, Problem> {
+    Images::of(archive, here(graph))
+}
+
+/// Tells a cluster which images this machine has for a graph.
+pub fn note(context: &mut Json, graph: &Bytes) -> Result<(), Problem> {
+    let graph = graph::decode(graph);
+    let found = here(&graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
+    if !found.is_empty() {
+        context[OF_CLIENT] = json!(found);
+    }
+    Ok(())
+}
+
+fn here(graph: &Graph) -> Digests {
+    let names: BTreeSet<&String> =
+        graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
+    let all = names.into_iter().map(|name| (name.clone(), digests_here(name)));
+    all.filter(|(_, digests)| !digests.is_empty()).collect()
+}
+
+/// The story of a run, with tasks that ask for the images in which they ran last. If one step was
+/// asked for, only the image of that step counts.
+pub fn pinned_story(found: &Found) -> Result<Story, Problem> {
+    let story = found.runs.story(&found.run)?;
+    let mut graph = story.decode_graph()?;
+    if graph.tasks.iter().all(|task| task.surroundings.container.is_none()) {
+        return Ok(story);
+    }
+    graph = unpinned(graph);
+    let mut last = BTreeMap::<&Task, _>::new();
+    images::each(story.entries, &mut |node, digest| {
+        let is_wanted = found.path.as_deref().is_none_or(|path| *path == *node.path);
+        if let Some(task) = task_at(&graph, &node.path).filter(|_| is_wanted) {
+            let began = node.attempts.last().map(|attempt| attempt.began);
+            if last.get(task).is_none_or(|(other, _)| *other < began) {
+                last.insert(task, (began, digest));
+            }
+        }
+    })?;
+    let digests: Vec<_> = graph.tasks.iter().map(|task| last.get(task).cloned()).collect();
+    for (task, digest) in graph.tasks.iter_mut().zip(digests) {
+        task.surroundings.env.extend(digest.map(|(_, digest)| (EARLIER_IMAGE.to_owned(), digest)));
+        task.surroundings.env.sort();
+    }
+    Ok(Story { graph: graph::encode(&graph).into(), ..found.runs.story(&found.run)? })
+}
+
+/// The graph as its pipeline has described it.
+pub fn unpinned(mut graph: Graph) -> Graph {
+    for task in &mut graph.tasks {
+        task.surroundings.env.retain(|(name, _)| name != EARLIER_IMAGE);
+    }
+    graph
+}
+
+/// Names the images that the second run did not get again.
+pub fn tell_others(session: &Session, [one, other]: &[Side; 2]) {
+    let around = compare(one, other).around;
+    for change in around.iter().filter(|change| change.what.starts_with("image of ")) {
+        session.hint(&format!("not as it was:{}", diff::line(change)));
+    }
+}
