@@ -35,11 +35,13 @@ fn a_step_runs_again_only_after_a_change() {
     );
 
     room.remove("clean.txt");
+    assert_eq!(room.dagmar(&["plan"]).out, "clean  keeps its result\ncount  runs\n");
     assert_eq!(run(&room, "r2", &[]), 1);
     assert_eq!(why("r2"), "r2/clean  took the result of r1/clean\n");
     assert_eq!(room.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is there again");
 
     room.write("raw.txt", "c\n");
+    assert_eq!(room.dagmar(&["plan"]).out, "clean  runs: file raw.txt\ncount  runs\n");
     assert_eq!(run(&room, "r4", &[]), 2);
     let expected = "r4/clean  ran: something has changed since r1/clean\n  file raw.txt\n";
     assert_eq!(why("r4"), expected);

@@ -3,13 +3,18 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Write;
+use std::sync::Arc;
 
 use dagmar_common::graph::{self, Graph, Task};
+use dagmar_common::ids::{Fence, LogIndex, RunNo};
+use dagmar_common::lease::{Start, TrialName};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::{Earlier, StepPlan};
+use dagmar_common::view::{Scope, View};
 use dagmar_coordinator::services::Runs;
 use dagmar_proto::v1::{self, WorkerStatus};
+use dagmar_worker::stages::{Foreseen, foresee};
 use serde_json::json;
 
 use crate::arguments::{OutputFormat, PlanArguments, RunArguments};
@@ -32,7 +37,7 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
         None => BTreeMap::new(),
     };
     let (steps, earlier) = match (&arguments.use_cached, &session.cluster) {
-        (None, _) => (all(&submission.graph)?, None),
+        (None, _) => (all(session, &submission)?, None),
         (Some(earlier), Some(cluster)) => {
             let earlier = reuse::earlier(session, "plan", earlier)?;
             let earlier = Earlier { only_plan: true, ..earlier };
@@ -122,15 +127,59 @@ fn decoded(graph: &[u8]) -> Result<Graph, Problem> {
     graph::decode(graph).map_err(|error| Problem::new(Code::Internal, error.to_string()))
 }
 
-/// All tasks of a pipeline that takes no results.
-fn all(graph: &[u8]) -> Result<Vec<StepPlan>, Problem> {
-    let step = |(path, task): (String, &Task)| {
-        let reason = match task.cache {
-            true => "unless an earlier run had the same files and values (`cache: true`)",
-            // All steps run without a reason.
-            false => "",
-        };
-        StepPlan { path, kept: 0, again: 0, reasons: vec![reason.to_owned()] }
+/// All tasks of a pipeline that names no earlier run.
+fn all(session: &Session, submission: &Submission) -> Result<Vec<StepPlan>, Problem> {
+    let (graph, project) = (decoded(&submission.graph)?, &session.project);
+    let foreseen = |path: &str, task: &Task| {
+        // On a cluster the variables and the packages of a worker count.
+        let start =
+            first_trial(submission, &graph, path, task).filter(|_| session.cluster.is_none());
+        foresee(&start?, project.root(), &project.catalog()).ok()
     };
-    Ok(decoded(graph)?.steps().map(step).collect())
+    let step = |(path, task): (String, &Task)| {
+        let one = |reason: &str| vec![reason.to_owned()];
+        let reasons = match task.cache.then(|| foreseen(&path, task)) {
+            // All steps run without a reason.
+            None => one(""),
+            Some(None) => {
+                one("unless an earlier run had the same files and values (`cache: true`)")
+            }
+            Some(Some(Foreseen::Taken)) => Vec::new(),
+            Some(Some(Foreseen::Runs(changed))) if !changed.is_empty() => changed,
+            Some(Some(Foreseen::Runs(_))) => one("no earlier run has a result of this step"),
+        };
+        StepPlan { path, kept: reasons.is_empty().into(), again: 0, reasons }
+    };
+    Ok(graph.steps().map(step).collect())
+}
+
+/// The trial of a step with which a run begins. The values of other steps are not known yet.
+fn first_trial(submission: &Submission, graph: &Graph, path: &str, task: &Task) -> Option<Start> {
+    let root = graph.root();
+    let node = root.find(path).filter(|node| root.is_head(*node) && root.incoming(*node) == 0)?;
+    let name = TrialName {
+        run: RunNo::default(),
+        run_id: submission.run.clone(),
+        tag: submission.tag.as_str().into(),
+        path: path.into(),
+        node,
+        attempt: 1,
+        indices: Arc::default(),
+        maps: Arc::default(),
+        granted: LogIndex(0),
+    };
+    let values = submission.parameters.iter();
+    let overlay = values.fold(View::default(), |view, (name, value)| {
+        view.with(name, root.rank(node), value.clone())
+    });
+    let (task, scope) = (Arc::new(task.clone()), Scope { overlay, base: None });
+    Some(Start {
+        fence: Fence(0),
+        name,
+        task,
+        scope,
+        kinds: Arc::default(),
+        code: None,
+        before: None,
+    })
 }

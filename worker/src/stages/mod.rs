@@ -35,6 +35,7 @@ use tracing::warn;
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
 pub use get::{choose, place};
+pub use results::Foreseen;
 use site::{Site, trial_of};
 pub use site::{is_passing, lines_of, objects_of};
 
@@ -397,6 +398,13 @@ impl Drop for Workspace {
         // After the end of the worker, the next one removes it.
         let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path)));
     }
+}
+
+/// Tells whether a trial that this process started in `directory` would take an earlier result.
+pub fn foresee(start: &Start, directory: &Path, blobs: &Path) -> Result<Foreseen, Problem> {
+    let site = Site::in_place(directory, directory, blobs);
+    site.environment.get_or_init(|| std::env::vars_os().collect());
+    site.foresee(start)
 }
 
 fn workspace_in(root: &Path, fence: Fence) -> PathBuf {

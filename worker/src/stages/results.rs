@@ -54,6 +54,30 @@ struct Latest {
     recipe: Recipe,
 }
 
+impl Latest {
+    /// The names of the parts that a recipe has otherwise.
+    fn changed(&self, recipe: &Recipe) -> Vec<String> {
+        let names = self.recipe.keys().chain(recipe.keys());
+        let mut changed: Vec<&String> =
+            names.filter(|name| self.recipe.get(*name) != recipe.get(*name)).collect();
+        changed.sort();
+        changed.dedup();
+        if changed.iter().any(|name| name.starts_with(PYTHON)) {
+            // All packages of another interpreter differ, too.
+            changed.retain(|name| !name.starts_with(PACKAGE));
+        }
+        changed.truncate(NAMED_MAX);
+        changed.into_iter().cloned().collect()
+    }
+}
+
+/// The fate of a step with `cache: true`, if the step began now.
+pub enum Foreseen {
+    Taken,
+    /// With the changes since the last result of the step; none if there is no such result.
+    Runs(Vec<String>),
+}
+
 /// The salt goes with no run.
 #[derive(Serialize, Deserialize)]
 struct Salt {
@@ -95,16 +119,7 @@ impl Site {
         let told = latest.map_or_else(
             || serde_json::json!({}),
             |latest| {
-                let names = latest.recipe.keys().chain(recipe.keys());
-                let mut changed: Vec<&String> =
-                    names.filter(|name| latest.recipe.get(*name) != recipe.get(*name)).collect();
-                changed.sort();
-                changed.dedup();
-                if changed.iter().any(|name| name.starts_with(PYTHON)) {
-                    // All packages of another interpreter differ, too.
-                    changed.retain(|name| !name.starts_with(PACKAGE));
-                }
-                changed.truncate(NAMED_MAX);
+                let changed = latest.changed(&recipe);
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
                 })
@@ -112,6 +127,24 @@ impl Site {
         );
         self.running().insert(start.fence, (start.clone(), remark(&told)));
         Ok(None)
+    }
+
+    /// Looks for the result of a trial in place, and writes nothing.
+    pub fn foresee(&self, start: &Start) -> Result<Foreseen, Problem> {
+        if self.read_note::<Salt>(SALT)?.is_none() {
+            return Ok(Foreseen::Runs(Vec::new()));
+        }
+        let recipe = self.recipe(start, &self.root, None)?;
+        if let Some(Stored { outputs, .. }) = self.read_note(&key(&recipe))? {
+            let (store, outputs) = (self.store()?, outputs.into_iter());
+            let mut blobs = outputs
+                .flat_map(|(name, json, _)| large::blobs_of(&name, &Value::from_spelled(json)));
+            if blobs.all(|blob| store.has(blob)) {
+                return Ok(Foreseen::Taken);
+            }
+        }
+        let latest: Option<Latest> = self.read_note(&latest_of(start))?;
+        Ok(Foreseen::Runs(latest.map(|latest| latest.changed(&recipe)).unwrap_or_default()))
     }
 
     /// Puts files where the earlier trial has left them. Fails if one is gone.
