@@ -177,9 +177,12 @@ struct Work {
     agenda: Agenda,
 }
 
-/// Schedules by name: the text of each, and the time in which nothing of it is due.
+/// Schedules by name.
 #[derive(Default)]
-struct Agenda(HashMap<Arc<str>, (Arc<[u8]>, Range<WallTime>)>);
+struct Agenda(HashMap<Arc<str>, Resting>);
+
+/// The text of a schedule, and the time in which nothing of it is due.
+type Resting = (Arc<[u8]>, Range<WallTime>);
 
 impl Agenda {
     /// Calls `begin` if the schedule is new, changed or due, or if the clock was set back. `begin`

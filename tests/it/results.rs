@@ -35,11 +35,13 @@ fn a_step_runs_again_only_after_a_change() {
     );
 
     room.remove("clean.txt");
+    assert_eq!(room.dagmar(&["plan"]).out, "clean  keeps its result\ncount  runs\n");
     assert_eq!(run(&room, "r2", &[]), 1);
     assert_eq!(why("r2"), "r2/clean  took the result of r1/clean\n");
     assert_eq!(room.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is there again");
 
     room.write("raw.txt", "c\n");
+    assert_eq!(room.dagmar(&["plan"]).out, "clean  runs: file raw.txt\ncount  runs\n");
     assert_eq!(run(&room, "r4", &[]), 2);
     let expected = "r4/clean  ran: something has changed since r1/clean\n  file raw.txt\n";
     assert_eq!(why("r4"), expected);
@@ -66,6 +68,36 @@ fn files_outside_of_the_project_and_the_executable_bit_count() {
     let program = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(room.path("tool"), program).expect("the file is there");
     assert_eq!((run(&room, "r7", &[]), run(&room, "r8", &[])), (4, 4));
+}
+
+#[test]
+fn objects_promised_values_and_the_place_of_an_item_count() {
+    let steps = "
+parameters: {same: [a, a]}
+steps:
+  make: {command_type: python, command: steps.make, returns: [{name: all, kind: object}]}
+  take: {needs: [make], cache: true, command_type: python, command: steps.take, returns: [x]}
+  two: {cache: true, command: 'v=1; w=2', returns: [w]}
+  each:
+    type: map
+    iterate_on: same
+    iterate_as: one
+    max_parallel: 1
+    branch: {steps: {tell: {cache: true, command: 'echo at=$DAGMAR_ITEM >> $DAGMAR_OUTPUT'}}}
+";
+    let room = Room::with(steps);
+    let make = "import os\ndef make(): return {os.getpid()}\n";
+    room.write("steps.py", &format!("{make}def take(all): return list(all)[0]\n"));
+    let values = |name: &str| {
+        run(&room, name, &[]);
+        room.record(name).expect("the run has a log")["parameters"].clone()
+    };
+    let first = values("r1");
+    assert_eq!(first["at"], serde_json::json!([0, 1]));
+    room.write("pipeline.yaml", &steps.replace("[w]", "[v]"));
+    let second = values("r2");
+    assert_ne!(first["x"], second["x"]);
+    assert_eq!(second["v"], 1);
 }
 
 #[test]

@@ -314,7 +314,8 @@ impl Processes {
             return Err(NotAsked::Returned(None));
         }
         let lock = self.lock_of(start)?;
-        let (own, waiting) = (&secrets.variables, &mut trials.waiting);
+        let own = &words.variables(&start.task, &self.environment, &secrets.variables);
+        let waiting = &mut trials.waiting;
         let prepared = trials.environments.prepare(start, words.tells_exports, own, waiting);
         let prepared = prepared.map_err(|error| NotAsked::without_parameters(fence, &error))?;
         let Prepared { key, number, mut additions, output } = prepared;

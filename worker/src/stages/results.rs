@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use dagmar_catalog::{Notes, PACKAGE, PYTHON, SALT};
+use dagmar_common::code;
 use dagmar_common::data::{CACHE, DataFile, is_object};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
@@ -23,6 +24,7 @@ use tracing::warn;
 use super::recipe::{Recipe, recipe};
 use super::site::Site;
 use super::{Ended, Workspace, directory_of, get, put};
+use crate::container::digests_here;
 use crate::executor::not_started;
 use crate::task::outside;
 
@@ -52,6 +54,30 @@ struct Latest {
     recipe: Recipe,
 }
 
+impl Latest {
+    /// The names of the parts that a recipe has otherwise.
+    fn changed(&self, recipe: &Recipe) -> Vec<String> {
+        let names = self.recipe.keys().chain(recipe.keys());
+        let mut changed: Vec<&String> =
+            names.filter(|name| self.recipe.get(*name) != recipe.get(*name)).collect();
+        changed.sort();
+        changed.dedup();
+        if changed.iter().any(|name| name.starts_with(PYTHON)) {
+            // All packages of another interpreter differ, too.
+            changed.retain(|name| !name.starts_with(PACKAGE));
+        }
+        changed.truncate(NAMED_MAX);
+        changed.into_iter().cloned().collect()
+    }
+}
+
+/// The fate of a step with `cache: true`, if the step began now.
+pub enum Foreseen {
+    Taken,
+    /// With the changes since the last result of the step; none if there is no such result.
+    Runs(Vec<String>),
+}
+
 /// The salt goes with no run.
 #[derive(Serialize, Deserialize)]
 struct Salt {
@@ -75,7 +101,7 @@ impl Site {
 
     /// Finds the outputs of an earlier trial with the same recipe.
     fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Problem> {
-        let recipe = self.recipe(start, base)?;
+        let recipe = self.recipe(start, base, None)?;
         if let Some(Stored { run, step, outputs }) = self.read_note(&key(&recipe))? {
             let output = |(name, json, is_variable): (String, String, bool)| OutputValue {
                 name: name.into(),
@@ -93,16 +119,7 @@ impl Site {
         let told = latest.map_or_else(
             || serde_json::json!({}),
             |latest| {
-                let names = latest.recipe.keys().chain(recipe.keys());
-                let mut changed: Vec<&String> =
-                    names.filter(|name| latest.recipe.get(*name) != recipe.get(*name)).collect();
-                changed.sort();
-                changed.dedup();
-                if changed.iter().any(|name| name.starts_with(PYTHON)) {
-                    // All packages of another interpreter differ, too.
-                    changed.retain(|name| !name.starts_with(PACKAGE));
-                }
-                changed.truncate(NAMED_MAX);
+                let changed = latest.changed(&recipe);
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
                 })
@@ -110,6 +127,24 @@ impl Site {
         );
         self.running().insert(start.fence, (start.clone(), remark(&told)));
         Ok(None)
+    }
+
+    /// Looks for the result of a trial in place, and writes nothing.
+    pub fn foresee(&self, start: &Start) -> Result<Foreseen, Problem> {
+        if self.read_note::<Salt>(SALT)?.is_none() {
+            return Ok(Foreseen::Runs(Vec::new()));
+        }
+        let recipe = self.recipe(start, &self.root, None)?;
+        if let Some(Stored { outputs, .. }) = self.read_note(&key(&recipe))? {
+            let (store, outputs) = (self.store()?, outputs.into_iter());
+            let mut blobs = outputs
+                .flat_map(|(name, json, _)| large::blobs_of(&name, &Value::from_spelled(json)));
+            if blobs.all(|blob| store.has(blob)) {
+                return Ok(Foreseen::Taken);
+            }
+        }
+        let latest: Option<Latest> = self.read_note(&latest_of(start))?;
+        Ok(Foreseen::Runs(latest.map(|latest| latest.changed(&recipe)).unwrap_or_default()))
     }
 
     /// Puts files where the earlier trial has left them. Fails if one is gone.
@@ -146,7 +181,9 @@ impl Site {
         let stored = Stored { run: run.clone(), step: step.clone(), outputs: stored.collect() };
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
-        let kept = self.recipe(&start, base).and_then(|recipe| {
+        let image = outcome.outputs.iter().find(|it| code::kind_of(&it.name) == Some(code::IMAGE));
+        let image = image.map(|output| output.value.bare());
+        let kept = self.recipe(&start, base, image).and_then(|recipe| {
             self.write_note(&key(&recipe), &stored)?;
             self.write_note(&latest_of(&start), &Latest { run, step, recipe })
         });
@@ -156,14 +193,24 @@ impl Site {
         add(&mut outcome.outputs, remark);
     }
 
-    /// `base` is the directory of the project.
-    fn recipe(&self, start: &Start, base: &Path) -> Result<Recipe, Problem> {
+    /// `base` is the directory of the project. `image` is the digest of the image in which the
+    /// trial has run: the name may have moved on since.
+    fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<Recipe, Problem> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         let outside =
             outside::facts([&*start.task], environment, (base, &self.vault), self.salt()?);
         // Steps may have left links to files that only this process can read.
         let found = put::as_step(self.tenant.as_ref(), || recipe(start, base, outside))?;
-        found.map_err(|error| Problem::storage("read the files in", base, &error))
+        let mut recipe =
+            found.map_err(|error| Problem::storage("read the files in", base, &error))?;
+        // A name with a digest says all, also to a worker that has not pulled the image.
+        if let Some(name) =
+            start.task.surroundings.container.as_ref().filter(|it| !it.contains('@'))
+        {
+            let digest = image.or_else(|| digests_here(name).into_iter().next());
+            recipe.insert("image".to_owned(), format!("{name} {}", digest.unwrap_or_default()));
+        }
+        Ok(recipe)
     }
 
     fn salt(&self) -> Result<&[u8], Problem> {
