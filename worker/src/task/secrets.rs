@@ -333,7 +333,7 @@ mod tests {
         let dotenv = |file: &str| SecretSource::Dotenv { file: file.to_owned() };
         check(dotenv(".env"), &["TOKEN", "PLAIN", "TWICE"], Ok(&["a b#c", "x=y", "2"]));
         check(dotenv(".env"), &["KEY"], Err("has no line `KEY=…`"));
-        check(dotenv("gone"), &["KEY"], Err("`gone` cannot be read; on a cluster, hidden files"));
+        check(dotenv("gone"), &["KEY"], Err("`gone` cannot be read; on a cluster, files of"));
         check(dotenv("/gone"), &["KEY"], Err("each worker needs this file"));
         let files = SecretSource::Files { folder: "secrets".to_owned() };
         check(files.clone(), &["TOKEN"], Ok(&["from file"]));
