@@ -101,7 +101,13 @@ impl Client {
         &self,
         mut follower: F,
     ) -> Result<Receiver<F::News>, Problem> {
-        let stream = self.ask(|service| follower.open(service))?;
+        let stream = match self.ask(|service| follower.open(service)) {
+            // A coordinator may die right after it has accepted the run.
+            Err(problem) if problem.code == Code::Unreachable => {
+                self.open_again(&mut follower, problem)?
+            }
+            opened => opened?,
+        };
         if let Server::Coordinator(places, credentials) = &self.asked.server {
             // Whichever of them is left when another dies can go on with this stream.
             let (places, credentials) = (places.clone(), credentials.clone());
@@ -118,6 +124,27 @@ impl Client {
             Ok(_) => Ok(receiver),
             Err(error) => Err(Problem::new(Code::Internal, format!("no thread to read: {error}"))),
         }
+    }
+
+    /// Waits for a coordinator, and opens the stream there. The owner of a local run does not come
+    /// back, so its `problem` stays.
+    fn open_again<F: Follower>(
+        &self,
+        follower: &mut F,
+        problem: Problem,
+    ) -> Result<Streaming<F::Message>, Problem> {
+        let Server::Coordinator(places, _) = &self.asked.server else { return Err(problem) };
+        let is_alone = places.all().len() == 1;
+        self.tell::<F>(match is_alone {
+            true => "the coordinator is away; the run goes on, and this command waits",
+            false => "a coordinator is gone; the run goes on with the others",
+        });
+        let stream =
+            self.ask_patiently(usize::MAX, || self.ask(|service| follower.open(service)))?;
+        if is_alone {
+            self.tell::<F>("the coordinator is back");
+        }
+        Ok(stream)
     }
 
     fn tell<F: Follower>(&self, notice: &str) {
@@ -148,29 +175,7 @@ impl Client {
                     (problem, is_away)
                 }
             };
-            let again = match &self.asked.server {
-                Server::Coordinator(places, _) if is_away => {
-                    let is_alone = places.all().len() == 1;
-                    self.tell::<F>(match is_alone {
-                        true => "the coordinator is away; the run goes on, and this command waits",
-                        false => "a coordinator is gone; the run goes on with the others",
-                    });
-                    let open = || {
-                        let opened = self.ask(|service| follower.open(service));
-                        if opened.is_err() && !is_alone {
-                            // This coordinator may answer, and be cut off from the others.
-                            self.connect_anew();
-                        }
-                        opened
-                    };
-                    let again = self.ask_patiently(usize::MAX, open);
-                    if again.is_ok() && is_alone {
-                        self.tell::<F>("the coordinator is back");
-                    }
-                    again
-                }
-                _ => Err(problem),
-            };
+            let again = if is_away { self.open_again(follower, problem) } else { Err(problem) };
             match again {
                 Ok(next) => stream = next,
                 Err(problem) => {
