@@ -107,7 +107,10 @@ def retry():
         environment["DAGMAR_TOKEN_FILE"] = token
         took, _ = run("wait", "r", env=environment)
         print(f"{FINISHED:,} finished and 3 failed items took {took:.1f} s")
-        for name, more in (("on a cluster", environment), ("in a directory", os.environ)):
+        # At once, the retry waits until the run is archived.
+        places = ("on a cluster, at once", "on a cluster, 5 s later", "in a directory")
+        for name, more, pause in zip(places, (environment, environment, os.environ), (0, 5, 0)):
+            time.sleep(pause)
             if more is os.environ:
                 took, ran = run("fetch", "r", env=environment)
                 print(f"fetched in {took:.1f} s {ran.stderr}")
