@@ -124,6 +124,8 @@ fn decide(
     begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Problem>,
 ) -> Result<Vec<Notice>, Problem> {
     let named = |moment| Some((moment, run_at(&message.name, schedule, moment)?));
+    // No moment before the creation of the schedule is ever due.
+    let now = now.max(past.created);
     // A smaller step back is the usual difference between the clocks of two leaders.
     if past.decided.since(now) > LATE_AFTER {
         past.decided = now;
@@ -223,7 +225,8 @@ impl Work {
             return Ok(());
         }
         for (name, kept) in all(&self.needs.driver)? {
-            let (now, needs) = (clock::wall(), &self.needs);
+            let agreed = roster.and_then(|roster| roster.agreed_time());
+            let (now, needs) = (trusted(clock::wall(), agreed), &self.needs);
             let begin = |kept: &[u8]| needs.begin_latest(kept, now);
             if let Err(problem) = self.agenda.look((name.clone(), kept), now, begin) {
                 needs.tell("schedule.failed", &format!("{name} made no run: {problem}"));
@@ -231,6 +234,11 @@ impl Work {
         }
         Ok(())
     }
+}
+
+/// The time of this host, unless it is far from the time that most coordinators have reached.
+fn trusted(own: WallTime, agreed: Option<WallTime>) -> WallTime {
+    agreed.filter(|agreed| agreed.0.abs_diff(own.0) > LATE_AFTER.0).unwrap_or(own)
 }
 
 impl Needs {
@@ -365,5 +373,12 @@ mod tests {
         assert_eq!(look(AGAIN_AFTER * 2, b"changed", tomorrow.clone()), (3, true));
         assert_eq!(look(AGAIN_AFTER * 100, b"changed", tomorrow.clone()), (4, true));
         assert_eq!(look(0, b"changed", tomorrow), (5, true), "the clock was set back");
+    }
+
+    #[test]
+    fn a_clock_that_is_behind_begins_no_run() {
+        assert_eq!(looks("0 23 * * *", &[-2, 1], 0), ["", ""], "before the schedule was there");
+        let time = |own| trusted(WallTime(own), Some(WallTime(HOUR))).0;
+        assert_eq!([0, HOUR + 5, 2 * HOUR].map(time), [HOUR, HOUR + 5, HOUR]);
     }
 }
