@@ -41,8 +41,10 @@ pub struct Mirror {
     roster: Option<Arc<Roster>>,
     /// None: the archives themselves have the output of their steps.
     output: Option<Arc<SharedOutput>>,
-    /// When the store was asked last. Held while archives are brought.
+    /// When the store was asked last.
     asked: Mutex<Option<Instant>>,
+    /// Held while archives are brought, which takes long if the store is silent.
+    bringing: Mutex<()>,
     /// The place of the last run that is known.
     until: AtomicI64,
 }
@@ -64,7 +66,16 @@ impl Mirror {
         (runtime, roster): (Handle, Option<Arc<Roster>>),
     ) -> Mirror {
         let (asked, until) = (Mutex::default(), AtomicI64::default());
-        Mirror { store, history, runtime, roster, output: None, asked, until }
+        Mirror {
+            store,
+            history,
+            runtime,
+            roster,
+            output: None,
+            asked,
+            bringing: Mutex::default(),
+            until,
+        }
     }
 
     /// Exchanges archives with the store for as long as the process lives.
@@ -94,6 +105,11 @@ impl Mirror {
     /// Whether this coordinator leads, and so has every archive.
     pub fn is_complete(&self) -> bool {
         self.leads_since().is_some() && self.catch_up().is_ok()
+    }
+
+    /// Whether this coordinator has found that it cannot use the store.
+    pub fn is_away(&self) -> bool {
+        self.roster.as_ref().is_some_and(|roster| roster.store_fault().is_some())
     }
 
     fn leads_since(&self) -> Option<Instant> {
@@ -160,7 +176,7 @@ impl Mirror {
 
     /// Fetches the archives that are not here yet.
     pub fn bring(&self) -> Result<(), Problem> {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.bringing.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let until = self.until.load(Ordering::Relaxed);
         let after = match until.saturating_sub(ORDER_WITHIN_MICROS) {
@@ -174,7 +190,7 @@ impl Mirror {
             }
             self.until.fetch_max(mark.order, Ordering::Relaxed);
         }
-        *asked = Some(now);
+        *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
         Ok(())
     }
 

@@ -182,7 +182,10 @@ impl Runs for AllRuns {
     }
 
     fn page(&self, question: &ListQuestion) -> Result<Page, Problem> {
-        paging::page(self.live.list()?, self.history()?, question)
+        // Commands find live runs in this list, and these need no store.
+        let is_away = self.mirror.as_ref().is_some_and(|mirror| mirror.is_away());
+        let history = if is_away { &self.history } else { self.history()? };
+        paging::page(self.live.list()?, history, question)
     }
 
     fn story(&self, run: &RunId) -> Result<Story, Problem> {
