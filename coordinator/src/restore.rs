@@ -80,6 +80,7 @@ fn begin(
     let until = state.last_applied();
     let drained = drained(&state);
     apply(&mut state, vec![Command::Restored { cluster }]);
+    state.skip_fences_until(clock::wall());
     finished.tell(&mut state);
     let mut commands = Vec::new();
     for hello in drained {

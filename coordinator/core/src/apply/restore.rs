@@ -8,7 +8,16 @@ use dagmar_common::time::WallTime;
 use crate::state::timer::Due;
 use crate::state::{RunPlace, State, Summary};
 
+/// More leases than a cluster grants in an average second.
+const FENCES_A_SECOND: u64 = 1 << 16;
+
 impl State {
+    /// Leaves out the fences that an earlier restore of the same backup may have granted: that one
+    /// began the same epoch. Only for a state that no other replica has yet.
+    pub fn skip_fences_until(&mut self, now: WallTime) {
+        self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_A_SECOND;
+    }
+
     /// Notes that the old cluster has archived this generation of a run: nothing of it runs again,
     /// and its name is taken. Only for a state that `Restored` has just left without live leases,
     /// and that no other replica has yet.
