@@ -12,6 +12,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -192,6 +193,13 @@ impl VirtualEnvironment {
             let mut pip = self.installer(has_uv);
             pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
             run("its packages", pip.arg(package))?;
+        }
+        // uv brings no pip, and steps would find the one of another Python.
+        for pip in ["bin/pip", "bin/pip3"].map(|name| self.place.join(name)) {
+            if has_uv && !pip.exists() {
+                fs::write(&pip, "#!/bin/sh\nexec uv pip \"$@\"\n").map_err(cannot)?;
+                fs::set_permissions(&pip, fs::Permissions::from_mode(0o755)).map_err(cannot)?;
+            }
         }
         self.note_packages(&python).map_err(cannot)
     }
