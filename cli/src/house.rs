@@ -92,10 +92,7 @@ impl Wiring for House {
             source_digest,
             nested: compiled.nested,
             puts_inside: !graph.composites.is_empty()
-                && graph
-                    .tasks
-                    .iter()
-                    .any(|task| !task.catalog.put.is_empty() || !task.catalog.asked.is_empty()),
+                && graph.tasks.iter().any(|task| !task.catalog.is_empty()),
         })
     }
 

@@ -1,8 +1,9 @@
 //! Runs in place: all steps share one directory, so steps that write one file take turns.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use dagmar_common::data::{is_name, is_object};
+use dagmar_common::data::{Pattern, is_name, is_object};
 use dagmar_common::graph::{CompositeMode, Graph, NodeKind};
 use dagmar_common::ids::SectionNo;
 
@@ -52,12 +53,13 @@ fn shared_name(graph: &Graph, composite: usize) -> Option<String> {
 /// The files that the steps of a section write by their names, also in sections inside of it.
 fn names(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
     let section = graph.section(section);
+    let has_several = section.nodes().filter(|it| !section.kind(*it).is_terminal()).count() > 1;
     let inside = section.nodes().flat_map(|node| match section.kind(node) {
         NodeKind::Task(task) => {
             let catalog = &graph.task(task).catalog;
-            // Code that asks for a file writes its own copy to the directory, and no graph tells
-            // which step puts the file.
-            let written = catalog.put.iter().chain(&catalog.asked);
+            // Code has put the files that no step declares, perhaps in the same item.
+            let got = catalog.get.iter().filter(|_| has_several).chain(&catalog.asked);
+            let written = catalog.put.iter().chain(got.filter(|name| !is_declared(graph, name)));
             written.filter(|name| is_name(name) && !is_object(name)).cloned().collect()
         }
         NodeKind::Composite(composite) => {
@@ -67,4 +69,12 @@ fn names(graph: &Graph, section: SectionNo) -> BTreeSet<String> {
         _ => BTreeSet::new(),
     });
     inside.collect()
+}
+
+/// Whether a step names this file in its `put`, or something in this folder.
+fn is_declared(graph: &Graph, name: &str) -> bool {
+    let mut all = graph.tasks.iter().flat_map(|task| &task.catalog.put);
+    all.any(|put| {
+        Path::new(put).starts_with(name) || Pattern::new(put).is_ok_and(|it| it.matches(name))
+    })
 }
