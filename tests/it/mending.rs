@@ -1,6 +1,8 @@
 //! Runs that are mended or taken along: what stays, what is noticed, and what must not travel.
 
+use std::fs::File;
 use std::os::unix::fs::symlink;
+use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
@@ -61,8 +63,10 @@ fn a_kept_result_replaces_no_file_that_was_edited() {
         "steps: {a: {command: echo draft > r.md, catalog: {put: [r.md]}}, b: {command: 'false'}}",
     );
     typed(&room, "run --run-id r", 1);
-    typed(&room, "plan --use-cached r", 0);
     room.write("r.md", "mine");
+    // An edit within a few milliseconds would count as the work of a step.
+    let later = SystemTime::now() + Duration::from_secs(60);
+    File::open(room.path("r.md")).and_then(|it| it.set_modified(later)).expect("the file is ours");
     for command in ["amend r", "run --use-cached r", "run --use-cached r --detach"] {
         assert!(typed(&room, command, 2).err.contains("r.md was edited"));
         assert_eq!((room.read("r.md"), room.live()), ("mine".to_owned(), Vec::new()));
@@ -101,7 +105,8 @@ fn files_of_secrets_and_earlier_exports_stay_at_home() {
     let room = Room::with(
         "secrets: {type: dotenv, location: prod.env}\nsteps: {a: {secrets: [KEY], command: cat n}}",
     );
-    room.write("prod.env", "KEY=canary-1234");
+    room.write("real.env", "KEY=canary-1234");
+    symlink("real.env", room.path("prod.env")).expect("the link is new");
     room.write("n", "7\n");
     for (run, place) in [("first", ""), ("second", "--isolated")] {
         typed(&room, &format!("run --run-id {run} {place}"), 0);
@@ -123,4 +128,36 @@ fn a_shell_leaves_no_run_behind() {
     typed(&room, "run --run-id r", 1);
     typed(&room, "shell r/a", 0);
     assert_eq!(room.names(".dagmar/runs"), ["r"]);
+}
+
+#[test]
+fn a_shorter_list_is_a_change_though_no_step_runs() {
+    let room = Room::with(&ITEMS.replace("cat $DAGMAR_LISTS", "true"));
+    typed(&room, "run --run-id r -p numbers=[1,2]", 0);
+    typed(&room, "amend r -p numbers=[1]", 0);
+    assert_eq!(room.record("r").expect("a run log")["parameters"]["sum"], json!([2]));
+}
+
+const SORTED: &str = "
+steps:
+  a: {command: 'sort -o t t', catalog: {put: [t]}}
+  b: {needs: [a], command: 'echo z >> t; false', catalog: {get: [t]}}
+";
+
+#[test]
+fn a_file_that_a_later_run_has_written_is_not_edited() {
+    let room = Room::with(SORTED);
+    room.write("t", "a\n");
+    for command in ["run --run-id r", "run --use-cached r", "run --use-cached r"] {
+        typed(&room, command, 1);
+    }
+}
+
+#[test]
+fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
+    let room = Room::with(SORTED);
+    room.write("t", "a\n");
+    typed(&room, "run --run-id r --isolated", 1);
+    room.write("t", "mine\n");
+    assert!(typed(&room, "amend r", 1).err.contains("a  runs: file t"));
 }

@@ -10,9 +10,10 @@ use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word, shown};
-use dagmar_common::record::{NodeStatus, RunRecord, StoryEntry, spread};
+use dagmar_common::record::{NodeStatus, StoryEntry, spread};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::archive::Archive;
+use dagmar_coordinator::history::retry::ran_at;
 use dagmar_coordinator::services::Entries;
 use dagmar_coordinator_core::retry::{Plan, Wanted};
 use dagmar_worker::stages::{choose, directory_of};
@@ -44,16 +45,30 @@ fn replaced_by(
     (found != file.blob && !is_kept(found)).then(|| (file.path.clone(), place))
 }
 
-/// Refuses to put files of an ended run into directories where they were edited after its end.
+/// Refuses to put files of an ended run into directories where they were edited.
 pub fn check_restored(
     project: &Project,
-    record: &RunRecord,
+    run: &RunId,
     files: &[(&DataFile, PathBuf)],
 ) -> Result<(), Problem> {
-    let mut written =
-        files.iter().filter(|(file, at)| changed_at(&at.join(&*file.path)) > record.ended);
-    let edited = written.find_map(|(file, directory)| replaced_by(project, file, directory));
-    edited.map_or(Ok(()), |(name, _)| Err(refusal(&name, "the kept result", &record.run_id)))
+    for (name, place) in files.iter().filter_map(|(file, at)| replaced_by(project, file, at)) {
+        if !is_of_a_step(project, &place)? {
+            return Err(refusal(&name, "the kept result", run));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a file was last written while a step of an ended run was running.
+fn is_of_a_step(project: &Project, place: &Path) -> Result<bool, Problem> {
+    let (history, at) = (project.history(), changed_at(place).unwrap_or_default());
+    let runs = history.list(|name| Some(RunId::new(name)))?.runs;
+    for run in runs.iter().filter(|run| run.ended >= Some(at)) {
+        if Archive::newest(&history, &run.run_id)?.is_some_and(|archive| ran_at(&archive, at)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Refuses a retry whose steps would replace files that were edited after the end of the run.

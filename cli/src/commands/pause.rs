@@ -43,7 +43,7 @@ fn is_paused(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
 
 /// Cancels a paused run in which no step runs any more, and waits for its end. Other runs stay as
 /// they are.
-pub fn cancel(runs: &dyn Runs, run: &RunId) -> Result<(), Problem> {
+pub fn cancel(session: &Session, runs: &dyn Runs, run: &RunId) -> Result<(), Problem> {
     if !is_paused(runs, run)? {
         return Ok(());
     }
@@ -59,6 +59,8 @@ pub fn cancel(runs: &dyn Runs, run: &RunId) -> Result<(), Problem> {
     let changes = runs.watch(run, Detail::Steps)?;
     runs.leave(run, request()?, "ended in a pause, to go on with a changed pipeline")?;
     changes.iter().for_each(drop);
+    session
+        .hint(&format!("{run}  has ended in its pause; after an error, `retry` goes on with it"));
     Ok(())
 }
 

@@ -34,7 +34,7 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         // The process of a run ends only after its last client.
         let found = find(here, &arguments.run)?;
         if !found.is_interrupted {
-            pause::cancel(&*found.runs, &found.run)?;
+            pause::cancel(session, &*found.runs, &found.run)?;
         }
     }
     finish::clean_up(&here.project)?;

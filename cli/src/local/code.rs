@@ -109,7 +109,10 @@ pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Pro
         }
         _ => None,
     });
-    Ok(places.collect())
+    let places: BTreeSet<PathBuf> = places.collect();
+    // A link may lead to another file of the project.
+    let real = places.iter().filter_map(|place| place.canonicalize().ok());
+    Ok(real.chain(places.clone()).collect())
 }
 
 /// Refuses a graph whose functions lie beside a program outside of the project, for steps that get

@@ -86,7 +86,14 @@ impl<'a> Comparison<'a> {
             (None, Some(None)) => format!("file {name}{WRITTEN_MEANWHILE}"),
             _ => format!("file {name}"),
         };
-        let differing = self.read_by(task).into_iter().filter(differs);
+        let mut read = self.read_by(task);
+        if self.given.has_copies && !task.catalog.put.is_empty() {
+            // No step writes to the project itself, so a file that it puts may be its input, too.
+            let written = Written::by(task);
+            let both = self.then.0.keys().filter(|name| self.now.0.contains_key(*name));
+            read.extend(both.filter(|name| fact_of(name).is_none() && written.puts(name)));
+        }
+        let differing = read.into_iter().filter(differs);
         differing.filter(|name| !makes(name)).map(told).collect()
     }
 

@@ -32,6 +32,7 @@ pub struct Given {
     values: BTreeMap<String, BTreeSet<String>>,
     /// The pipeline file. Its steps are compared one by one, so it counts only where it is named.
     pipeline: String,
+    pub(crate) has_copies: bool,
     /// Parameters with paths outside of the project.
     elsewhere: BTreeSet<String>,
     /// Salted hashes of what steps find beside their files, such as `variable STAGE`. Without a
@@ -63,7 +64,7 @@ impl Given {
         let is_elsewhere = |text: &String| text.starts_with("\"/");
         let elsewhere = self.values.iter().filter(|(_, texts)| texts.iter().all(is_elsewhere));
         self.elsewhere = elsewhere.map(|(name, _)| name.clone()).collect();
-        self
+        Given { has_copies: true, ..self }
     }
 
     pub fn beside(self, facts: BTreeMap<String, Option<Digest>>) -> Given {

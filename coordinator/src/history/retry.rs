@@ -166,7 +166,7 @@ pub fn plan_changed(
         Err(why) => return Err(refusal(record, why)),
     };
     let keeps_all = plan.told().iter().all(|step| step.reasons.is_empty());
-    let is_same = keeps_all && earlier == changed;
+    let is_same = keeps_all && earlier == changed && surroundings.given.is_empty();
     if !is_new && is_same && record.status == RunStatus::Succeeded {
         let message = format!("{run} has succeeded, and nothing has changed since");
         return Err(Problem::new(Code::NothingToRetry, message)
@@ -186,6 +186,11 @@ fn changed_parameters(given: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Op
     let names: BTreeSet<&Arc<str>> = then.keys().chain(now.keys()).collect();
     let names = names.into_iter().filter(|name| then.get(*name) != now.get(*name));
     names.map(|name| (name.clone(), edit(name))).collect()
+}
+
+/// Whether a step ran when a file was changed.
+pub fn ran_at(archive: &Archive, changed: WallTime) -> bool {
+    !writers(archive, &[(String::new(), changed)]).is_empty()
 }
 
 /// The steps that ran when files were changed, which have written them as far as one can know.
