@@ -3,14 +3,10 @@
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::room::within;
-
-/// MLflow needs more than a minute for its imports and its tables on a busy machine.
-const LISTENS_WITHIN: Duration = Duration::from_secs(240);
+use crate::room::until;
 
 /// A running server, with all of its processes.
 pub struct Server {
@@ -29,7 +25,7 @@ impl Server {
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let process = command.spawn().ok()?;
         let server = Server { process, address: address.to_string() };
-        within(LISTENS_WITHIN, "the server listens", || TcpStream::connect(address).ok());
+        until("the server listens", || TcpStream::connect(address).ok());
         Some(server)
     }
 }
