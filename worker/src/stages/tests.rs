@@ -51,6 +51,7 @@ struct World {
     directory: Directory,
     stages: Stages,
     woken: Receiver<()>,
+    fences: HashSet<Fence>,
 }
 
 impl World {
@@ -59,7 +60,7 @@ impl World {
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
         let stages = Stages::apart(directory.path(), Box::new(memory.clone()), None, wake).unwrap();
-        World { directory, stages, woken }
+        World { directory, stages, woken, fences: HashSet::new() }
     }
 
     fn in_place() -> World {
@@ -69,7 +70,7 @@ impl World {
         let blobs = directory.path().join(".dagmar/catalog");
         let workspaces = directory.path().join("workspaces");
         let stages = Stages::in_place(directory.path(), &workspaces, &blobs, wake);
-        World { directory, stages, woken }
+        World { directory, stages, woken, fences: HashSet::new() }
     }
 
     fn next(&mut self) -> Option<Staged> {
@@ -78,6 +79,8 @@ impl World {
     }
 
     fn prepared(&mut self, start: Start) -> Result<Option<Workspace>, Problem> {
+        // The removal of the earlier workspace would race with the making of the new one.
+        assert!(self.fences.insert(start.fence), "each trial has a fence of its own");
         self.stages.prepare(start).unwrap();
         match self.next() {
             Some(Staged::Prepared(_, made)) => made,
@@ -247,16 +250,16 @@ fn what_a_step_leaves_behind_is_named_and_what_it_found_is_not() {
         is_program: false,
         is_stored: true,
     };
-    let first = Start { code, ..start(1, &["got"], &[], &[got.to_output()]) };
-    let mut left = |write: &dyn Fn(&Path)| {
-        let workspace = world.prepared(first.clone()).unwrap().unwrap();
+    let mut left = |fence, write: &dyn Fn(&Path)| {
+        let start = Start { code, ..start(fence, &["got"], &[], &[got.to_output()]) };
+        let workspace = world.prepared(start.clone()).unwrap().unwrap();
         write(workspace.path());
-        let ended = world.published(&first, Some(workspace), Ending::Succeeded);
+        let ended = world.published(&start, Some(workspace), Ending::Succeeded);
         world.until_left(0);
         ended.outputs.iter().map(|output| output.value.bare()).collect::<Vec<_>>()
     };
-    assert!(left(&|_| ()).is_empty());
-    let written = left(&|root| {
+    assert!(left(1, &|_| ()).is_empty());
+    let written = left(2, &|root| {
         fs::create_dir(root.join("__pycache__")).unwrap();
         for name in ["a/b.csv", "__pycache__/x", ".cache", "c", "d", "e"] {
             fs::write(root.join(name), TEXT).unwrap();
@@ -340,8 +343,9 @@ fn a_trial_that_is_given_up_while_it_publishes_has_ended_all_the_same() {
 #[test]
 fn a_working_directory_lies_in_the_workspace() {
     let mut world = World::apart(&Memory::default());
-    for (own, is_inside) in [("a/b", true), ("../2", false), ("/tmp", false), ("a/../..", false)] {
-        let mut start = start(1, &[], &["x"], &[]);
+    let cases = [("a/b", true), ("../1", false), ("/tmp", false), ("a/../..", false)];
+    for (fence, (own, is_inside)) in (1..).zip(cases) {
+        let mut start = start(fence, &[], &["x"], &[]);
         let task = Arc::make_mut(&mut start.task);
         task.surroundings.working_dir = Some(own.to_owned());
         assert_eq!(world.prepared(start).is_ok(), is_inside, "{own}");
@@ -411,8 +415,8 @@ fn a_file_and_a_folder_of_one_name_are_no_reason_to_wait() {
     memory.add(TEXT);
     let code = Some(project(&memory));
     let mut world = World::apart(&memory);
-    for path in ["a", "a/b.csv/c"] {
-        let start = start(1, &[path], &[], &[file(path).to_output()]);
+    for (fence, path) in (1..).zip(["a", "a/b.csv/c"]) {
+        let start = start(fence, &[path], &[], &[file(path).to_output()]);
         let workspace = world.prepared(Start { code, ..start }).unwrap().unwrap();
         assert_eq!(fs::read(workspace.path().join(path)).unwrap(), TEXT);
     }
@@ -421,8 +425,8 @@ fn a_file_and_a_folder_of_one_name_are_no_reason_to_wait() {
     let root = world.directory.path().to_owned();
     fs::create_dir(root.join("a")).unwrap();
     fs::write(root.join("f"), "").unwrap();
-    for path in ["a", "f/x"] {
-        let refused = world.prepared(start(1, &[path], &[], &[file(path).to_output()]));
+    for (fence, path) in (1..).zip(["a", "f/x"]) {
+        let refused = world.prepared(start(fence, &[path], &[], &[file(path).to_output()]));
         let refused = refused.unwrap_err();
         assert_eq!(refused.code, Code::BadProject, "{refused}");
     }
@@ -433,8 +437,9 @@ fn files_of_a_copied_project_are_there_though_no_step_has_put_them() {
     let memory = Memory::default();
     let code = Some(project(&memory));
     let mut world = World::apart(&memory);
-    for (pattern, is_there) in [("a/b.csv", true), ("a", true), ("a/*.csv", true), ("b", false)] {
-        let made = world.prepared(Start { code, ..start(1, &[pattern], &[], &[]) });
+    let cases = [("a/b.csv", true), ("a", true), ("a/*.csv", true), ("b", false)];
+    for (fence, (pattern, is_there)) in (1..).zip(cases) {
+        let made = world.prepared(Start { code, ..start(fence, &[pattern], &[], &[]) });
         assert_eq!(made.is_ok(), is_there, "{pattern}");
     }
 }
