@@ -24,7 +24,11 @@ impl Program {
         let package = package.ok_or_else(|| format!("no package has the test {test}"))?;
         let inside = file.strip_prefix(package).unwrap_or(file);
         let inside = inside.strip_prefix("tests").unwrap_or(inside);
-        let first = Path::new(inside.iter().next().unwrap_or_default()).file_stem();
+        let first = match tree.join(package).join("main.rs").exists() {
+            // The whole package is one test program.
+            true => package.file_name(),
+            false => Path::new(inside.iter().next().unwrap_or_default()).file_stem(),
+        };
         let name = first.unwrap_or_default().to_string_lossy().into_owned();
         let target = Some(name).filter(|name| name != "src");
         Ok(Program { package: package.to_string_lossy().into_owned(), target })

@@ -42,7 +42,7 @@ pub fn hunt(
             return Err(format!("{} fails without a mutant:\n{says}", test.name));
         }
     }
-    let hunted = at_once(tests.len(), |at| tests[at].run(Some(mutants[at].number)));
+    let hunted = at_once(tests.len(), |at| tests[at].run(Some(&mutants[at])));
     let fate = |(output, took): (Output, Duration)| match output.status.success() {
         true => (Fate::AtLarge, took),
         false => (Fate::Caught { says: words(&output) }, took),
@@ -78,12 +78,13 @@ impl Test {
         Ok(Test { program, folder: tree.join(key.package), name: name.to_owned() })
     }
 
-    fn run(&self, mutant: Option<usize>) -> (Output, Duration) {
+    fn run(&self, mutant: Option<&Mutant>) -> (Output, Duration) {
         let mut command = Command::new(&self.program);
         command.args(["--exact", &self.name]).current_dir(&self.folder).stdin(Stdio::null());
         command.env("DAGMAR_SEEDS", if mutant.is_some() { SEEDS } else { SOUND_SEEDS });
-        if let Some(number) = mutant {
-            command.env("DAGMAR_MUTANT", number.to_string());
+        if let Some(mutant) = mutant {
+            command.env("DAGMAR_MUTANT", mutant.number.to_string());
+            command.env("DAGMAR_FIRST_SEED", mutant.seed.to_string());
         }
         let begun = Instant::now();
         let output = command.output().expect("a test that was listed can be started");
@@ -98,7 +99,9 @@ fn words(output: &Output) -> String {
     let mut lines = said.lines().skip_while(|line| !line.contains("panicked at "));
     let place = lines.next().and_then(|line| line.split("panicked at ").nth(1)).unwrap_or("");
     let says: String = lines.next().unwrap_or("no panic").chars().take(90).collect();
-    format!("{says} ({})", place.trim_end_matches(':'))
+    let seed = lines.find_map(|line| line.strip_prefix("seed ")?.split_once(" fails"));
+    let seed = seed.map(|(seed, _)| format!(", seed {seed}")).unwrap_or_default();
+    format!("{says} ({}{seed})", place.trim_end_matches(':'))
 }
 
 /// Does so many jobs on as many threads as there are processors, and returns their results.

@@ -18,6 +18,9 @@ pub struct Mutant {
     pub rule: String,
     /// `file.rs::name`
     pub test: String,
+    /// The simulated life with which the test begins: one that has noticed the mutant before.
+    #[serde(default)]
+    pub seed: u64,
     pub edits: Vec<Edit>,
 }
 

@@ -14,7 +14,7 @@ struct Arrow {
 }
 
 /// The table in ARCHITECTURE.md. A crate without a row and a row without a crate are faults.
-const ARROWS: [Arrow; 19] = [
+const ARROWS: [Arrow; 20] = [
     Arrow { folder: "common", may_know: &[] },
     Arrow { folder: "common/output", may_know: &["common"] },
     Arrow { folder: "common/catalog", may_know: &["common"] },
@@ -82,6 +82,7 @@ const ARROWS: [Arrow; 19] = [
             "worker/supervisor",
         ],
     },
+    Arrow { folder: "tests/sim", may_know: &[] },
     Arrow {
         folder: "tests",
         may_know: &[

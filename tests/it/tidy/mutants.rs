@@ -64,6 +64,7 @@ fn rows_without_their_code_or_test_are_found() {
     let mutant = |name: &str, right: &str, test: &str| Mutant {
         name: name.to_owned(),
         number: 0,
+        seed: 0,
         rule: String::new(),
         test: test.to_owned(),
         edits: vec![Edit {

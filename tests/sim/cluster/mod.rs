@@ -1,6 +1,6 @@
 //! The simulated cluster: one or three replicas on model disks, workers, clients, and a network.
 //!
-//! `DAGMAR_SEEDS=2000 cargo test -p dagmar-tests --test sim cluster -- --nocapture` runs more
+//! `DAGMAR_SEEDS=2000 cargo test -p dagmar-sim cluster -- --nocapture` runs more
 //! seeds.
 
 mod air;
@@ -55,7 +55,7 @@ fn told_life(seed: u64) -> thread::Result<World> {
     let lived = panic::catch_unwind(|| life(seed, false));
     if lived.is_err() {
         println!(
-            "seed {seed} fails; `DAGMAR_SEED={seed} cargo test -p dagmar-tests --test sim \
+            "seed {seed} fails; `DAGMAR_SEED={seed} cargo test -p dagmar-sim \
              cluster::one_life -- --nocapture` tells its history"
         );
     }
