@@ -42,6 +42,8 @@ struct Proxy {
     faults: Mutex<VecDeque<Fault>>,
     /// Until this is false again, the credentials of all hosts have expired.
     has_expired: AtomicBool,
+    /// The requests that pass before the server gets only half of one blob; 0: all pass.
+    halves_after: AtomicU32,
     passed: AtomicU32,
     expired: AtomicU32,
 }
@@ -52,6 +54,18 @@ impl Proxy {
             return Some(Fault::Expired);
         }
         self.faults.lock().expect("no test broke it").pop_front()
+    }
+
+    /// Cuts a blob on its way to the server if the time has come, and returns the head that fits.
+    fn halve(&self, head: String, body: &mut Vec<u8>) -> String {
+        let passed = self.passed.load(Ordering::Relaxed);
+        let take = |after| (1..=passed).contains(&after).then_some(0);
+        let is_due = || self.halves_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let whole = format!("content-length: {}", body.len());
+        if head.starts_with("PUT") && head.contains("/blobs/") && is_due().is_ok() {
+            body.truncate(body.len() / 2);
+        }
+        head.replace(&whole, &format!("content-length: {}", body.len()))
     }
 }
 
@@ -159,6 +173,7 @@ fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<
         }
         Some(Fault::Cut) | None => {}
     }
+    let head = proxy.halve(head, &mut body);
     let mut server = TcpStream::connect(behind)?;
     let (first, rest) = head.split_once("\r\n").unwrap_or((&*head, ""));
     let rest = rest.lines().filter(|line| !line.to_lowercase().starts_with("connection:"));
@@ -184,6 +199,26 @@ fn files_of_steps_lie_in_a_bucket_whose_faults_are_survived() {
     check_sum(&|arguments| cluster.dagmar(arguments));
     assert!(bucket.passed() > before + 10, "files went through the bucket");
     assert_eq!(bucket.proxy.fault(), None, "all faults came");
+}
+
+#[test]
+fn many_small_files_take_one_request_each_and_half_a_file_is_noticed() {
+    let Some(bucket) = Bucket::open() else { return };
+    let room = Room::with(
+        "steps: {a: {command: 'seq 1000 1399 | split -l 1 - part', catalog: {put: ['part*']}}}",
+    );
+    let cluster = Cluster::with_settings(room, bucket.settings());
+    until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
+    let before = bucket.passed();
+    bucket.proxy.halves_after.store(before + 300, Ordering::Relaxed);
+    let ran = cluster.dagmar(&["run"]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert!(bucket.passed() - before < 800, "{} requests", bucket.passed() - before);
+    assert_eq!(bucket.proxy.halves_after.load(Ordering::Relaxed), 0, "a blob was cut");
+    let mut server = TcpStream::connect(&bucket.address).expect("the proxy listens");
+    write!(server, "GET /files?prefix=team/blobs HTTP/1.0\r\nHost: s3\r\n\r\n").expect("it reads");
+    let listing = std::io::read_to_string(server).expect("the server answers");
+    assert_eq!(listing.matches("<Size>5</Size>").count(), 400, "all files are whole");
 }
 
 /// The first step ends when the test says so, and hands on a file.

@@ -2,11 +2,12 @@
 
 mod fault;
 mod files;
+mod sending;
 mod waiting;
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -167,15 +168,6 @@ impl SharedStore {
         Ok(missing)
     }
 
-    /// Stores blobs that are not there yet. When this returns, all of them can be fetched.
-    pub async fn send(&self, from: &Store, blobs: &[Digest]) -> Result<(), Problem> {
-        let send = |blob: Digest| {
-            let (shared, path) = (self.clone(), from.path(blob));
-            async move { shared.send_one(blob, path).await }
-        };
-        at_once(blobs.iter().copied(), send, |()| Ok(())).await
-    }
-
     /// Brings blobs into the store of this host, checked.
     pub async fn fetch(&self, into: &Store, blobs: &[Digest]) -> Result<(), Problem> {
         let mut intake = into.intake()?;
@@ -253,32 +245,6 @@ impl SharedStore {
             tokio::time::sleep(PAUSE).await;
         }
         Ok(None)
-    }
-
-    async fn send_one(&self, blob: Digest, path: PathBuf) -> Result<(), Problem> {
-        let unread = |error| Problem::storage("read", &path, &error);
-        let size = fs::metadata(&path).map_err(unread)?.len();
-        let (key, mut last) = (self.key(blob), None);
-        for _ in 0..ATTEMPTS {
-            // Some stores do not show an object at once, and some show half of one.
-            if self.size_of(blob, STORED_AGAIN_AFTER).await? == Some(size) {
-                return Ok(());
-            }
-            match self.write(&key, &path).await?.map_err(|error| self.problem("writing", &error)) {
-                Ok(()) => {
-                    if self.size_of(blob, Duration::MAX).await? == Some(size) {
-                        return Ok(());
-                    }
-                }
-                Err(problem) if problem.code == Code::Unreachable => last = Some(problem),
-                Err(problem) => return Err(problem),
-            }
-            tokio::time::sleep(PAUSE).await;
-        }
-        Err(last.unwrap_or_else(|| {
-            let message = format!("{} does not show what was stored there", self.url);
-            Problem::new(Code::Unreachable, message).because(format!("blob {blob} is missing"))
-        }))
     }
 
     /// Stores a file. The outer error is that of the file.
