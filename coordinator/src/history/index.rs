@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
 use std::fs::OpenOptions;
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{BufRead, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
 use serde::{Deserialize, Serialize};
@@ -103,20 +103,29 @@ fn each<'a, T>(
 ) -> (Vec<T>, Vec<String>) {
     let file = history.index();
     let (path, mut found, mut damage) = (file.display(), Vec::new(), Vec::new());
-    let mut lines = bytes.split(|byte| *byte == b'\n').enumerate().peekable();
-    while let Some((number, line)) = lines.next() {
+    for (number, whole) in lines(bytes).enumerate() {
+        let line = whole.strip_suffix(b"\n").unwrap_or(whole);
         if line.is_empty() {
             continue;
         }
         match read(line) {
             Ok(one) => found.push(one),
-            Err(_) if lines.peek().is_none() => {
+            Err(_) if line == whole => {
                 damage.push(format!("the last line of {path} is incomplete"));
             }
             Err(why) => damage.push(format!("line {} of {path} is damaged: {why}", number + 1)),
         }
     }
     (found, damage)
+}
+
+/// The lines with their ends. `skip_until` finds these several times faster than `split`.
+fn lines(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let all = rest;
+        let length = rest.skip_until(b'\n').ok().filter(|length| *length > 0)?;
+        Some(&all[..length])
+    })
 }
 
 /// Keeps the last line of each run, and returns the names of all.

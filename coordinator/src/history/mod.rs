@@ -17,6 +17,7 @@ pub mod track;
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
+use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -87,9 +88,9 @@ impl History {
     /// Lists all ended runs. The index is only a shortcut: archives that are missing from it are
     /// read directly. `name` accepts the names of directories that may be runs.
     pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Problem> {
-        let mut index = index::read(self)?;
+        let (mut index, folders) = self.with_folders(|| index::read(self))?;
         let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
-        self.add_unlisted(&mut index, &listed, name);
+        self.add_unlisted(&mut index, &listed, &folders, name);
         Ok(index)
     }
 
@@ -99,21 +100,36 @@ impl History {
         most: usize,
         name: impl Fn(&str) -> Option<RunId>,
     ) -> Result<(Index, usize), Problem> {
-        let (mut index, listed) = index::newest(self, most)?;
+        let ((mut index, listed), folders) = self.with_folders(|| index::newest(self, most))?;
         let before = index.runs.len();
-        self.add_unlisted(&mut index, &listed, name);
+        self.add_unlisted(&mut index, &listed, &folders, name);
         let unlisted = index.runs.len() - before;
         Ok((index, listed.len() + unlisted))
+    }
+
+    /// Reads the index while another thread lists the folders of runs, which takes as long.
+    fn with_folders<T>(
+        &self,
+        read: impl FnOnce() -> Result<T, Problem>,
+    ) -> Result<(T, Vec<OsString>), Problem> {
+        let list = || -> Vec<OsString> {
+            let found = std::fs::read_dir(self.runs()).into_iter().flatten().flatten();
+            found.map(|entry| entry.file_name()).collect()
+        };
+        std::thread::scope(|scope| {
+            let lister = std::thread::Builder::new().spawn_scoped(scope, list).ok();
+            Ok((read()?, lister.and_then(|lister| lister.join().ok()).unwrap_or_else(list)))
+        })
     }
 
     fn add_unlisted(
         &self,
         index: &mut Index,
         listed: &HashSet<RunId>,
+        folders: &[OsString],
         name: impl Fn(&str) -> Option<RunId>,
     ) {
-        let found = std::fs::read_dir(self.runs()).into_iter().flatten().flatten();
-        let names = found.filter_map(|entry| name(entry.file_name().to_str()?));
+        let names = folders.iter().filter_map(|folder| name(folder.to_str()?));
         for run in names.filter(|run| !listed.contains(run)) {
             match Archive::newest(self, &run) {
                 Ok(Some(archive)) => index.runs.push(archive.summary()),
