@@ -22,6 +22,8 @@ services:
   # Writes a token with which workers join, and ends.
   invitation:
     <<: *beside
+    # The first service with this image builds it; else Compose would ask a registry.
+    build: {context: ., target: worker}
     entrypoint: [sh, -c]
     command: ["dagmar token create worker --uses 100 --quiet >/invitation/token"]
     volumes: ["coordinator:/coordinator:ro", "invitation:/invitation"]
@@ -30,7 +32,6 @@ services:
 
   worker:
     image: dagmar-worker
-    build: {context: ., target: worker}
     restart: unless-stopped
     command: [worker, --data, /data, --join, coordinator, --token-file, /invitation/token]
     volumes: [/data, "invitation:/invitation:ro"]
