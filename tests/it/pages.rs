@@ -1,44 +1,23 @@
 //! The files in the documentation: pipelines compile without a warning, configurations are valid.
 
-use std::fs;
-use std::path::Path;
-
 use crate::room::Room;
-use crate::transcripts::PAGES;
-
-/// The YAML blocks of a page, each with its first line number.
-fn blocks(text: &str) -> Vec<(usize, String)> {
-    let mut blocks = Vec::new();
-    let mut open: Option<(usize, String)> = None;
-    for (at, line) in text.lines().enumerate() {
-        match (&mut open, line) {
-            (None, "```yaml") => open = Some((at + 2, String::new())),
-            (Some(_), "```") => blocks.extend(open.take()),
-            (Some((_, block)), line) => {
-                block.push_str(line);
-                block.push('\n');
-            }
-            (None, _) => {}
-        }
-    }
-    blocks
-}
+use crate::transcripts::{Block, blocks, pages, read};
 
 /// The first keys of files that Prometheus and Ansible read.
 const OTHERS: [&str; 2] = ["scrape_configs:", "dagmar_environment:"];
 
+pub fn is_compiled(block: &Block) -> bool {
+    block.language == "yaml" && !OTHERS.iter().any(|first| block.text.starts_with(first))
+}
+
 #[test]
 fn pipelines_and_configurations_on_pages_are_correct() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut checked = 0;
-    for page in PAGES {
-        let text = fs::read_to_string(root.join(page)).expect("the page is there");
-        for (line, block) in blocks(&text) {
-            let place = format!("{page}, from line {line}");
+    for page in pages() {
+        for block in blocks(&read(&page)).into_iter().filter(is_compiled) {
+            let place = format!("{page}, {}, block {}", block.section, block.number);
+            let block = block.text;
             let has = |key: &str| block.lines().any(|line| line.starts_with(key));
-            if OTHERS.iter().any(|first| has(first)) {
-                continue;
-            }
             checked += 1;
             if ["steps:", "dag:", "start_at:"].iter().any(|key| has(key)) {
                 let found = dagmar_pipeline::lint(&place, &block);
@@ -52,11 +31,4 @@ fn pipelines_and_configurations_on_pages_are_correct() {
         }
     }
     assert!(checked > 30, "{checked} blocks");
-}
-
-#[test]
-fn blocks_are_cut_out_with_their_place() {
-    let page = "a\n```yaml\nsteps:\n  b: {}\n```\n```sh\nc\n```\n```yaml\nd\n```\n";
-    let found = blocks(page);
-    assert_eq!(found, [(3, "steps:\n  b: {}\n".to_owned()), (10, "d\n".to_owned())]);
 }

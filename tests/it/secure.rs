@@ -210,39 +210,6 @@ fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
     assert_eq!(cluster.there(&line).code, Some(0), "the secret of the first token went nowhere");
 }
 
-/// The lines for curl on a page, with the places of this cluster.
-fn calls(page: &str) -> Vec<String> {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
-    let text = std::fs::read_to_string(path).expect("the page is there");
-    let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let calls = blocks.filter(|block| block.contains("curl"));
-    calls.map(|block| block.replace("10.0.0.5", FIRST).replace("/prod", "/cluster")).collect()
-}
-
-#[test]
-fn the_documented_calls_over_http_work() {
-    let Some(cluster) = Cluster::start() else { return };
-    let create = "dagmar token create viewer --for grafana --quiet --token-file c/token";
-    let made = cluster.here(&format!("{create} > grafana.token && cp c/authority.pem ."));
-    assert_eq!(made.code, Some(0), "{made:?}");
-    let [call] = &calls("security.md")[..] else { panic!("another number of calls") };
-    let ask = |call: &str| cluster.there(&call.replace("curl", "curl -sS --fail-with-body"));
-    let answer = ask(call);
-    assert!(answer.code == Some(0) && answer.out.trim() == "{}", "{answer:?}");
-    let submits = ask(&call.replace("ListRuns", "Submit"));
-    assert!(submits.out.contains("grafana has the role viewer"), "{submits:?}");
-    assert_eq!(cluster.here("dagmar token revoke grafana --token-file c/token").code, Some(0));
-    assert!(ask(call).out.contains("you were removed from this cluster"));
-
-    assert_eq!(cluster.there(&cluster.invitation("viewer")).code, Some(0));
-    let [local, member] = &calls("cluster.md")[..] else { panic!("another number of calls") };
-    let local = local.replace("coordinator/token", "c/token").replace("curl", "curl -sS --fail");
-    let local = cluster.here(&local);
-    assert!(local.code == Some(0) && local.out.trim() == "{}", "{local:?}");
-    let member = ask(&member.replace("~/.config", "$XDG_CONFIG_HOME"));
-    assert!(member.code == Some(0) && member.out.trim() == "{}", "{member:?}");
-}
-
 #[test]
 fn a_flood_of_half_requests_leaves_room_for_others() {
     let Some(cluster) = Cluster::start() else { return };

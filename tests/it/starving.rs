@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::room::Room;
+use crate::transcripts::{block, talk, with_program};
 
 /// A group of processes with 50 MB of memory, if this user can make one.
 struct Narrow(PathBuf);
@@ -37,10 +37,13 @@ impl Drop for Narrow {
 fn a_step_that_ran_out_of_memory_runs_again_with_more() {
     let Some(narrow) = Narrow::make() else { return };
     let eat = "python3 -c 'b\"x\" * (200 << 20)'";
-    let room = Room::with(&format!(
-        "
+    let room = with_program();
+    room.write(
+        "pipeline.yaml",
+        &format!(
+            "
 steps:
-  eat:
+  train:
     resources: {{memory: 100MB}}
     command: |
       if [ ! -e tried ]; then
@@ -48,16 +51,20 @@ steps:
         echo $$ > {}/cgroup.procs
         {eat}
       fi
-  killed: {{needs: [eat], command: 'kill -9 $$'}}
+  killed: {{needs: [train], command: 'kill -9 $$'}}
 ",
-        narrow.0.display()
-    ));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+            narrow.0.display()
+        ),
+    );
+    let run = room.dagmar(&["run", "--run-id", "night-3"]);
     assert_eq!(run.code, Some(1), "{run:?}");
-    let eaten = room.dagmar(&["show", "r/eat"]).out;
+    let eaten = room.dagmar(&["show", "night-3/train"]).out;
     assert!(eaten.contains("✓ done  2") && eaten.contains("killed: out of memory"), "{eaten}");
-    assert!(run.err.contains("eat:1 FAILED reason=OUT_OF_MEMORY"), "{}", run.err);
-    let killed = room.dagmar(&["show", "r/killed"]).out;
+    assert!(run.err.contains("train:1 FAILED reason=OUT_OF_MEMORY"), "{}", run.err);
+    let killed = room.dagmar(&["show", "night-3/killed"]).out;
     assert!(killed.contains("killed by SIGKILL"), "{killed}");
+    talk(&room, &block("docs/tour.md", "Too little memory", 1));
+    let on_cluster = block("docs/pipelines.md", "Out of memory", 1);
+    talk(&room, &on_cluster.replace("worker-1", "local").replace("worker-3", "local"));
     drop(narrow);
 }

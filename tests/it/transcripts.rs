@@ -1,17 +1,17 @@
 //! The blocks for terminals in the documentation: typed as they stand, they say what the page says.
 
+mod coverage;
+mod plays;
 mod scenes;
 
-use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::panic::RefUnwindSafe;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::room::{Room, Said, Working};
-
-pub use scenes::PAGES;
+use crate::sdk::repository;
 
 /// A section of a page whose blocks are typed in a new directory, from the first to the last.
 pub struct Scene {
@@ -26,6 +26,8 @@ pub struct Scene {
 /// A block of code: its section, its language and its text.
 pub struct Block {
     pub section: String,
+    /// Blocks count from 1 in each section.
+    pub number: usize,
     pub language: String,
     pub text: String,
 }
@@ -34,19 +36,36 @@ pub struct Block {
 const KILLED_AFTER: &str = "2";
 
 pub fn read(page: &str) -> String {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    fs::read_to_string(root.join(page)).expect("the page is there")
+    fs::read_to_string(repository().join(page)).expect("the page is there")
+}
+
+/// The files that lie directly in a folder of the repository.
+fn files(folder: &str) -> Vec<String> {
+    let entries = fs::read_dir(repository().join(folder)).expect("the folder is there").flatten();
+    let files = entries.filter(|entry| entry.path().is_file());
+    files.map(|file| format!("{folder}/{}", file.file_name().to_string_lossy())).collect()
+}
+
+/// All pages for users.
+pub fn pages() -> Vec<String> {
+    [vec!["README.md".to_owned()], files("docs")].concat()
+}
+
+pub fn block(page: &str, section: &str, number: usize) -> String {
+    let mut all = blocks(&read(page)).into_iter();
+    all.find(|it| it.section == section && it.number == number).expect("the block is there").text
 }
 
 pub fn blocks(text: &str) -> Vec<Block> {
-    let (mut blocks, mut section, mut open) = (Vec::new(), String::new(), None::<Block>);
+    let (mut blocks, mut section, mut open) = (Vec::<Block>::new(), String::new(), None::<Block>);
     for line in text.lines() {
-        match (&mut open, line.strip_prefix("```")) {
+        match (&mut open, line.trim_start().strip_prefix("```")) {
             (Some(_), Some("")) => blocks.extend(open.take()),
             (Some(block), _) => block.text += &format!("{line}\n"),
             (None, Some(language)) => {
                 let (section, language) = (section.clone(), language.to_owned());
-                open = Some(Block { section, language, text: String::new() });
+                let number = 1 + blocks.iter().filter(|it| it.section == section).count();
+                open = Some(Block { section, number, language, text: String::new() });
             }
             (None, None) if line.starts_with('#') => {
                 section = line.trim_start_matches('#').trim().to_owned();
@@ -86,7 +105,7 @@ impl Scene {
                 has_begun = true;
             }
             match &*block.language {
-                "console" => self.talk(&room, &block.text),
+                "console" => talk(&room, &block.text),
                 "sh" => {
                     let said = shell(&room, &block.text);
                     assert_eq!(said.code, Some(0), "{}: {}\n{said:?}", self.section, block.text);
@@ -96,27 +115,30 @@ impl Scene {
         }
         assert!(has_begun, "{} has no section {:?} with commands", self.page, self.section);
     }
+}
 
-    /// Types each line behind a `$`, and compares what follows with what the page says.
-    fn talk(&self, room: &Room, text: &str) {
-        // Each command has a shell of its own, which gets the variables of earlier ones.
-        let mut variables = String::new();
-        for turn in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
-            let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
-            let is_killed = expected.lines().any(|line| line == "Killed");
-            let typed = match is_killed {
-                true => format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed"),
-                false => command.to_owned(),
-            };
-            let all = shell(room, &format!("exec 2>&1\n{variables}{typed}")).out;
-            if command.starts_with("eval ") {
-                variables += &format!("{command}\n");
-            }
-            if let Err(missing) = follows(&all, expected) {
-                let (page, section) = (self.page, self.section);
-                panic!("{page}, {section}:\n$ {command}\nsays not {missing:?}, but\n{all}");
-            }
+/// Types each line behind a `$`, and compares what follows with what the page says.
+pub fn talk(room: &Room, text: &str) {
+    // Each command has a shell of its own, which gets the variables of earlier ones.
+    let mut variables = String::new();
+    for turn in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
+        let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
+        let is_killed = expected.lines().any(|line| line == "Killed");
+        let typed = match is_killed {
+            true => format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed"),
+            false => command.to_owned(),
+        };
+        let all = shell(room, &format!("exec 2>&1\n{variables}{typed}")).out;
+        if command.starts_with("eval ") {
+            variables += &format!("{command}\n");
         }
+        compare(command, &all, expected);
+    }
+}
+
+pub fn compare(command: &str, said: &str, expected: &str) {
+    if let Err(missing) = follows(said, expected) {
+        panic!("$ {command}\nsays not {missing:?}, but\n{said}");
     }
 }
 
@@ -146,19 +168,22 @@ pub fn shell(room: &Room, script: &str) -> Said {
 
 /// Whether the expected lines come in their order, with others between them. Returns the first one
 /// that does not.
-pub fn follows(said: &str, expected: &str) -> Result<(), String> {
+fn follows(said: &str, expected: &str) -> Result<(), String> {
     let mut lines = said.lines().map(plain);
     for line in expected.lines().filter(|line| !line.trim().is_empty() && *line != "…") {
         let wanted = plain(line);
-        let is_it = |line: String| match wanted.strip_suffix('…') {
-            Some(beginning) => line.starts_with(beginning),
-            None => line == wanted,
-        };
-        if !lines.any(is_it) {
+        if !lines.any(|line| fits(&line, &wanted)) {
             return Err(line.to_owned());
         }
     }
     Ok(())
+}
+
+/// Whether the line is the wanted one, in which `…` stands for any text.
+fn fits(line: &str, wanted: &str) -> bool {
+    let Some((first, later)) = wanted.split_once('…') else { return line == wanted };
+    let Some(rest) = line.strip_prefix(first) else { return false };
+    (0..=rest.len()).filter_map(|at| rest.get(at..)).any(|rest| fits(rest, later))
 }
 
 /// A line without what differs from run to run: names that were made up, times and hashes.
@@ -194,13 +219,13 @@ fn word(word: &str) -> String {
     }
 }
 
-#[test]
-fn pages_say_what_happens() {
+/// Plays two at a time, and goes on after a failure.
+fn play_all<T: Sync + RefUnwindSafe>(all: &[T], one: fn(&T)) {
     let next = AtomicUsize::new(0);
     let play = || {
         let mut failed = 0;
-        while let Some(scene) = scenes::SCENES.get(next.fetch_add(1, Ordering::Relaxed)) {
-            failed += u32::from(std::panic::catch_unwind(|| scene.play()).is_err());
+        while let Some(scene) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+            failed += u32::from(std::panic::catch_unwind(|| one(scene)).is_err());
         }
         failed
     };
@@ -212,24 +237,8 @@ fn pages_say_what_happens() {
 }
 
 #[test]
-fn each_block_for_a_terminal_has_its_test() {
-    let mut sections = BTreeSet::new();
-    for page in scenes::PAGES {
-        let blocks = blocks(&read(page));
-        let terminal = blocks.iter().filter(|it| ["sh", "console"].contains(&&*it.language));
-        sections.extend(terminal.map(|block| (page.to_owned(), block.section.clone())));
-    }
-    let played = scenes::SCENES.iter().map(|scene| (scene.page, scene.section));
-    let elsewhere = scenes::ELSEWHERE.iter().map(|(page, section, _)| (*page, *section));
-    for (page, section, test) in scenes::ELSEWHERE {
-        let test = Path::new(env!("CARGO_MANIFEST_DIR")).join(test);
-        assert!(test.exists(), "{page}, {section}: there is no {}", test.display());
-    }
-    let known: BTreeSet<(String, String)> =
-        played.chain(elsewhere).map(|(page, it)| (page.to_owned(), it.to_owned())).collect();
-    let new: Vec<_> = sections.difference(&known).collect();
-    let gone: Vec<_> = known.difference(&sections).collect();
-    assert!(new.is_empty() && gone.is_empty(), "no test: {new:?}; no such section: {gone:?}");
+fn pages_say_what_happens() {
+    play_all(scenes::SCENES, Scene::play);
 }
 
 #[test]
@@ -237,6 +246,7 @@ fn lines_are_compared_without_names_and_times() {
     let line = "✓ native-boar-1112 done in 77ms, 2026-11-21T11:12:52.069Z 830ccb22ba62 3m12s a-b";
     assert_eq!(plain(line), "✓ RUN done in TIME WHEN HASH TIME a-b");
     assert_eq!(word("tender-duckling-1118/load"), "RUN/load");
+    assert!(fits("a ✓ b c", "a…b…") && !fits("a b c", "a…b"));
     let said = "one\ntwo  x\nthree\n";
     assert_eq!(follows(said, "one\n…\nthr…\n"), Ok(()));
     assert_eq!(follows(said, "three\none\n"), Err("one".to_owned()));

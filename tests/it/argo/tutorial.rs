@@ -3,13 +3,11 @@
 
 use crate::python::has_python;
 use crate::stores::Bucket;
-use crate::transcripts::{blocks, follows, read, shell, with_program};
+use crate::transcripts::{block, blocks, compare, read, shell, talk, with_program};
 
 use super::controller::{Controller, Phase, Values};
 
 const PAGE: &str = "docs/argo-tutorial.md";
-/// Programs that need a cluster.
-const OTHERS: [&str; 4] = ["kind", "kubectl", "docker", "cp"];
 
 #[test]
 fn the_tutorial_leads_to_a_run_on_argo() {
@@ -36,9 +34,6 @@ fn the_tutorial_leads_to_a_run_on_argo() {
             continue;
         }
         if block.language == "sh" {
-            let is_other = |line: &str| OTHERS.contains(&line.split(' ').next().unwrap_or(line));
-            let mut lines = block.text.lines().filter(|line| !line.starts_with([' ', '\t']));
-            assert!(lines.all(|line| is_other(line) || line.starts_with("export AWS_")));
             continue;
         }
         for turn in block.text.trim_start_matches("$ ").split("\n$ ") {
@@ -60,10 +55,14 @@ fn the_tutorial_leads_to_a_run_on_argo() {
                 continue;
             }
             let said = shell(&room, &format!("exec 2>&1\n{export}{command}"));
-            if let Err(missing) = follows(&said.out, expected) {
-                panic!("$ {command}\nsays not {missing:?}, but\n{}", said.out);
-            }
+            compare(command, &said.out, expected);
         }
     }
     assert_eq!(ends, [Phase::Succeeded, Phase::Failed]);
+
+    let elsewhere = with_program();
+    elsewhere.write("argo.yaml", &room.read("argo.yaml"));
+    elsewhere.write("variables", &export);
+    let past = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
+    talk(&elsewhere, &format!("$ eval . ./variables\n{past}"));
 }

@@ -1,0 +1,30 @@
+"""A tunnel to the coordinator on c1, in which workers get version 0.0.9 and protocol 0."""
+
+import asyncio
+import ctypes
+import re
+
+# The fields 9 and 10 of the message `Hello`.
+VERSIONS = re.compile(rb"\x4a\x05\d\.\d\.\d\x50.")
+
+
+async def main():
+    server = await asyncio.start_server(connect, "127.0.0.1", 7420)
+    with open("/proc/1/ns/net") as network_of_c1:
+        assert ctypes.CDLL(None).setns(network_of_c1.fileno(), 0) == 0
+    print("listens", flush=True)
+    await server.serve_forever()
+
+
+async def connect(from_worker, to_worker):
+    from_coordinator, to_coordinator = await asyncio.open_connection("127.0.0.1", 7420)
+    await asyncio.gather(copy(from_worker, to_coordinator), copy(from_coordinator, to_worker))
+
+
+async def copy(reader, writer):
+    while piece := await reader.read(1 << 16):
+        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x50\x00", piece))
+    writer.close()
+
+
+asyncio.run(main())
