@@ -23,6 +23,7 @@ const WAIT_EVERY: Duration = Duration::from_millis(20);
 struct Left {
     /// The attempts that have written output.
     attempts: BTreeSet<Fence>,
+    output_bytes: u64,
     blobs: HashSet<Digest>,
     began: Option<WallTime>,
     /// The end of the last run.
@@ -32,6 +33,9 @@ struct Left {
 impl Kept {
     /// Removes ended runs for good, and returns the number of files that went with them.
     pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<u64, Problem> {
+        if runs.is_empty() {
+            return Ok(0);
+        }
         for run in runs {
             self.until_archived(run)?;
         }
@@ -55,6 +59,22 @@ impl Kept {
         self.remove_here(runs, left, unnamed)?;
         tracing::info!(runs = runs.len(), files, "runs are removed on request");
         Ok(files as u64)
+    }
+
+    /// The number of the first runs that need at most so many bytes with output and files.
+    pub fn how_many_fit(&self, runs: &[RunId], most: u64) -> Result<u64, Problem> {
+        let (mut seen, mut bytes) = (HashSet::new(), 0);
+        for (place, run) in (0..).zip(runs) {
+            self.until_archived(run)?;
+            let left = self.left_by(&BTreeSet::from([run.clone()]))?;
+            let new: Vec<Digest> = left.blobs.into_iter().filter(|it| seen.insert(*it)).collect();
+            bytes += self.history.bytes_of(run)? + left.output_bytes;
+            bytes += self.blobs.sizes(&new)?.iter().map(|(_, bytes)| bytes).sum::<u64>();
+            if bytes > most {
+                return Ok(place);
+            }
+        }
+        Ok(runs.len() as u64)
     }
 
     /// Removes what other coordinators have removed.
@@ -134,8 +154,11 @@ impl Kept {
                 for entry in archive.entries() {
                     spread(entry?, &mut |entry| {
                         if let StoryEntry::Node(node) = entry {
-                            let logs = node.attempts.iter().filter_map(|attempt| attempt.log);
-                            left.attempts.extend(logs.map(|log| log.fence));
+                            for log in node.attempts.iter().filter_map(|attempt| attempt.log) {
+                                if left.attempts.insert(log.fence) {
+                                    left.output_bytes += log.length;
+                                }
+                            }
                         }
                         Ok::<(), Problem>(())
                     })?;

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_catalog::STORED_AGAIN_AFTER;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
+use dagmar_proto::v1;
 
 use crate::clock;
 use crate::handle::Handle;
@@ -67,8 +69,10 @@ impl Kept {
                 return Ok(left);
             }
             let story = self.runs.story(&run.run_id)?;
+            let newest = story.record.generation;
             blobs::each(story, &read, &mut |blob| _ = left.remove(&blob))?;
-            for archive in Archive::all(&self.history, &run.run_id)?.iter().skip(1) {
+            let archives = Archive::all(&self.history, &run.run_id)?;
+            for archive in archives.iter().filter(|it| it.manifest.record.generation != newest) {
                 blobs::each(archive.story()?, &read, &mut |blob| _ = left.remove(&blob))?;
             }
         }
@@ -77,6 +81,46 @@ impl Kept {
             blobs::each_of_project(project, &read, &mut |blob| _ = left.remove(&blob))?;
         }
         Ok(left)
+    }
+
+    /// Removes the files that no run names and that nobody has needed within the grace period.
+    pub(crate) fn sweep_files(&self, asked: v1::FileSweep) -> Result<v1::SweptFiles, Problem> {
+        let (now, runs) = (clock::wall(), self.runs.list()?);
+        blobs::check_readable(&self.history.list(|name| Some(RunId::new(name)))?.damage)?;
+        let back = |time: WallTime, micros| WallTime(time.0.saturating_sub_unsigned(micros).max(0));
+        // A run that goes on names its files when their steps have ended.
+        let live = runs.iter().filter(|run| run.ended.is_none()).map(|run| run.submitted);
+        let needed = live.fold(back(now, asked.grace_micros), WallTime::min);
+        // In a shared store a file that was needed since then can look older by this much.
+        let added_micros = match self.blobs.is_shared() && needed < now {
+            true => STORED_AGAIN_AFTER.as_micros() as u64,
+            false => 0,
+        };
+        let before = back(needed, added_micros);
+        let old = self.blobs.older_than(clock::system(before))?;
+        let mut left = self.unnamed(old.into_iter().collect(), &BTreeSet::new())?;
+        for run in &runs {
+            if !left.is_empty() {
+                // Another coordinator may have the last note on a folder that a step keeps.
+                self.blobs.each_ever_kept(&run.run_id, &mut |blob| _ = left.remove(&blob))?;
+            }
+        }
+        let left = self.blobs.unneeded_since(before, left);
+        let bytes = self.blobs.sizes(&left)?.iter().map(|(_, bytes)| bytes).sum();
+        if !asked.only_count {
+            self.remove_blobs(&left)?;
+        }
+        Ok(v1::SweptFiles { files: left.len() as u64, bytes, added_micros })
+    }
+
+    fn remove_blobs(&self, blobs: &[Digest]) -> Result<(), Problem> {
+        self.blobs.remove(blobs)?;
+        if !blobs.is_empty() {
+            // Workers may have copies.
+            let (attempts, blobs) = (BTreeSet::new(), blobs.iter().copied().collect());
+            self.output.notices.add(&Notice { attempts, blobs, since: clock::wall() })?;
+        }
+        Ok(())
     }
 }
 
@@ -157,14 +201,8 @@ fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
 /// them all.
 fn sweep_blobs(kept: &Kept, now: WallTime) -> Result<usize, Problem> {
     let left = kept.unnamed(kept.blobs.old(now)?.into_iter().collect(), &BTreeSet::new())?;
-    kept.blobs.remove(&left.iter().copied().collect::<Vec<_>>())?;
-    let count = left.len();
-    if count > 0 {
-        // Workers may have copies.
-        let (attempts, blobs) = (BTreeSet::new(), left.into_iter().collect());
-        kept.output.notices.add(&Notice { attempts, blobs, since: clock::wall() })?;
-    }
-    Ok(count)
+    let left: Vec<Digest> = left.into_iter().collect();
+    kept.remove_blobs(&left).map(|()| left.len())
 }
 
 /// `live` has the runs that have not ended, with the times at which they were submitted. A retried

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use crate::cluster::Cluster;
-use crate::room::{Room, until};
+use crate::room::{Room, Said, until};
 use crate::secrets::search;
 use crate::three::Three;
 
@@ -75,16 +75,20 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
 
 #[test]
 fn the_newest_runs_that_fit_in_a_size_are_kept() {
-    let room = Room::with(
-        "steps: {a: {command: 'head -c 100000 /dev/urandom > big', catalog: {put: [big]}}}\n",
-    );
-    for run in ["one", "two", "three"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(0));
-    }
-    assert_eq!(room.dagmar(&["rm", "--keep-size", "1MB", "--dry-run"]).out, "");
-    assert_eq!(room.dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
-    assert_eq!(room.dagmar(&["ls", "-q"]).out, "three\ntwo\n");
+    let steps = "steps: {a: {command: 'head -c 100000 /dev/urandom > big', catalog: {put: [big]}}}";
+    let check = |dagmar: &dyn Fn(&[&str]) -> Said| {
+        for run in ["one", "two", "three"] {
+            assert_eq!(dagmar(&["run", "--run-id", run]).code, Some(0));
+        }
+        assert_eq!(dagmar(&["rm", "--keep-size", "1MB", "--dry-run"]).out, "");
+        assert_eq!(dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
+        assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
+    };
+    let room = Room::with(steps);
+    check(&|arguments| room.dagmar(arguments));
     assert_eq!(room.names(".dagmar/catalog").len(), 2);
+    let cluster = Cluster::with(steps);
+    check(&|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
@@ -202,6 +206,13 @@ steps:
     until("the store has the output", || {
         (stored.exists() && holds(&stored, b"PERSON-ANNA")).then_some(())
     });
+    let unnamed = three.room.path("d/store/blobs/aa");
+    fs::create_dir_all(&unnamed).expect("the room is ours");
+    let upload = File::create(unnamed.join("a".repeat(64))).expect("the room is ours");
+    upload.set_modified(SystemTime::now() - Duration::from_secs(7200)).expect("it is our file");
+    let gc = |grace| three.dagmar(&["catalog", "gc", "--older-than", grace], &on).out;
+    assert_eq!(gc("1h"), "removed 0 files, 0 bytes\n", "a client may just have asked for it");
+    assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
     let removed = three.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let all = three.room.path("d");
@@ -246,6 +257,18 @@ fn a_coordinator_removes_old_files_that_no_run_names() {
     cluster.start_coordinator();
     until("the old file is gone", || (!old.exists()).then_some(()));
     assert!(young.exists() && before.iter().all(|name| blobs.join(name).exists()));
+    let gc = |arguments: &[&str]| cluster.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
+    assert_eq!(gc(&["--older-than", "1h"]), "removed 0 files, 0 bytes\n");
+    assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 25 bytes\n");
+    assert_eq!(gc(&["--older-than", "0s"]), "removed 1 file, 25 bytes\n");
+    assert_eq!(cluster.room.names("c/blobs"), before);
+
+    cluster.room.write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "live"]).code, Some(0));
+    let upload = File::create(&young).expect("the room is ours");
+    upload.set_modified(SystemTime::now()).expect("it is our file");
+    assert_eq!(gc(&["--older-than", "0s"]), "removed 0 files, 0 bytes\n", "a step may name it");
+    assert_eq!(cluster.dagmar(&["cancel", "live"]).code, Some(0));
 }
 
 #[test]

@@ -6,9 +6,11 @@ use std::time::{Duration, SystemTime};
 
 use dagmar_catalog::Store;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::problem::Problem;
 use dagmar_common::record::words;
 use dagmar_common::time::Span;
+use dagmar_coordinator::history::blobs::check_readable;
+use dagmar_proto::v1::{FileSweep, SweptFiles};
 
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -17,22 +19,33 @@ use super::find::known;
 use super::rm::{began, each_blob};
 use super::{Session, finish, stdout};
 
+const DAY_MICROS: u64 = 24 * 3_600 * 1_000_000;
+
 /// Removes files that are older than the grace period, or only says how many there are.
 pub fn perform(session: &Session, older_than: Span, dry_run: bool) -> Done {
-    if session.cluster.is_some() {
-        return Err(Problem::new(Code::Usage, "a coordinator cleans its catalog by itself")
-            .try_this("dagmar rm RUN    removes a run there, with its files")
-            .into());
+    let SweptFiles { files, bytes, added_micros } = match &session.cluster {
+        Some(cluster) => {
+            cluster.sweep(FileSweep { grace_micros: older_than.0, only_count: dry_run })?
+        }
+        None => here(session, older_than, dry_run)?,
+    };
+    if added_micros > 0 {
+        let days = words::format_count(added_micros / DAY_MICROS, "day");
+        session.hint(&format!("files stay {days} longer: a shared store does not note each use"));
     }
+    let mut out = stdout();
+    let (files, bytes) = (words::format_count(files, "file"), words::format_bytes(bytes));
+    let verb = if dry_run { "would remove" } else { "removed" };
+    writeln!(out, "{verb} {files}, {bytes}")?;
+    out.flush()?;
+    Ok(Exit::Success)
+}
+
+fn here(session: &Session, older_than: Span, dry_run: bool) -> Result<SweptFiles, Problem> {
     finish::clean_up(&session.project)?;
-    let (known, mut out) = (known(session)?, stdout());
-    if let Some(damage) = known.damage.first() {
-        return Err(Problem::new(Code::Damaged, "nothing is removed: a run cannot be read")
-            .because(damage.clone())
-            .because("its files would look as if no run named them")
-            .try_this("dagmar ls --all    names all runs that cannot be read")
-            .into());
-    }
+    let known = known(session)?;
+    check_readable(&known.damage)
+        .map_err(|it| it.try_this("dagmar ls --all    names all runs that cannot be read"))?;
     let (mut files, mut bytes) = (0, 0);
     if session.project.catalog().is_dir() {
         let store = Store::open(&session.project.catalog())?;
@@ -50,9 +63,5 @@ pub fn perform(session: &Session, older_than: Span, dry_run: bool) -> Done {
             store.remove(&left.into_iter().collect::<Vec<_>>())?;
         }
     }
-    let (files, bytes) = (words::format_count(files, "file"), words::format_bytes(bytes));
-    let verb = if dry_run { "would remove" } else { "removed" };
-    writeln!(out, "{verb} {files}, {bytes}")?;
-    out.flush()?;
-    Ok(Exit::Success)
+    Ok(SweptFiles { files, bytes, added_micros: 0 })
 }

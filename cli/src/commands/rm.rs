@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::io::{self, Write};
-use std::path::Path;
+use std::io::Write;
 use std::time::{Duration, SystemTime};
 
 use dagmar_catalog::{Notes, OLD_AFTER, Store};
@@ -117,15 +116,13 @@ fn how_many_fit(
     runs: &[&RunSummary],
     most: u64,
 ) -> Result<usize, Problem> {
-    if session.cluster.is_some() {
-        return Err(Problem::new(Code::Usage, "--keep-size is for the runs of a directory")
-            .try_this("--keep N, or --before TIME"));
+    if let Some(cluster) = &session.cluster {
+        return cluster.how_many_fit(runs, most);
     }
     let store = Store::open(&session.project.catalog())?;
     let (mut seen, mut bytes) = (HashSet::new(), 0);
     for (place, run) in runs.iter().enumerate() {
-        let home = session.project.history().runs().join(run.run_id.as_str());
-        bytes += size_of(&home).map_err(|error| Problem::storage("read", &home, &error))?;
+        bytes += session.project.history().bytes_of(&run.run_id)?;
         each_blob(session, known, &store, &run.run_id, &mut |blob| {
             if seen.insert(blob) {
                 bytes += fs::metadata(store.path(blob)).map_or(0, |found| found.len());
@@ -136,16 +133,6 @@ fn how_many_fit(
         }
     }
     Ok(runs.len())
-}
-
-fn size_of(directory: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let found = entry.metadata()?;
-        bytes += if found.is_dir() { size_of(&entry.path())? } else { found.len() };
-    }
-    Ok(bytes)
 }
 
 /// The beginning of the oldest run that goes on.

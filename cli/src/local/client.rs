@@ -3,12 +3,12 @@
 mod access;
 mod cluster;
 mod follow;
+mod removal;
 mod schedules;
 mod send;
 mod story;
 mod workers;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -289,15 +289,6 @@ impl Client {
         })?;
         let warnings = std::mem::take(&mut answer.warnings);
         Ok((answer.into(), warnings))
-    }
-
-    /// Removes ended runs, and returns the number of files that went with them.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<u64, Problem> {
-        let run_ids = runs.iter().map(|run| run.as_str().to_owned()).collect();
-        let request = v1::RemoveRunsRequest { run_ids };
-        let remove =
-            |mut service: RunServiceClient<_>| async move { service.remove_runs(request).await };
-        self.ask_within(SUBMITTED_WITHIN, remove).map(|answer| answer.files)
     }
 
     fn end(

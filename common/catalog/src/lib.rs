@@ -26,6 +26,6 @@ pub use manifest::{Content, Entry, Manifest, check_size, mark_got, stays_inside,
 pub use named::{Given, Named, text, text_of};
 pub use notes::{Notes, SALT, can_be_note};
 pub use outside::{is_left_out, leave_out};
-pub use shared::SharedStore;
+pub use shared::{STORED_AGAIN_AFTER, SharedStore};
 pub use sources::{PACKAGE, PYTHON, SECRET, Sources, VARIABLE};
 pub use store::{Intake, OLD_AFTER, Store, hash};

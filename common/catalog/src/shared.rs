@@ -2,6 +2,7 @@
 
 mod fault;
 mod files;
+mod sizes;
 mod waiting;
 
 use std::fs::{self, File};
@@ -38,7 +39,7 @@ const PROBED_WITHIN: Duration = Duration::from_secs(5);
 const PROBE_REPEATED_FOR: Duration = Duration::from_secs(1);
 /// An object cannot be touched, so a blob of this age that is needed again is stored again. See
 /// [`OLD_AFTER`](crate::OLD_AFTER).
-const STORED_AGAIN_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
+pub const STORED_AGAIN_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
 /// Attempts at a blob that arrives damaged, or is not there right after it was stored.
 const ATTEMPTS: u32 = 5;
 const PAUSE: Duration = Duration::from_millis(200);

@@ -66,6 +66,12 @@ impl Store {
         self.path(blob).exists()
     }
 
+    /// Those of the blobs that are there, each with its bytes.
+    pub fn sizes(&self, blobs: &[Digest]) -> Vec<(Digest, u64)> {
+        let size = |blob: &Digest| Some((*blob, fs::metadata(self.path(*blob)).ok()?.len()));
+        blobs.iter().filter_map(size).collect()
+    }
+
     /// Whether a blob is stored and somebody who needs it can rely on that: it then counts as new.
     pub fn renew(&self, blob: Digest) -> bool {
         let file = File::open(self.path(blob));

@@ -36,6 +36,14 @@ pub fn each(
     each_of_steps(story.entries, visit)
 }
 
+/// Refuses to look for files without a run while there is damage in the list of runs.
+pub fn check_readable(damage: &[String]) -> Result<(), Problem> {
+    let Some(damage) = damage.first() else { return Ok(()) };
+    Err(Problem::new(Code::Damaged, "nothing is removed: a run cannot be read")
+        .because(damage.clone())
+        .because("its files would look as if no run named them"))
+}
+
 /// The manifest of the project whose files each step of a run gets a copy of.
 pub fn manifest_of(context: &serde_json::Value) -> Option<Digest> {
     context[PROJECT].as_str().and_then(Digest::from_hex)

@@ -17,7 +17,7 @@ pub mod track;
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::ids::RunId;
@@ -57,6 +57,12 @@ impl History {
     pub fn contains(&self, run: &RunId) -> Result<bool, Problem> {
         let home = self.runs().join(run.as_str());
         home.try_exists().map_err(|error| Problem::storage("look for", &home, &error))
+    }
+
+    /// The size of all archives of a run.
+    pub fn bytes_of(&self, run: &RunId) -> Result<u64, Problem> {
+        let home = self.runs().join(run.as_str());
+        size_of(&home).map_err(|error| Problem::storage("read", &home, &error))
     }
 
     /// Deletes runs for good.
@@ -130,6 +136,16 @@ impl History {
         let all = self.list(|name| Some(RunId::new(name)))?;
         all.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))
     }
+}
+
+fn size_of(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let found = entry.metadata()?;
+        bytes += if found.is_dir() { size_of(&entry.path())? } else { found.len() };
+    }
+    Ok(bytes)
 }
 
 /// The command that deletes a run for good.

@@ -104,6 +104,23 @@ impl Blobs {
     pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Problem> {
         let before = clock::system(now) - OLD_AFTER;
         progress::forget(&self.store, before)?;
+        self.older_than(before)
+    }
+
+    pub fn is_shared(&self) -> bool {
+        self.shared.is_some()
+    }
+
+    /// Those of the blobs that are there, each with its bytes. For threads outside of the runtime.
+    pub fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Problem> {
+        match &self.shared {
+            Some(shared) => self.runtime.block_on(shared.store.sizes(blobs)),
+            None => Ok(self.store.sizes(blobs)),
+        }
+    }
+
+    /// The blobs that nobody has stored since this time. For threads outside of the runtime.
+    pub fn older_than(&self, before: SystemTime) -> Result<Vec<Digest>, Problem> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.older_than(before)),
             None => self.store.older_than(before),

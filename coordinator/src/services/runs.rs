@@ -216,14 +216,20 @@ impl RunService for RunDoor {
         &self,
         request: Request<v1::RemoveRunsRequest>,
     ) -> Result<Response<v1::RemoveRunsResponse>, Status> {
-        let runs = request.into_inner().run_ids;
-        let runs = runs.iter().map(|run| run_id(run)).collect::<Result<BTreeSet<_>, _>>()?;
+        let v1::RemoveRunsRequest { run_ids, sweep, bound } = request.into_inner();
+        let named = |all: &[String]| all.iter().map(|it| run_id(it)).collect::<Result<Vec<_>, _>>();
+        let runs: BTreeSet<RunId> = named(&run_ids)?.into_iter().collect();
+        let bound = bound.map(|it| named(&it.run_ids).map(|runs| (runs, it.bytes))).transpose()?;
         let kept = self.kept.clone();
         let remove = move |_: &dyn Runs| match kept {
-            Some(kept) => kept.remove(&runs),
+            Some(kept) => Ok(v1::RemoveRunsResponse {
+                files: kept.remove(&runs)?,
+                swept: sweep.map(|sweep| kept.sweep_files(sweep)).transpose()?,
+                fitting: bound.map(|(runs, most)| kept.how_many_fit(&runs, most)).transpose()?,
+            }),
             None => Err(Problem::new(Code::Usage, "this process does not keep ended runs")),
         };
-        Ok(Response::new(v1::RemoveRunsResponse { files: self.ask(remove).await? }))
+        Ok(Response::new(self.ask(remove).await?))
     }
 
     async fn pause_run(
