@@ -69,9 +69,14 @@ fn a_paused_run_goes_on_with_a_changed_pipeline() {
 #[test]
 fn closing_steps_wait_for_the_end_of_the_amended_run() {
     let steps = format!("{STEPS}  close: {{when: always(), command: 'echo close >> $room/ran'}}\n");
+    let steps = steps.replace("one: {", "one: {idempotent: false, ");
     let changed = steps.replace("echo two", "echo changed");
     let amend = |room: &Room, dagmar: &dyn Fn(&[&str]) -> Said| {
         pause(room, dagmar);
+        room.write("pipeline.yaml", &steps.replace("echo one", "echo twice"));
+        let refused = dagmar(&["amend", "r"]);
+        assert!(refused.err.contains("would run one again"), "{refused:?}");
+        assert!(dagmar(&["why", "r"]).out.contains("the run is paused"), "{refused:?}");
         room.write("pipeline.yaml", &changed);
         let amended = dagmar(&["amend", "r"]);
         assert_eq!(amended.code, Some(0), "{amended:?}");

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use dagmar_common::parameter;
+use dagmar_common::problem::Problem;
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::value::Value;
@@ -30,7 +31,9 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
         // A mistake in the changed pipeline leaves a paused run as it is.
         let submission = submission(session, arguments, found.runs.story(&found.run)?, verbosity)?;
         if !found.is_interrupted {
-            pause::cancel(session, &*found.runs, &found.run)?;
+            pause::cancel(session, &*found.runs, &found.run, &|| {
+                check(session, &*found.runs, &submission)
+            })?;
         }
         submission
     };
@@ -52,6 +55,16 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
     }
     let first = reuse::begin(session, submission, generation, &plan)?;
     own::run_to_end(session, live, first, view)
+}
+
+/// Plans for a paused run, only to meet the refusals.
+fn check(session: &Session, runs: &dyn Runs, submission: &Submission) -> Result<(), Problem> {
+    if let Some(cluster) = &session.cluster {
+        let earlier = Earlier { run: submission.run.clone(), goes_on: true, only_plan: true };
+        return cluster.submit_after(submission.clone(), &earlier).map(drop);
+    }
+    let draft = pause::draft(&session.project, runs, &submission.run)?;
+    reuse::plan_to_begin(session, &draft, submission, false).map(drop)
 }
 
 /// Continues a run on a cluster, with the files that are here now.

@@ -48,19 +48,19 @@ fn replaced_by(
 /// Refuses to put files of an ended run into directories where they were edited.
 pub fn check_restored(
     project: &Project,
-    run: &RunId,
+    archive: &Archive,
     files: &[(&DataFile, PathBuf)],
 ) -> Result<(), Problem> {
     for (name, place) in files.iter().filter_map(|(file, at)| replaced_by(project, file, at)) {
-        if !is_of_a_step(project, &place)? {
-            return Err(refusal(&name, "the kept result", run));
+        if !is_of_a_step(project, archive, &place)? {
+            return Err(refusal(&name, "the kept result", &archive.manifest.record.run_id));
         }
     }
     Ok(())
 }
 
-/// Whether a file was last written while a step of an ended run was running.
-fn is_of_a_step(project: &Project, place: &Path) -> Result<bool, Problem> {
+/// Whether a file was last written while a step of this run or of an ended one was running.
+fn is_of_a_step(project: &Project, own: &Archive, place: &Path) -> Result<bool, Problem> {
     let (history, at) = (project.history(), changed_at(place).unwrap_or_default());
     let runs = history.list(|name| Some(RunId::new(name)))?.runs;
     for run in runs.iter().filter(|run| run.ended >= Some(at)) {
@@ -68,7 +68,7 @@ fn is_of_a_step(project: &Project, place: &Path) -> Result<bool, Problem> {
             return Ok(true);
         }
     }
-    Ok(false)
+    Ok(ran_at(own, at))
 }
 
 /// Refuses a retry whose steps would replace files that were edited after the end of the run.

@@ -58,11 +58,7 @@ pub fn archive_run(
     let (history, segments) = (project.history(), live.logs());
     let code = git::remembered(live.dir())?;
     let graph = story.decode_graph()?;
-    let sources = match context[run::CODE].is_string() {
-        true => sources::beside(live, &graph, &story.record)?,
-        false => sources::end(live, &graph, &story.record)?,
-    };
-    let sources = Some(sources);
+    let sources = Some(sources::end([live.project(), live.dir()], &graph, &story.record)?);
     let extras = Extras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, story, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");

@@ -7,11 +7,13 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::Detail;
 use dagmar_common::record::words::PAUSED;
 use dagmar_common::record::{AttemptStatus, RunStatus, StoryEntry};
+use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::services::Runs;
 
 use crate::arguments::PauseArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::local::{Project, sources};
 use crate::reference::{Reference, bracketed};
 
 use super::cancel::request;
@@ -42,8 +44,13 @@ fn is_paused(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
 }
 
 /// Cancels a paused run in which no step runs any more, and waits for its end. Other runs stay as
-/// they are.
-pub fn cancel(session: &Session, runs: &dyn Runs, run: &RunId) -> Result<(), Problem> {
+/// they are, and so does a run for which `check` refuses what is to follow.
+pub fn cancel(
+    session: &Session,
+    runs: &dyn Runs,
+    run: &RunId,
+    check: &dyn Fn() -> Result<(), Problem>,
+) -> Result<(), Problem> {
     if !is_paused(runs, run)? {
         return Ok(());
     }
@@ -56,12 +63,20 @@ pub fn cancel(session: &Session, runs: &dyn Runs, run: &RunId) -> Result<(), Pro
                 .try_this(format!("dagmar cancel {run}    ends it now")));
         }
     }
+    check()?;
     let changes = runs.watch(run, Detail::Steps)?;
     runs.leave(run, request()?, "ended in a pause, to go on with a changed pipeline")?;
     changes.iter().for_each(drop);
     session
         .hint(&format!("{run}  has ended in its pause; after an error, `retry` goes on with it"));
     Ok(())
+}
+
+/// The archive that a paused run of this directory would leave.
+pub fn draft(project: &Project, runs: &dyn Runs, run: &RunId) -> Result<Archive, Problem> {
+    let (story, live) = (runs.story(run)?, project.live().join(run.as_str()));
+    let sources = sources::end([project.root(), &live], &story.decode_graph()?, &story.record)?;
+    Archive::draft(&project.history(), story, sources)
 }
 
 /// Lets a paused run go on; false if it is not paused.

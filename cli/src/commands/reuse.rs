@@ -117,7 +117,7 @@ pub fn plan_to_begin(
 ) -> Result<Plan, Problem> {
     let plan = plan(session, archive, submission, is_new)?;
     let files = restored(session, submission, &plan)?;
-    edited::check_restored(&session.project, &archive.manifest.record.run_id, &files)?;
+    edited::check_restored(&session.project, archive, &files)?;
     Ok(plan)
 }
 

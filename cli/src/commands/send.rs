@@ -34,7 +34,11 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         // The process of a run ends only after its last client.
         let found = find(here, &arguments.run)?;
         if !found.is_interrupted {
-            pause::cancel(session, &*found.runs, &found.run)?;
+            pause::cancel(session, &*found.runs, &found.run, &|| {
+                let draft = pause::draft(&here.project, &*found.runs, &found.run)?;
+                check_name(cluster, &draft, &arguments.context)?;
+                retry::planned(here, &draft, |_| Ok(Wanted::Failed)).map(drop)
+            })?;
         }
     }
     finish::clean_up(&here.project)?;

@@ -11,6 +11,7 @@ use dagmar_common::problem::Problem;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
+use dagmar_coordinator::history::blobs;
 use dagmar_worker::task::outside;
 use dagmar_worker::task::vault::Vault;
 
@@ -27,30 +28,37 @@ const SALT_BYTES: usize = 32;
 /// generation, may have noted some.
 pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Problem> {
     let earlier = noted(live.dir())?;
-    let given = of_record(live, graph, record)?;
+    let given = of_record([live.project(), live.dir()], graph, record)?;
     let mut sources = Sources::read(live.project(), graph.tasks.iter(), &given, &earlier);
     sources.after(earlier);
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
-/// The files of a run that has ended. Those that changed meanwhile are marked.
-pub fn end(live: &Live, graph: &Graph, record: &RunRecord) -> Result<Sources, Problem> {
-    let began = noted(live.dir())?;
-    let given = of_record(live, graph, record)?;
-    let ended = Sources::read(live.project(), graph.tasks.iter(), &given, &began);
+/// The files that the steps of a run have read until now; those that changed meanwhile are marked.
+/// Of steps with copies of the project: all that they may have found beside the copies.
+pub fn end(
+    [root, live]: [&Path; 2],
+    graph: &Graph,
+    record: &RunRecord,
+) -> Result<Sources, Problem> {
+    let given = of_record([root, live], graph, record)?;
+    if blobs::manifest_of(&record.context.to_json()).is_some() {
+        return Ok(Sources::default().with_facts(&given));
+    }
+    let began = noted(live)?;
+    let ended = Sources::read(root, graph.tasks.iter(), &given, &began);
     Ok(began.until(ended, graph.tasks.iter()))
 }
 
-/// All that the steps of an ended run may have found beside their copies of the project.
-pub fn beside(live: &Live, graph: &Graph, record: &RunRecord) -> Result<Sources, Problem> {
-    Ok(Sources::default().with_facts(&of_record(live, graph, record)?))
-}
-
-fn of_record(live: &Live, graph: &Graph, record: &RunRecord) -> Result<Given, Problem> {
+fn of_record(
+    [root, live]: [&Path; 2],
+    graph: &Graph,
+    record: &RunRecord,
+) -> Result<Given, Problem> {
     let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
     // The state directory has a folder for all live runs.
-    let state = live.dir().ancestors().nth(2).unwrap_or(live.dir());
-    given([live.project(), state], graph, &record.context, values)
+    let state = live.ancestors().nth(2).unwrap_or(live);
+    given([root, state], graph, &record.context, values)
 }
 
 /// Gives the next generation of a run what the last one has noted.

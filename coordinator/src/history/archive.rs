@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -185,9 +186,34 @@ fn generations(home: &Path) -> Result<Vec<u32>, Problem> {
 pub struct Archive {
     dir: PathBuf,
     pub manifest: Manifest,
+    /// The contents of an archive that is not written.
+    draft: Option<Arc<Draft>>,
+}
+
+#[derive(Debug)]
+struct Draft {
+    graph: Bytes,
+    entries: Vec<StoryEntry>,
+    sources: Sources,
 }
 
 impl Archive {
+    /// The archive that a run would have if the run ended now, in memory. Plans take steps that
+    /// have not ended for cancelled.
+    pub fn draft(history: &History, story: Story, sources: Sources) -> Result<Archive, Problem> {
+        let (mut folder, mut entries) = (Folder::default(), Vec::new());
+        for entry in story.entries {
+            folder.push(entry?, &mut entries);
+        }
+        folder.finish(&mut entries);
+        let record = story.record;
+        let dir = history.runs().join(record.run_id.as_str()).join(record.generation.to_string());
+        let (pipeline, code, segments, logs, program) = Default::default();
+        let manifest = Manifest { record, pipeline, code, segments, logs, program };
+        let draft = Some(Arc::new(Draft { graph: story.graph, entries, sources }));
+        Ok(Archive { dir, manifest, draft })
+    }
+
     /// Opens the newest generation of a run; None if the run has no archive.
     pub fn newest(history: &History, run: &RunId) -> Result<Option<Archive>, Problem> {
         let home = history.runs().join(run.as_str());
@@ -222,7 +248,7 @@ impl Archive {
         let path = dir.join("manifest");
         let bytes = fs::read(&path).map_err(|error| Problem::storage("read", &path, &error))?;
         let manifest = open_manifest(&bytes).map_err(|error| damaged(&path, &error))?;
-        Ok(Archive { dir, manifest })
+        Ok(Archive { dir, manifest, draft: None })
     }
 
     pub fn logs(&self) -> PathBuf {
@@ -240,6 +266,9 @@ impl Archive {
     }
 
     pub fn graph(&self) -> Result<Bytes, Problem> {
+        if let Some(draft) = &self.draft {
+            return Ok(draft.graph.clone());
+        }
         let path = self.dir.join("graph");
         let bytes = fs::read(&path).map_err(|error| Problem::storage("read", &path, &error))?;
         let opened = envelope::open(Kind::Graph, GRAPH_VERSION, &bytes);
@@ -254,6 +283,9 @@ impl Archive {
 
     /// The files that the steps named, if they ran in the directory of the project.
     pub fn sources(&self) -> Result<Sources, Problem> {
+        if let Some(draft) = &self.draft {
+            return Ok(draft.sources.clone());
+        }
         let path = self.dir.join(SOURCES);
         let bytes = files::read_if_there(&path)?;
         let read = bytes.map(|bytes| Sources::decode(&bytes)).transpose();
@@ -262,6 +294,9 @@ impl Archive {
 
     /// Streams all entries; holds one segment in memory.
     pub fn entries(&self) -> Entries {
+        if let Some(draft) = self.draft.clone() {
+            return Box::new((0..draft.entries.len()).map(move |at| Ok(draft.entries[at].clone())));
+        }
         let (archive, names) = (self.clone(), self.manifest.segments.clone());
         Box::new(names.into_iter().flat_map(move |name| match archive.segment(&name) {
             Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),

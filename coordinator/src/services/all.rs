@@ -110,7 +110,12 @@ impl Runs for AllRuns {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
-        let Some(archive) = Archive::newest(self.history()?, run)? else {
+        let archive = match earlier.goes_on && earlier.only_plan {
+            // A paused run is ended only for a plan that is accepted.
+            true => Some(Archive::draft(self.history()?, self.story(run)?, Sources::default())?),
+            false => Archive::newest(self.history()?, run)?,
+        };
+        let Some(archive) = archive else {
             self.live.progress(run, 0)?;
             return self.live.submit_after(submission, earlier);
         };
