@@ -396,6 +396,10 @@ steps:
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
     assert_eq!(room.read("ran"), "load\n");
+    room.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
+    let again = cluster.dagmar(&["run", "-p", &given, "--use-cached", "s"]);
+    assert!(again.err.contains("runs: its result out.txt is not in the catalog"), "{again:?}");
+    assert_eq!((again.code, &*room.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
     room.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "s"]);
     let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];

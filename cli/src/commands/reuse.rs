@@ -102,7 +102,8 @@ pub fn plan(
         files.into_iter().chain(images.differing(path, task)).collect()
     };
     let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
-    let differing = Differing { read: &read, reads_list, lost };
+    let differing =
+        Differing { read: &read, reads_list, lost, sizes: &|blobs| Ok(store.sizes(blobs)) };
     let plan = plan_changed(archive, submission, &differing, is_new)?;
     check_files(&record.run_id, &plan, &store)?;
     Ok(plan)

@@ -1,20 +1,20 @@
 //! The next generation of an ended run, planned from its archive.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use dagmar_catalog::{Sources, Store};
-use dagmar_common::data;
 use dagmar_common::graph::{self, Graph, Task};
-use dagmar_common::ids::RunId;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::segment::Unreadable;
-use dagmar_common::record::{RunRecord, RunStatus, StoryEntry, Submission, spread};
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, StoryEntry, Submission, spread};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use dagmar_common::{data, large};
 use dagmar_coordinator_core::retry::{
     Changes, ListEdit, NoRetry, Plan, Planner, Surroundings, Wanted, Written,
 };
@@ -49,7 +49,12 @@ pub struct Differing<'a> {
     pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
     /// Files that are gone or changed, with the times of their last changes.
     pub lost: Vec<(String, WallTime)>,
+    /// Looks for the blobs of results.
+    pub sizes: &'a Sizes<'a>,
 }
+
+/// Returns those of the blobs that a store has, each with its bytes.
+pub type Sizes<'a> = dyn Fn(&[Digest]) -> Result<Vec<(Digest, u64)>, Problem> + 'a;
 
 /// The projects with which the steps of a run got their results. A retry may have had another one
 /// than the steps whose results it kept.
@@ -137,12 +142,14 @@ pub fn plan_changed(
     let record = &archive.manifest.record;
     let (earlier, changed) = (decode(&archive.graph()?)?, decode(&submission.graph)?);
     let writers = writers(archive, &differing.lost);
+    let gone = gone(archive, differing.sizes)?;
     let files = |path: &str, task: &Task| {
         let mut found = (differing.read)(path, task);
         let lost = writers.get(path).into_iter().flatten();
         let lost = lost.filter(|name| !found.iter().any(|it| it.ends_with(&***name)));
         let lost: Vec<_> = lost.map(|name| format!("file {name}, which it has left")).collect();
         found.extend(lost);
+        found.extend(gone.get(path).cloned());
         found
     };
     let surroundings = Surroundings {
@@ -173,6 +180,34 @@ pub fn plan_changed(
             .try_this(format!("dagmar rerun {run}    runs all of it again")));
     }
     Ok(plan)
+}
+
+/// The tasks with a result that the store has lost, by path, each with its reason to run again.
+fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>, Problem> {
+    let mut named = Vec::new();
+    for entry in archive.entries() {
+        spread(entry?, &mut |entry| {
+            if let StoryEntry::Node(node) = entry
+                && node.status == NodeStatus::Succeeded
+            {
+                for (name, value) in &node.outputs {
+                    let blobs = large::blobs_of(name, value).into_iter();
+                    named.extend(blobs.map(|blob| (blob, node.path.clone(), name.clone())));
+                }
+            }
+            Ok::<(), Problem>(())
+        })?;
+    }
+    let mut missing: HashSet<Digest> = named.iter().map(|(blob, ..)| *blob).collect();
+    for (blob, _) in sizes(&missing.iter().copied().collect::<Vec<_>>())? {
+        missing.remove(&blob);
+    }
+    let mut gone = BTreeMap::new();
+    for (_, path, name) in named.iter().filter(|(blob, ..)| missing.contains(blob)) {
+        let name = data::path_of(name).unwrap_or(name);
+        gone.insert(general(path), format!("its result {name} is not in the catalog"));
+    }
+    Ok(gone)
 }
 
 /// The parameters that are not the same for two runs, with the edits of those that are lists.

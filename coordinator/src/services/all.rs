@@ -142,8 +142,10 @@ impl Runs for AllRuns {
             files.into_iter().chain(images.differing(path, task)).collect()
         };
         let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
+        let sizes =
+            &|all: &[Digest]| self.blobs.as_ref().map_or(Ok(Vec::new()), |it| it.sizes(all));
         // Steps have changed nothing but copies.
-        let differing = Differing { read: &read, reads_list, lost: Vec::new() };
+        let differing = Differing { read: &read, reads_list, lost: Vec::new(), sizes };
         let plan = retry::plan_changed(&archive, &submission, &differing, !earlier.goes_on)?;
         let mut planned = Planned { run: run.clone(), kept: plan.kept(), steps: plan.told() };
         if !earlier.only_plan {
