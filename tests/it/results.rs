@@ -53,6 +53,25 @@ fn a_step_runs_again_only_after_a_change() {
 }
 
 #[test]
+fn a_plan_follows_results_down_the_graph() {
+    let steps = STEPS.replace("count: {", "count: {cache: true, ");
+    let room = Room::with(&steps);
+    for (name, text) in [("r1", "a\n"), ("r2", "b\nc\n")] {
+        room.write("raw.txt", text);
+        run(&room, name, &[]);
+    }
+    let plan = || room.dagmar(&["plan"]).out;
+    room.write("raw.txt", "a\n");
+    assert_eq!(plan(), "clean  keeps its result\ncount  keeps its result\n", "those of r1");
+    room.write("raw.txt", "new\n");
+    assert!(plan().contains("count  runs: unless an earlier run"), "{}", plan());
+    room.write("raw.txt", "b\nc\n");
+    room.remove("clean.txt");
+    room.write("pipeline.yaml", &steps.replace("cat ", "sort "));
+    assert_eq!(plan(), "clean  keeps its result\ncount  runs: command\n");
+}
+
+#[test]
 fn files_outside_of_the_project_and_the_executable_bit_count() {
     let other = Room::new();
     let (near, far) = (other.beside("a.txt"), other.path("b.txt"));
@@ -141,6 +160,8 @@ steps:
     assert_eq!(first, "r1/clean  ran: no earlier run has a result of this step\n");
     assert_eq!(run(&cluster, "r2"), "r2/clean  took the result of r1/clean\n");
     assert_eq!(cluster.dagmar(&["logs", "r2/clean"]).out, "", "it did not run");
+    let plan = cluster.dagmar(&["plan"]);
+    assert!(plan.out.starts_with("clean  keeps its result\ntell   runs  ("), "{plan:?}");
 
     Cluster::kill(&mut cluster.worker);
     cluster.settings.variables.push(("TZ".to_owned(), "CET".to_owned()));

@@ -25,6 +25,7 @@ mod fetch;
 mod find;
 mod finish;
 mod follow;
+mod foresight;
 mod gc;
 mod help;
 mod host;

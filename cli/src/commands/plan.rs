@@ -3,18 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Write;
-use std::sync::Arc;
 
 use dagmar_common::graph::{self, Graph, Task};
-use dagmar_common::ids::{Fence, LogIndex, RunNo};
-use dagmar_common::lease::{Start, TrialName};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::{Earlier, StepPlan};
-use dagmar_common::view::{Scope, View};
 use dagmar_coordinator::services::Runs;
 use dagmar_proto::v1::{self, WorkerStatus};
-use dagmar_worker::stages::{Foreseen, foresee};
 use serde_json::json;
 
 use crate::arguments::{OutputFormat, PlanArguments, RunArguments};
@@ -23,6 +18,7 @@ use crate::failure::{Done, Failure};
 use crate::render::text::escaped;
 
 use super::follow::Verbosity;
+use super::foresight::{self, Fates, UNKNOWN};
 use super::{Session, reuse, run, source, stdout};
 
 pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
@@ -130,57 +126,20 @@ fn decoded(graph: &[u8]) -> Result<Graph, Problem> {
 
 /// All tasks of a pipeline that names no earlier run.
 fn all(session: &Session, submission: &Submission) -> Result<Vec<StepPlan>, Problem> {
-    let (graph, project) = (decoded(&submission.graph)?, &session.project);
-    let foreseen = |path: &str, task: &Task| {
-        // On a cluster the variables and the packages of a worker count.
-        let start =
-            first_trial(submission, &graph, path, task).filter(|_| session.cluster.is_none());
-        foresee(&start?, project.root(), &project.catalog()).ok()
+    let graph = decoded(&submission.graph)?;
+    let mut known = match &session.cluster {
+        _ if !graph.tasks.iter().any(|task| task.cache) => Fates::new(),
+        None => foresight::here(&session.project, submission, &graph),
+        // A viewer may not send files, and gets the rest of the plan.
+        Some(cluster) => foresight::elsewhere(session, cluster, submission, &graph)
+            .inspect_err(|problem| session.hint(&format!("no results are compared: {problem}")))
+            .unwrap_or_default(),
     };
     let step = |(path, task): (String, &Task)| {
-        let one = |reason: &str| vec![reason.to_owned()];
-        let reasons = match task.cache.then(|| foreseen(&path, task)) {
-            // All steps run without a reason.
-            None => one(""),
-            Some(None) => {
-                one("unless an earlier run had the same files and values (`cache: true`)")
-            }
-            Some(Some(Foreseen::Taken)) => Vec::new(),
-            Some(Some(Foreseen::Runs(changed))) if !changed.is_empty() => changed,
-            Some(Some(Foreseen::Runs(_))) => one("no earlier run has a result of this step"),
-        };
+        // Other steps run without a reason.
+        let reason = if task.cache { UNKNOWN } else { "" };
+        let reasons = known.remove(&path).unwrap_or_else(|| vec![reason.to_owned()]);
         StepPlan { path, kept: reasons.is_empty().into(), again: 0, reasons }
     };
     Ok(graph.steps().map(step).collect())
-}
-
-/// The trial of a step with which a run begins. The values of other steps are not known yet.
-fn first_trial(submission: &Submission, graph: &Graph, path: &str, task: &Task) -> Option<Start> {
-    let root = graph.root();
-    let node = root.find(path).filter(|node| root.is_head(*node) && root.incoming(*node) == 0)?;
-    let name = TrialName {
-        run: RunNo::default(),
-        run_id: submission.run.clone(),
-        tag: submission.tag.as_str().into(),
-        path: path.into(),
-        node,
-        attempt: 1,
-        indices: Arc::default(),
-        maps: Arc::default(),
-        granted: LogIndex(0),
-    };
-    let values = submission.parameters.iter();
-    let overlay = values.fold(View::default(), |view, (name, value)| {
-        view.with(name, root.rank(node), value.clone())
-    });
-    let (task, scope) = (Arc::new(task.clone()), Scope { overlay, base: None });
-    Some(Start {
-        fence: Fence(0),
-        name,
-        task,
-        scope,
-        kinds: Arc::default(),
-        code: None,
-        before: None,
-    })
 }

@@ -372,6 +372,12 @@ impl Named {
         }
     }
 
+    /// The name, as seen from the project, under which [`each`](Self::each) would visit a file that
+    /// is yet to come to the folder `own`.
+    pub fn would_visit(&self, own: &str, path: &str) -> Option<String> {
+        self.reads(path).then(|| resolved(own, path))
+    }
+
     fn hands_on(&self, name: &str) -> bool {
         self.put.iter().any(|pattern| pattern.matches(name))
     }

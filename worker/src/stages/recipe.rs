@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use dagmar_catalog::{Given, Named, VARIABLE, concerns, hash};
-use dagmar_common::data::Pattern;
+use dagmar_common::data::{Pattern, is_object};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
@@ -60,8 +60,8 @@ pub fn recipe(
             return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
         }
         let file = File::open(path)?;
-        let program = if file.metadata()?.mode() & 0o111 == 0 { "" } else { " program" };
-        recipe.insert(format!("file {name}"), format!("{}{program}", hash(file)?));
+        let is_program = file.metadata()?.mode() & 0o111 != 0;
+        add_file(&mut recipe, name, hash(file)?, is_program);
         Ok(())
     })?;
     let found = outside.into_iter().chain(our_variables(start));
@@ -71,6 +71,28 @@ pub fn recipe(
         recipe.insert(fact, hash.to_string());
     }
     Ok(recipe)
+}
+
+/// Corrects the recipe of a trial for the files of earlier steps, which are not in place yet.
+pub fn with_coming_files(mut recipe: Recipe, start: &Start, base: &Path) -> io::Result<Recipe> {
+    let values: Vec<_> = start.scope.flatten().into_iter().collect();
+    let given = Given::new("", &values);
+    let mut named = Named::by(&start.task, &given);
+    let own = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
+    // Scripts name files, too.
+    named.each((base, own), &given, &mut |_, _| Ok(()))?;
+    for (path, file) in start.scope.files() {
+        let comes = file.is_stored && !is_object(&path);
+        if let Some(name) = named.would_visit(own, &path).filter(|_| comes) {
+            add_file(&mut recipe, &name, file.blob, file.is_program);
+        }
+    }
+    Ok(recipe)
+}
+
+fn add_file(recipe: &mut Recipe, name: &str, content: Digest, is_program: bool) {
+    let program = if is_program { " program" } else { "" };
+    recipe.insert(format!("file {name}"), format!("{content}{program}"));
 }
 
 /// The variables that tell a trial its place. Like others, they count where a command names them.

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::recipe::{Recipe, recipe};
+use super::recipe::{Recipe, recipe, with_coming_files};
 use super::site::Site;
 use super::{Ended, Workspace, directory_of, get, put};
 use crate::container::digests_here;
@@ -73,7 +73,7 @@ impl Latest {
 
 /// The fate of a step with `cache: true`, if the step began now.
 pub enum Foreseen {
-    Taken,
+    Taken(Vec<OutputValue>),
     /// With the changes since the last result of the step; none if there is no such result.
     Runs(Vec<String>),
 }
@@ -103,11 +103,6 @@ impl Site {
     fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Problem> {
         let recipe = self.recipe(start, base, None)?;
         if let Some(Stored { run, step, outputs }) = self.read_note(&key(&recipe))? {
-            let output = |(name, json, is_variable): (String, String, bool)| OutputValue {
-                name: name.into(),
-                value: Value::from_spelled(json),
-                way: if is_variable { OutputWay::Variable } else { OutputWay::File },
-            };
             let from = serde_json::json!({ "from": format!("{run}/{step}") });
             let mut outputs: Vec<_> = outputs.into_iter().map(output).collect();
             add(&mut outputs, remark(&from));
@@ -134,13 +129,16 @@ impl Site {
         if self.read_note::<Salt>(SALT)?.is_none() {
             return Ok(Foreseen::Runs(Vec::new()));
         }
-        let recipe = self.recipe(start, &self.root, None)?;
+        let recipe = with_coming_files(self.recipe(start, &self.root, None)?, start, &self.root)
+            .map_err(|error| Problem::storage("read the files in", &self.root, &error))?;
         if let Some(Stored { outputs, .. }) = self.read_note(&key(&recipe))? {
-            let (store, outputs) = (self.store()?, outputs.into_iter());
-            let mut blobs = outputs
-                .flat_map(|(name, json, _)| large::blobs_of(&name, &Value::from_spelled(json)));
-            if blobs.all(|blob| store.has(blob)) {
-                return Ok(Foreseen::Taken);
+            let store = self.store()?;
+            let outputs: Vec<_> = outputs.into_iter().map(output).collect();
+            let is_whole = |one: &OutputValue| {
+                large::blobs_of(&one.name, &one.value).into_iter().all(|blob| store.has(blob))
+            };
+            if outputs.iter().all(is_whole) {
+                return Ok(Foreseen::Taken(outputs));
             }
         }
         let latest: Option<Latest> = self.read_note(&latest_of(start))?;
@@ -256,6 +254,11 @@ impl Site {
             None => notes.write(name, &text).map_err(fault),
         }
     }
+}
+
+fn output((name, json, is_variable): (String, String, bool)) -> OutputValue {
+    let way = if is_variable { OutputWay::Variable } else { OutputWay::File };
+    OutputValue { name: name.into(), value: Value::from_spelled(json), way }
 }
 
 fn key(recipe: &Recipe) -> String {

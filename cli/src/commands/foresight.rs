@@ -1,0 +1,154 @@
+//! The fates of steps with `cache: true`, as far as they are known before a run begins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::data::{self, CACHE};
+use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
+use dagmar_common::lease::{Start, TrialName};
+use dagmar_common::problem::Problem;
+use dagmar_common::record::again::Earlier;
+use dagmar_common::record::compare::general;
+use dagmar_common::record::{RunSummary, StoryEntry, Submission, pipeline_of, spread};
+use dagmar_common::value::Value;
+use dagmar_common::view::{Scope, View};
+use dagmar_coordinator::services::{Entries, Runs};
+use dagmar_worker::stages::{Foreseen, foresee};
+
+use crate::local::Project;
+use crate::local::client::Client;
+
+use super::follow::Verbosity;
+use super::{Session, run};
+
+/// The reasons to run, by the path of a task; none if the task takes a result.
+pub type Fates = BTreeMap<String, Vec<String>>;
+
+/// The reason of a task whose fate is not known.
+pub const UNKNOWN: &str = "unless an earlier run had the same files and values (`cache: true`)";
+
+/// Follows the results of this directory from the first steps on. The search ends at steps that
+/// run, have a condition or hold others.
+pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates {
+    let (root, mut fates) = (graph.root(), Fates::new());
+    let values = submission.parameters.iter();
+    let overlay = values.fold(View::default(), |view, (name, it)| view.with(name, 0, it.clone()));
+    let base = Some(Arc::new(Scope { overlay, base: None }));
+    // For each step: the edges that were taken to the step, and the values that came along.
+    let mut arrived = vec![(0, View::default()); root.len() as usize];
+    let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
+    let mut ready: Vec<NodeNo> = root.nodes().filter(is_first).collect();
+    while let Some(node) = ready.pop() {
+        let mut view = std::mem::take(&mut arrived[node.0 as usize].1);
+        let outputs = match root.kind(node) {
+            NodeKind::Stub => Vec::new(),
+            NodeKind::Task(task) if graph.task(task).cache => {
+                let scope = Scope { overlay: view.clone(), base: base.clone() };
+                let start = trial(submission, (root.name(node), node), graph.task(task), scope);
+                let (reasons, outputs) = match foresee(&start, project.root(), &project.catalog()) {
+                    Ok(Foreseen::Taken(outputs)) => (Vec::new(), Some(outputs)),
+                    Ok(Foreseen::Runs(changed)) if !changed.is_empty() => (changed, None),
+                    Ok(_) => (vec!["no earlier run has a result of this step".to_owned()], None),
+                    Err(_) => continue,
+                };
+                fates.insert(root.name(node).to_owned(), reasons);
+                let Some(outputs) = outputs else { continue };
+                outputs
+            }
+            _ => continue,
+        };
+        if graph.condition(SectionNo(0), node).is_some() {
+            continue;
+        }
+        for output in outputs.into_iter().filter(|output| !data::is_for_log(&output.name)) {
+            view = view.with(&output.name, root.rank(node), output.value);
+        }
+        for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
+            let (edges, seen) = &mut arrived[target.0 as usize];
+            (*edges, *seen) = (*edges + 1, seen.join(&view));
+            ready.extend((*edges == root.incoming(target)).then_some(target));
+        }
+    }
+    fates
+}
+
+fn trial(
+    submission: &Submission,
+    (path, node): (&str, NodeNo),
+    task: &Task,
+    scope: Scope,
+) -> Start {
+    let name = TrialName {
+        run: RunNo::default(),
+        run_id: submission.run.clone(),
+        tag: submission.tag.as_str().into(),
+        path: path.into(),
+        node,
+        attempt: 1,
+        indices: Arc::default(),
+        maps: Arc::default(),
+        granted: LogIndex(0),
+    };
+    let task = Arc::new(task.clone());
+    Start { fence: Fence(0), name, task, scope, kinds: Arc::default(), code: None, before: None }
+}
+
+/// Compares with the last run of the pipeline on a cluster. Only workers can look results up there,
+/// since their variables, secrets and packages count.
+pub fn elsewhere(
+    session: &Session,
+    cluster: &Client,
+    submission: &Submission,
+    graph: &Graph,
+) -> Result<Fates, Problem> {
+    let (runs, mut context) = (cluster.list()?, submission.context.to_json());
+    let last = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(pipeline_of(&context)));
+    let Some(last) = last.map(|last| &last.run_id) else { return Ok(Fates::new()) };
+    let code = run::copy_project(session, &submission.graph, Verbosity::Quiet)?;
+    context[run::CODE] = code.to_string().into();
+    let context = Value::from_json(&context);
+    let submission = Submission { run: last.clone(), context, ..submission.clone() };
+    let earlier = Earlier { run: last.clone(), goes_on: false, only_plan: true };
+    let steps = cluster.submit_after(submission, &earlier)?.steps;
+    let mut uncached = uncached(cluster.story(last)?.entries, &runs)?;
+    let mut running = Vec::new();
+    for (path, task) in graph.steps() {
+        running.extend((uncached.remove(&path) || !task.cache).then_some(path));
+    }
+    let mut fates = Fates::new();
+    for mut step in steps {
+        if !running.iter().any(|other| *other == step.path || graph.precedes(other, &step.path)) {
+            step.reasons.extend((!step.reasons.is_empty()).then(|| UNKNOWN.to_owned()));
+            fates.insert(step.path, step.reasons);
+        }
+    }
+    session.hint(&format!(
+        "compared with {last}; a step also runs if its worker has other variables, secrets, \
+         packages or files"
+    ));
+    Ok(fates)
+}
+
+/// The steps of a run that have left no result for `cache: true`, or took one of a removed run.
+fn uncached(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Problem> {
+    let is_there = |remark: &Value| {
+        let remark = remark.to_json();
+        let from = remark["from"].as_str().and_then(|from| from.split('/').next());
+        from.is_none_or(|from| runs.iter().rev().any(|run| run.run_id.as_str() == from))
+    };
+    let mut found = BTreeSet::new();
+    for entry in entries {
+        spread(entry?, &mut |entry| {
+            // A step without attempts has its result from `--use-cached`.
+            if let StoryEntry::Node(node) = entry
+                && (node.attempts.is_empty()
+                    || !node.outputs.iter().any(|(name, it)| &**name == CACHE && is_there(it)))
+            {
+                found.insert(general(&node.path));
+            }
+            Ok::<(), Problem>(())
+        })?;
+    }
+    Ok(found)
+}
