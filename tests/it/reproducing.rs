@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::room::Room;
+use crate::room::{Room, Said};
 
 const STEPS: &str = "
 steps:
@@ -94,4 +94,30 @@ fn a_run_on_a_cluster_is_reproduced_with_its_own_files() {
     let again = cluster.dagmar(&["reproduce", "r", "--run-id", "s"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     assert!(again.out.contains("r and s have the same results"), "{}", again.out);
+    check_mended(&cluster.room, &[], &|arguments| cluster.dagmar(arguments));
+}
+
+#[test]
+fn items_that_a_retry_has_kept_are_reproduced_with_their_own_files() {
+    let room = Room::new();
+    check_mended(&room, &["--isolated"], &|arguments| room.dagmar(arguments));
+}
+
+fn check_mended(room: &Room, more: &[&str], dagmar: &dyn Fn(&[&str]) -> Said) {
+    let steps = "
+parameters: {all: [1, 2, 3]}
+steps:
+  each: {type: map, iterate_on: all, iterate_as: x, branch: {steps: {s: {command: sh f.sh $x}}}}
+";
+    let old = "echo v=old >> $DAGMAR_OUTPUT; [ $1 != 3 ]";
+    room.write("pipeline.yaml", steps);
+    room.write("f.sh", old);
+    assert_eq!(dagmar(&[&["run", "--run-id", "m"], more].concat()).code, Some(1));
+    room.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
+    assert_eq!(dagmar(&["retry", "m"]).code, Some(0));
+    let again = dagmar(&["reproduce", "m", "--run-id", "n"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    room.write("f.sh", old);
+    let plan = dagmar(&["plan", "--use-cached", "n"]);
+    assert!(plan.out.contains("runs: file f.sh"), "one item had another file: {plan:?}");
 }

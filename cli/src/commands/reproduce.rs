@@ -14,7 +14,7 @@ use dagmar_common::record::compare::{Output, Side, outputs};
 use dagmar_common::record::{RunStatus, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::blobs;
+use dagmar_coordinator::history::{blobs, mended};
 
 use crate::arguments::{ReproduceArguments, RunArguments};
 use crate::exit::Exit;
@@ -41,10 +41,14 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
             .try_this(format!("dagmar wait {earlier}"))
             .into());
     }
-    if story.record.generation > 0 {
+    let is_mended = story.record.generation > 0;
+    let mut again =
+        Submission::again(story.record.clone(), story.graph.clone(), cancel::request()?);
+    if mended::pin(&mut again, story)? {
+        session.hint(&format!("{earlier} was mended: each step gets the files that it had"));
+    } else if is_mended {
         session.hint(&format!("{earlier} was mended: all steps get the files of its last part"));
     }
-    let mut again = Submission::again(story.record, story.graph, cancel::request()?);
     run::change(&mut again.graph, |graph| {
         // A result that is taken proves nothing.
         graph.tasks.iter_mut().for_each(|task| task.cache = false);
@@ -74,8 +78,10 @@ fn here(session: &Session, asked: Option<RunId>, mut again: Submission) -> Resul
     let exported = blobs::exported(&context).filter(|_| !own::is_project_of(session, &context));
     let kept = blobs::manifest_of(&context);
     if let Some(manifest) = kept.or(exported) {
-        check_copies(session, &again.run, manifest)?;
         context[run::CODE] = manifest.to_string().into();
+        for manifest in mended::projects(&context) {
+            check_copies(session, &again.run, manifest)?;
+        }
         again.context = Value::from_json(&context);
     }
     if kept.is_none() {

@@ -11,8 +11,8 @@ use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::blobs;
 use dagmar_coordinator::history::retry::{check_files, plan, refusal, steps};
+use dagmar_coordinator::history::{blobs, mended};
 use dagmar_coordinator::services::{NewCode, Runs};
 use dagmar_coordinator_core::retry::{NoRetry, Plan, Wanted};
 use dagmar_coordinator_core::ruleset::LEVEL;
@@ -79,6 +79,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     }
     let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
     let code = choose_project(session, &mut submission, verbosity)?;
+    mended::note(&mut submission, &record);
     live.note_jobs(run::jobs(&record))?;
     if verbosity != Verbosity::Quiet {
         causes::tell_changed(session, archive.story()?, code)?;

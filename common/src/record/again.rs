@@ -1,7 +1,22 @@
 //! Runs that take results of an earlier one: the question, and the plan that answers it.
 
 use super::NodeRecord;
-use crate::ids::RunId;
+use crate::ids::{Digest, RunId};
+use crate::value::Value;
+
+/// The key under which the context of a run has the projects that retries have replaced, the oldest
+/// first: pairs of the time until which one counted, and its manifest.
+pub const REPLACED: &str = "replaced_projects";
+/// The key for steps that get another project than their run: manifests by dot path.
+pub const OF_STEPS: &str = "projects_of_steps";
+
+/// Finds the project of a step in the text of a context, which is too long to parse for each trial.
+pub fn project_of_step(context: &Value, path: &str) -> Option<Digest> {
+    let (_, steps) = context.spelled().split_once(&format!("\"{OF_STEPS}\": {{"))?;
+    let (steps, _) = steps.split_once("\"}")?;
+    let (_, rest) = steps.split_once(&format!("{}: \"", Value::text(path).spelled()))?;
+    Digest::from_hex(rest.split('"').next()?)
+}
 
 /// The run whose results a submission takes where nothing has changed since.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{NodeRecord, StoryEntry};
 use dagmar_common::value::Value;
 
+use super::mended;
 use crate::services::{Entries, Story};
 
 /// The key under which the context of a run names the manifest of its project.
@@ -30,7 +31,7 @@ pub fn each(
     each_in(&record.parameters_at_start, visit);
     each_in(&record.parameters_at_end, visit);
     let context = record.context.to_json();
-    for manifest in manifest_of(&context).into_iter().chain(exported(&context)) {
+    for manifest in mended::projects(&context).into_iter().chain(exported(&context)) {
         each_of_project(manifest, read, visit)?;
     }
     each_of_steps(story.entries, visit)

@@ -5,6 +5,7 @@ pub mod blobs;
 mod ended;
 pub mod images;
 pub mod index;
+pub mod mended;
 mod mirror;
 pub mod notify;
 mod output;

@@ -20,7 +20,7 @@ use dagmar_coordinator_core::retry::{
 };
 
 use super::archive::Archive;
-use super::blobs;
+use super::{blobs, mended};
 
 /// The key under which the context of a sent run names the files that were edited after its steps
 /// had run. The cluster has no archive of the generations before.
@@ -87,9 +87,19 @@ impl Projects {
                 all.push(read(&record.context).unwrap_or_default());
             }
             since.push((record.submitted, place));
+            let context = record.context.to_json();
+            let mut places = BTreeMap::new();
+            for (path, manifest) in mended::of_steps(&context) {
+                let place = places.entry(manifest.to_string()).or_insert_with(|| {
+                    let own = serde_json::json!({ blobs::PROJECT: manifest });
+                    all.push(read(&Value::from_json(&own)).unwrap_or_default());
+                    all.len() - 1
+                });
+                earlier.entry(general(path)).or_default().insert(*place);
+            }
             let before = records.peek();
             let was_sent = before.map_or(0, |before| before.generation + 1) < record.generation;
-            if was_sent && let Some(edited) = record.context.to_json()[EDITED].as_array() {
+            if was_sent && let Some(edited) = context[EDITED].as_array() {
                 since.push((before.and_then(|it| it.ended).unwrap_or(WallTime(0)), all.len()));
                 all.push(
                     all[place].clone().with_edited(edited.iter().filter_map(|it| it.as_str())),

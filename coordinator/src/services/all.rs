@@ -22,7 +22,7 @@ use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
 use crate::history::archive::Archive;
 use crate::history::images::Images;
 use crate::history::retry::{Differing, Projects};
-use crate::history::{Ended, History, Mirror, blobs, retry};
+use crate::history::{Ended, History, Mirror, blobs, mended, retry};
 use crate::room;
 
 /// How often, and for how long, the archive of an ended run is waited for.
@@ -284,6 +284,7 @@ impl Runs for AllRuns {
             context[blobs::IDENTITIES] = code.identities;
             submission.context = Value::from_json(&context);
         }
+        mended::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{Return, Task};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
 use dagmar_common::lease::{Start, TrialName};
+use dagmar_common::record::again::project_of_step;
 
 use super::scope;
 use crate::rules::merge::lists_in;
@@ -22,10 +23,11 @@ impl State {
         let frame = run.frames.get(node.frame);
         let no = frame.node(row);
         let task = run.task_of(row)?;
-        let path = match frame.is_root() {
+        let path: Arc<str> = match frame.is_root() {
             true => run.section(node.frame).name(no).into(),
             false => run.graph.graph.path(frame.section, no, &frame.indices).into(),
         };
+        let own = run.context.has_projects.then(|| project_of_step(&run.context.json, &path));
         Some(Start {
             fence,
             name: TrialName {
@@ -45,7 +47,7 @@ impl State {
             task: task_at(run, row, task),
             scope: scope::of(run, row),
             kinds: Arc::clone(&run.graph.kinds),
-            code: run.context.code,
+            code: own.flatten().or(run.context.code),
             before: run.before(row).map(Arc::new),
         })
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
 use dagmar_common::ids::{CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo};
 use dagmar_common::lease::BEFORE;
+use dagmar_common::record::again::OF_STEPS;
 use dagmar_common::record::{Counts, NodeRecord, RunStatus};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
@@ -52,6 +53,8 @@ pub(crate) struct Context {
     pub code: Option<Digest>,
     /// Whether it says how the steps before a single one have ended. Few runs do.
     pub has_before: bool,
+    /// Whether some steps get another project, as when a mended run is reproduced.
+    pub has_projects: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -194,7 +197,8 @@ impl From<Value> for Context {
         let found = json.spelled().split_once(r#""code_snapshot": ""#);
         let code = found.and_then(|(_, rest)| Digest::from_hex(rest.split('"').next()?));
         let has_before = json.spelled().contains(BEFORE);
-        Context { json, code, has_before }
+        let has_projects = json.spelled().contains(OF_STEPS);
+        Context { json, code, has_before, has_projects }
     }
 }
 
