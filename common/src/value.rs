@@ -16,7 +16,14 @@ pub struct Value(Arc<str>);
 impl Value {
     /// Parses JSON text.
     pub fn parse(json: &str) -> Result<Self, serde_json::Error> {
-        serde_json::from_str::<serde_json::Value>(json).map(|_| Value(respell(json).into()))
+        // Long values are lists of numbers or names, mostly. These need no tree to be checked.
+        let is_plain_list = json.starts_with('[')
+            && (serde_json::from_str::<Vec<i64>>(json).is_ok()
+                || serde_json::from_str::<Vec<&str>>(json).is_ok());
+        if !is_plain_list {
+            serde_json::from_str::<serde_json::Value>(json)?;
+        }
+        Ok(Value(respell(json).into()))
     }
 
     pub fn from_json(json: &serde_json::Value) -> Self {
@@ -82,22 +89,28 @@ impl Value {
 /// escaped. Everything else is copied, so that no number is rounded.
 fn respell(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
-    let mut rest = json;
-    while let Some(symbol) = rest.chars().next() {
-        let mut length = symbol.len_utf8();
-        match symbol {
-            '"' => {
-                length = string_length(rest);
-                let text: String = serde_json::from_str(&rest[..length]).unwrap_or_default();
+    let (bytes, mut copied, mut at) = (json.as_bytes(), 0, 0);
+    while let Some(byte) = bytes.get(at) {
+        let start = at;
+        at += 1;
+        match byte {
+            b'"' => {
+                at = start + string_length(&json[start..]);
+                let text: String = serde_json::from_str(&json[start..at]).unwrap_or_default();
+                out.push_str(&json[copied..start]);
                 spell_text(&text, &mut out);
             }
-            ',' | ':' => out.extend([symbol, ' ']),
-            _ if SPACES.contains(&symbol) => {}
-            _ => out.push(symbol),
+            b',' | b':' if bytes.get(at) == Some(&b' ') => {
+                at += 1;
+                continue;
+            }
+            b',' | b':' => out.extend([&json[copied..at], " "]),
+            b' ' | b'\t' | b'\n' | b'\r' => out.push_str(&json[copied..start]),
+            _ => continue,
         }
-        rest = &rest[length..];
+        copied = at;
     }
-    out
+    out + &json[copied..]
 }
 
 /// The length of the JSON string at the start of `json`, quotes included.

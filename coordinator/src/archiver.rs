@@ -8,7 +8,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::RunSummary;
+use dagmar_common::record::{Folder, RunSummary};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
@@ -18,7 +18,7 @@ use crate::handle::{Handle, Stopped};
 use crate::history::archive::{self, Extras};
 use crate::history::{History, Mirror, index};
 use crate::messenger::Messenger;
-use crate::services::{story_of, summary};
+use crate::services::{folded_story, summary};
 
 /// The pause before another try, after a failed write or while clients still read the run.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -116,7 +116,8 @@ impl Work {
             copied.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
         // The output of steps is not in the archive: the last of it may still be on its way.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
-        let manifest = archive::write(&self.history, story_of(state, begun, run)?, extras)?;
+        let story = folded_story(state, begun, run, Some(Folder::default()))?;
+        let manifest = archive::write(&self.history, story, extras)?;
         let summary = RunSummary::of(&manifest.record, pipeline);
         index::append(&self.history, &summary)?;
         if let Some(mirror) = &self.mirror {

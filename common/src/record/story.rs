@@ -189,7 +189,13 @@ impl Folder {
     }
 
     fn close_frame(&mut self, out: &mut Vec<StoryEntry>) {
-        let Some((frame, nodes)) = self.frame.take() else { return };
+        let Some((frame, mut nodes)) = self.frame.take() else { return };
+        if let Some(alike) = &mut self.alike
+            && is_next(alike, &frame, &mut nodes)
+        {
+            alike.count += 1;
+            return alike.labels.push(frame.label);
+        }
         match fold(&frame, &nodes) {
             Some(alike) => self.append(alike, out),
             None => {
@@ -213,6 +219,23 @@ impl Folder {
         }
         out.extend(self.alike.replace(next).map(unfold_single).into_iter().flatten());
     }
+}
+
+/// Whether a frame is the next one of a folded entry. Most frames of a large map are, so nothing is
+/// copied to find out.
+fn is_next(alike: &Alike, frame: &FrameRecord, nodes: &mut [NodeRecord]) -> bool {
+    let key = frame.path.strip_prefix(&*alike.composite).and_then(|rest| rest.strip_prefix('.'));
+    let number = key.filter(|key| !key.starts_with(['0', '+'])).and_then(|key| key.parse().ok());
+    let is_same = |(node, known): (&mut NodeRecord, &NodeRecord)| {
+        let path = std::mem::replace(&mut node.path, known.path.clone());
+        let is_same = node == known && path[frame.path.len() + 1..] == *known.path;
+        node.path = path;
+        is_same && node.exported.is_empty()
+    };
+    number.is_some_and(|number| alike.first.checked_add(alike.count) == Some(number))
+        && (1..ALIKE_ITEMS_MAX as usize).contains(&alike.labels.len())
+        && (alike.status, alike.nodes.len()) == (frame.status, nodes.len())
+        && nodes.iter_mut().zip(&alike.nodes).all(is_same)
 }
 
 /// Turns a folded entry of one frame back into that frame.

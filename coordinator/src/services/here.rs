@@ -11,7 +11,7 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{LogText, Progress, choose};
-use dagmar_common::record::{RunRecord, RunSummary, StoryEntry, pipeline_of, words};
+use dagmar_common::record::{Folder, RunRecord, RunSummary, StoryEntry, pipeline_of, words};
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{RunView, RunningTrials};
@@ -196,23 +196,47 @@ pub(crate) fn stage(
 
 /// One run as told by a copied state.
 pub(crate) fn story_of(state: State, begun: RunningTrials, run: &RunId) -> Result<Story, Problem> {
+    folded_story(state, begun, run, None)
+}
+
+/// The same, perhaps with equal frames folded where they are made: handing each frame to another
+/// thread costs more than folding.
+pub(crate) fn folded_story(
+    state: State,
+    begun: RunningTrials,
+    run: &RunId,
+    folder: Option<Folder>,
+) -> Result<Story, Problem> {
     let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
     let (record, graph) = (view.with(&begun).record(), Bytes::from(encode(view.graph())));
-    let entries = entries(state, begun, run.clone())?;
+    let entries = entries(state, begun, run.clone(), folder)?;
     Ok(Story { record, graph, entries })
 }
 
 /// Reads the entries of one run from a copied state, on a thread that ends with them or with their
 /// reader.
-fn entries(state: State, begun: RunningTrials, run: RunId) -> Result<Entries, Problem> {
+fn entries(
+    state: State,
+    begun: RunningTrials,
+    run: RunId,
+    mut folder: Option<Folder>,
+) -> Result<Entries, Problem> {
     let (sender, receiver) = bounded::<Result<StoryEntry, Problem>>(ENTRIES_MAX);
     let tell = move || {
         let Some(view) = state.find_run(&run) else { return };
+        let send = |all: &mut Vec<_>| all.drain(..).all(|entry| sender.send(Ok(entry)).is_ok());
+        let mut ready = Vec::new();
         for entry in view.with(&begun).node_records() {
-            if sender.send(Ok(entry)).is_err() {
+            match &mut folder {
+                Some(folder) => folder.push(entry, &mut ready),
+                None => ready.push(entry),
+            }
+            if !send(&mut ready) {
                 return;
             }
         }
+        folder.unwrap_or_default().finish(&mut ready);
+        send(&mut ready);
     };
     spawn("story", tell)?;
     Ok(Box::new(receiver.into_iter()))

@@ -53,7 +53,7 @@ pub use blobs::{Blobs, Shared};
 pub use caller::Caller;
 pub use expelled::Expelled;
 pub use here::{Here, Live, Logs};
-pub(crate) use here::{stage, story_of, summary};
+pub(crate) use here::{folded_story, stage, summary};
 pub use leases::{WorkerStreams, worker_streams};
 pub(crate) use missed::missed;
 pub use output::{is_inside, stored};

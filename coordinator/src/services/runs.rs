@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::StoryEntry;
 use dagmar_common::record::again::{Earlier, Taken};
 use dagmar_common::record::follow::{Detail, LogQuestion};
 use dagmar_proto::convert::{Malformed, digests, list_question, request_id, submission, to_status};
@@ -29,7 +30,8 @@ use crate::sweeper::Kept;
 const REQUEST_BYTES_MAX: usize = 512 << 20;
 /// Messages of one stream that wait for a slow reader; beyond that the producer blocks.
 const STREAM_MESSAGES_MAX: usize = 64;
-/// Entries of a story in one message.
+/// Entries of a story in one message. Folded items count, too: a reader that needs only the graph
+/// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
 /// The size of one piece of a graph.
 const GRAPH_PIECE_BYTES: usize = 1 << 20;
@@ -335,7 +337,11 @@ fn tell(story: Story, sender: &mpsc::Sender<Result<v1::GetRunResponse, Status>>)
         }
     }
     let mut entries = Vec::with_capacity(ENTRIES_PER_MESSAGE);
+    let mut labels = 0;
     for entry in story.entries {
+        if let Ok(StoryEntry::Alike(alike)) = &entry {
+            labels += alike.labels.len();
+        }
         match entry {
             Ok(entry) => entries.push((&entry).into()),
             Err(problem) => {
@@ -343,7 +349,8 @@ fn tell(story: Story, sender: &mpsc::Sender<Result<v1::GetRunResponse, Status>>)
                 return;
             }
         }
-        if entries.len() == ENTRIES_PER_MESSAGE {
+        if entries.len() + labels >= ENTRIES_PER_MESSAGE {
+            labels = 0;
             let entries = std::mem::take(&mut entries);
             if !send(Part::Entries(v1::StoryEntries { entries })) {
                 return;
