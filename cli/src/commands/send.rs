@@ -6,7 +6,7 @@ use dagmar_catalog::Store;
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::again::{OF_STEPS, REPLACED};
+use dagmar_common::record::again::forget_other_projects;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
@@ -62,10 +62,8 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         git::for_context(&archive.manifest.code, here.project.root(), ls::now());
     let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
-    if let Some(context) = context.as_object_mut() {
-        // Only the project of today travels.
-        context.retain(|key, _| key != REPLACED && key != OF_STEPS);
-    }
+    // Only the project of today travels.
+    forget_other_projects(&mut context);
     context[EDITED] = edited.into_iter().collect();
     let given = record.parameters_at_start.iter();
     let given = given.flat_map(|(name, value)| large::blobs_of(name, value));

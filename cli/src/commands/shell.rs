@@ -16,6 +16,7 @@ use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::Submission;
+use dagmar_common::record::again::forget_other_projects;
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::blobs;
 use dagmar_coordinator::services::Story;
@@ -64,6 +65,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     if let Some(cluster) = &session.cluster {
         brought::bring_for(&here.project, cluster, &context, &parameters)?;
     }
+    forget_other_projects(&mut context);
     context[run::CODE] = match arguments.in_place {
         true => Json::Null,
         false => code(&here, (&run, &path), &graph, &context)?.to_string().into(),

@@ -10,6 +10,13 @@ pub const REPLACED: &str = "replaced_projects";
 /// The key for steps that get another project than their run: manifests by dot path.
 pub const OF_STEPS: &str = "projects_of_steps";
 
+/// Leaves a context with one project for all steps.
+pub fn forget_other_projects(context: &mut serde_json::Value) {
+    if let Some(context) = context.as_object_mut() {
+        context.retain(|key, _| key != REPLACED && key != OF_STEPS);
+    }
+}
+
 /// Finds the project of a step in the text of a context, which is too long to parse for each trial.
 pub fn project_of_step(context: &Value, path: &str) -> Option<Digest> {
     let (_, steps) = context.spelled().split_once(&format!("\"{OF_STEPS}\": {{"))?;

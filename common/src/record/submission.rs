@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::again::{OF_STEPS, REPLACED};
+use super::again::forget_other_projects;
 use super::{FIRST_SUBMITTED, RunRecord};
 use crate::ids::{RequestId, RunId};
 use crate::value::Value;
@@ -29,9 +29,7 @@ impl Submission {
     /// Submits an earlier run once more, under its name.
     pub fn again(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context.to_json();
-        if let Some(context) = context.as_object_mut() {
-            context.retain(|key, _| key != REPLACED && key != OF_STEPS);
-        }
+        forget_other_projects(&mut context);
         if record.generation == 0 {
             context[FIRST_SUBMITTED] = record.submitted.0.into();
         }
