@@ -110,14 +110,15 @@ steps:
     assert_eq!(room.dagmar(&["export", "r", "-o", &bare, "--no-files"]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     other.write("ok", "");
-    for command in [&["retry", "r"] as &[&str], &["run", "--use-cached", "r"]] {
-        let refused = other.dagmar(command);
-        assert_eq!(refused.code, Some(1), "{refused:?}");
-        for told in
-            ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
-        {
-            assert!(refused.err.contains(told), "{told}: {refused:?}");
-        }
+    let refused = other.dagmar(&["retry", "r"]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    for told in ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
+    {
+        assert!(refused.err.contains(told), "{told}: {refused:?}");
+    }
+    let plan = other.dagmar(&["plan", "--use-cached", "r"]);
+    for name in ["words", "out.txt"] {
+        assert!(plan.out.contains(&format!("its result {name} is not in the catalog")), "{plan:?}");
     }
     assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", "copied"]).code, Some(1));
     assert_eq!(room.dagmar(&["export", "copied", "-o", &bare, "--no-files"]).code, Some(0));
