@@ -54,7 +54,7 @@ fn a_step_runs_again_only_after_a_change() {
 
 #[test]
 fn a_plan_follows_results_down_the_graph() {
-    let steps = STEPS.replace("count: {", "count: {cache: true, ");
+    let steps = STEPS.replace("count: {", "count: {cache: true, ").replace("echo ran", "echo x");
     let room = Room::with(&steps);
     for (name, text) in [("r1", "a\n"), ("r2", "b\nc\n")] {
         room.write("raw.txt", text);
