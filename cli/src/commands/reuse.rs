@@ -102,7 +102,8 @@ pub fn plan(
         files.into_iter().chain(images.differing(path, task)).collect()
     };
     let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
-    let differing = Differing { read: &read, reads_list, lost };
+    let differing =
+        Differing { read: &read, reads_list, lost, sizes: &|blobs| Ok(store.sizes(blobs)) };
     let plan = plan_changed(archive, submission, &differing, is_new)?;
     check_files(&record.run_id, &plan, &store)?;
     Ok(plan)
@@ -117,7 +118,7 @@ pub fn plan_to_begin(
 ) -> Result<Plan, Problem> {
     let plan = plan(session, archive, submission, is_new)?;
     let files = restored(session, submission, &plan)?;
-    edited::check_restored(&session.project, &archive.manifest.record.run_id, &files)?;
+    edited::check_restored(&session.project, archive, &files)?;
     Ok(plan)
 }
 

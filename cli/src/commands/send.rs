@@ -6,6 +6,7 @@ use dagmar_catalog::Store;
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::again::forget_other_projects;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
@@ -34,7 +35,11 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         // The process of a run ends only after its last client.
         let found = find(here, &arguments.run)?;
         if !found.is_interrupted {
-            pause::cancel(session, &*found.runs, &found.run)?;
+            pause::cancel(session, &*found.runs, &found.run, &|| {
+                let draft = pause::draft(&here.project, &*found.runs, &found.run)?;
+                check_name(cluster, &draft, &arguments.context)?;
+                retry::planned(here, &draft, |_| Ok(Wanted::Failed)).map(drop)
+            })?;
         }
     }
     finish::clean_up(&here.project)?;
@@ -57,6 +62,8 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         git::for_context(&archive.manifest.code, here.project.root(), ls::now());
     let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
+    // Only the project of today travels.
+    forget_other_projects(&mut context);
     context[EDITED] = edited.into_iter().collect();
     let given = record.parameters_at_start.iter();
     let given = given.flat_map(|(name, value)| large::blobs_of(name, value));

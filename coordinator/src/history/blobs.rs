@@ -9,6 +9,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{NodeRecord, StoryEntry};
 use dagmar_common::value::Value;
 
+use super::mended;
 use crate::services::{Entries, Story};
 
 /// The key under which the context of a run names the manifest of its project.
@@ -30,10 +31,18 @@ pub fn each(
     each_in(&record.parameters_at_start, visit);
     each_in(&record.parameters_at_end, visit);
     let context = record.context.to_json();
-    for manifest in manifest_of(&context).into_iter().chain(exported(&context)) {
+    for manifest in mended::projects(&context).into_iter().chain(exported(&context)) {
         each_of_project(manifest, read, visit)?;
     }
     each_of_steps(story.entries, visit)
+}
+
+/// Refuses to look for files without a run while there is damage in the list of runs.
+pub fn check_readable(damage: &[String]) -> Result<(), Problem> {
+    let Some(damage) = damage.first() else { return Ok(()) };
+    Err(Problem::new(Code::Damaged, "nothing is removed: a run cannot be read")
+        .because(damage.clone())
+        .because("its files would look as if no run named them"))
 }
 
 /// The manifest of the project whose files each step of a run gets a copy of.

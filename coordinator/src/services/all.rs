@@ -22,7 +22,7 @@ use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
 use crate::history::archive::Archive;
 use crate::history::images::Images;
 use crate::history::retry::{Differing, Projects};
-use crate::history::{Ended, History, Mirror, blobs, retry};
+use crate::history::{Ended, History, Mirror, blobs, mended, retry};
 use crate::room;
 
 /// How often, and for how long, the archive of an ended run is waited for.
@@ -110,7 +110,12 @@ impl Runs for AllRuns {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
-        let Some(archive) = Archive::newest(self.history()?, run)? else {
+        let archive = match earlier.goes_on && earlier.only_plan {
+            // A paused run is ended only for a plan that is accepted.
+            true => Some(Archive::draft(self.history()?, self.story(run)?, Sources::default())?),
+            false => Archive::newest(self.history()?, run)?,
+        };
+        let Some(archive) = archive else {
             self.live.progress(run, 0)?;
             return self.live.submit_after(submission, earlier);
         };
@@ -137,8 +142,10 @@ impl Runs for AllRuns {
             files.into_iter().chain(images.differing(path, task)).collect()
         };
         let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
+        let sizes =
+            &|all: &[Digest]| self.blobs.as_ref().map_or(Ok(Vec::new()), |it| it.sizes(all));
         // Steps have changed nothing but copies.
-        let differing = Differing { read: &read, reads_list, lost: Vec::new() };
+        let differing = Differing { read: &read, reads_list, lost: Vec::new(), sizes };
         let plan = retry::plan_changed(&archive, &submission, &differing, !earlier.goes_on)?;
         let mut planned = Planned { run: run.clone(), kept: plan.kept(), steps: plan.told() };
         if !earlier.only_plan {
@@ -277,6 +284,7 @@ impl Runs for AllRuns {
             context[blobs::IDENTITIES] = code.identities;
             submission.context = Value::from_json(&context);
         }
+        mended::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.
