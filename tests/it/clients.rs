@@ -81,7 +81,7 @@ fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
 }
 
 #[test]
-fn the_example_in_go_builds_a_graph_and_follows_its_run() {
+fn the_example_in_go_builds_a_graph_and_submits_it() {
     if Command::new("go").arg("version").output().is_err() {
         skip("the example in Go: there is no go");
         return;
@@ -92,10 +92,15 @@ fn the_example_in_go_builds_a_graph_and_follows_its_run() {
     command.args(["run".as_ref(), client.as_os_str()]).current_dir(cluster.room.path(""));
     command.env("DAGMAR_ADDR", &cluster.address);
     command.env("DAGMAR_TOKEN_FILE", cluster.room.path("c/token"));
-    let output = said(&command.output().expect("go runs"));
-    let mut lines: Vec<&str> = output.lines().collect();
-    lines.sort_unstable();
-    assert_eq!(lines, ["loaded oslo", "loaded rome", "reported"]);
+    let answer = said(&command.output().expect("go runs"));
+    let answer: serde_json::Value = serde_json::from_str(&answer).expect("the answer is JSON");
+    let run = answer["runId"].as_str().expect("the run has a name");
+    assert_eq!(cluster.dagmar(&["watch", run]).code, Some(0));
+    let logs = |step| cluster.dagmar(&["logs", &format!("{run}/{step}")]).out;
+    assert_eq!(
+        ["oslo", "rome", "report"].map(logs).concat(),
+        "loaded oslo\nloaded rome\nreported\n"
+    );
 }
 
 #[test]
