@@ -14,6 +14,7 @@ steps:
   make: {command_type: python, command: m.make, returns: [{name: model, kind: object}, size]}
   use: {command_type: python, command: m.use, needs: [make]}
   shell: {command: 'echo ${model%/*}', needs: [use]}
+  script: {command: 'python3 script.py', needs: [make]}
 ",
     );
     let code = "import dagmar\nclass Model:\n    def __init__(self, n): self.n = n\n\
@@ -21,9 +22,13 @@ steps:
                 def use(model, size: int):\n    \
                 print(type(model).__name__, model.n, dagmar.get_parameter('model').n + size)\n";
     room.write("m.py", code);
+    let script = "import dagmar\ntry: dagmar.get_object('model')\n\
+                  except dagmar.NotFound as error: print(str(error).split(':')[0])\n";
+    room.write("script.py", script);
     let run = room.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     check(&room.dagmar(&["logs", "r/use"]), "Model 3 4");
+    check(&room.dagmar(&["logs", "r/script"]), "the object 'model' is not here");
     check(&room.dagmar(&["logs", "r/shell"]), "object of type m.Model in model");
 }
 

@@ -91,7 +91,14 @@ def put_object(data: Any, name: str) -> None:
 
 def get_object(name: str) -> Any:
     """Returns an object that this step or an earlier one has handed on."""
-    return get_parameter(name)
+    value = get_parameter(name)
+    given = _parameters.GIVEN
+    if given.has(name) and value is given.get(name) and _objects.is_named(value):
+        raise NotFound(
+            f"the object {name!r} is not here: only functions and notebooks get the objects of"
+            " earlier steps; call this code with `command_type: python`, or hand on a file"
+        )
+    return value
 
 
 def start_interactive_session(

@@ -84,5 +84,10 @@ def loaded(value):
         return pickle.load(file)
 
 
+def is_named(value):
+    """Whether a parameter stands for an object, or for lists with objects."""
+    return any(map(is_named, value)) if isinstance(value, list) else _is_object(value)
+
+
 def _is_object(value):
     return isinstance(value, str) and value.startswith(_MARK)
