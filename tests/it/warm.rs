@@ -113,6 +113,55 @@ fn a_forked_function_runs_as_if_it_was_started() {
     room.until_nothing_runs();
 }
 
+/// A module that changes its own text, but not the length of the text.
+const CHANGING: &str = r#"
+def change():
+    assert type(__loader__).__module__ == "dagmar._compiled", __loader__
+    assert change.__code__.co_filename == __file__
+    text = open(__file__).read()
+    with open(__file__, "w") as file:
+        file.write(text.replace("before", "behind"))
+
+
+def tell():
+    print("before", is_fork())
+"#;
+
+#[test]
+fn forks_use_compiled_code_until_its_text_changes() {
+    if !has_python() {
+        return;
+    }
+    let room = room(
+        "
+  change: {needs: [first], command_type: python, command: steps.change}
+  clean: {needs: [change], command: 'rm -rf __pycache__'}
+  tell: {needs: [clean], command_type: python, command: steps.tell}
+",
+    );
+    room.write("steps.py", &format!("{FUNCTIONS}{CHANGING}"));
+    let run = room.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "behind True\n");
+}
+
+#[test]
+fn a_program_that_is_imported_ahead_starts_no_run() {
+    if !has_python() {
+        return;
+    }
+    let room = room(
+        "  tell: {needs: [first], command_type: python, command: steps.tell}\nwarm: [steps]\n",
+    );
+    let program = "import dagmar\nIMPORTER = os.getpid()\n\
+                   def tell(): print(IMPORTER == os.getppid())\n\
+                   dagmar.Stub('s').as_pipeline().run(unknown=1)\n";
+    room.write("steps.py", &format!("{FUNCTIONS}{program}"));
+    let run = room.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "True\n");
+}
+
 /// The forks of a dead parent go on, and later steps get another parent.
 #[test]
 fn the_death_of_the_parent_ends_no_step() {

@@ -1,9 +1,13 @@
 """Modules that later steps of an interpreter find imported: those that the first one had loaded."""
 
+import marshal
 import os
 import sys
 
 _INSTALLED = ("site-packages", "dist-packages")
+
+#: The most text of the project that is compiled ahead; meanwhile steps start cold.
+_SOURCES_BYTES_MAX = 256 << 10
 
 
 def folders():
@@ -22,22 +26,44 @@ def is_installed(file):
 
 
 def note(file):
-    """Writes the names of all modules from these folders and of Dagmar's to a file, unless it is
-    there."""
-    if not file or os.path.exists(file):
+    """Writes the names of all modules from these folders and of Dagmar's, and the texts of the
+    others, to a file, unless it is there."""
+    if not file or os.access(file, os.F_OK):
         return
     inside = tuple(folder + os.sep for folder in [*folders(), os.path.dirname(__file__)])
+    # An import of `package.__main__` would run a program.
     modules = list(sys.modules.items())
-    names = [name for name, module in modules if file_of(module).startswith(inside)]
+    paths = {name: file_of(module) for name, module in modules if not name.endswith("__main__")}
+    names = [name for name, path in paths.items() if path.startswith(inside)]
+    texts = sources({name: path for name, path in paths.items() if not path.startswith(inside)})
     new = f"{file}-{os.getpid()}"
     try:
-        with open(new, "w", encoding="utf-8") as text:
-            # An import of `package.__main__` would run a program.
-            text.write("\n".join(name for name in names if not name.endswith("__main__")))
+        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as noted:
+            marshal.dump((names, texts), noted)
         os.replace(new, file)
-    except OSError:
+    except (OSError, ValueError):
         # Without this file, later steps start cold, too.
         pass
+
+
+def read(file):
+    """The names and the texts that `note` has written."""
+    with open(file, "rb") as noted:
+        return marshal.loads(noted.read())
+
+
+def sources(paths):
+    """The texts of the modules at these paths by name, as far as there is room."""
+    found, room = {}, _SOURCES_BYTES_MAX
+    for name, path in paths.items():
+        try:
+            if path.endswith(".py") and os.path.getsize(path) <= room:
+                with open(path, "rb") as file:
+                    found[name] = file.read()
+                room -= len(found[name])
+        except OSError:
+            pass
+    return found
 
 
 def file_of(module):

@@ -1,13 +1,11 @@
 """A forked step: what it does before the code of its user, and how it ends."""
 
+import _signal
 import atexit
 import gc
-import itertools
 import os
 import posix
-import signal
 import sys
-import threading
 import time
 
 # The class of all files, also of those written in C, and without the cost of an abstract class.
@@ -42,8 +40,12 @@ def _piece(socket):
 
 def entries(texts):
     """Environment variables by name."""
-    parts = (text.partition(b"=") for text in texts)
-    return {name: value for name, equals, value in parts if name and equals}
+    found = {}
+    for text in texts:
+        name, equals, value = text.partition(b"=")
+        if name and equals:
+            found[name] = value
+    return found
 
 
 class Changes:
@@ -117,7 +119,23 @@ def main(files, importance, changes, ahead, watch):
         os._exit(1)
     last = next(reversed(sys.modules))
     _, *sys.argv = map(os.fsdecode, words)
-    _finish(_run(_PROGRAMS[os.path.basename(sys.argv[0])]), last)
+    _finish(_run(_PROGRAMS[sys.argv[0].rpartition("/")[2]]), last)
+
+
+def rehearse(changes):
+    """Runs the parts of `main` that leave no trace."""
+    reading, writing = os.pipe()
+    text = b"DAGMAR_REHEARSAL=1\0"
+    os.write(writing, len(text).to_bytes(4, sys.byteorder) + text)
+    environment = entries(receive(reading))
+    os.close(reading)
+    os.close(writing)
+    changes.show(b"")
+    changes.apply(environment, changes.directory)
+    _parameters.note(environment)
+    del os.environ["DAGMAR_REHEARSAL"]
+    _renew(())
+    _clean_up(next(reversed(sys.modules)))
 
 
 def _begin(files, changes):
@@ -168,33 +186,43 @@ def _run(program):
         return 1
     except BaseException as error:
         sys.excepthook(type(error), error, error.__traceback__)
-        return -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
+        return -_signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     return 0
 
 
 def _finish(code, last):
     """Ends as Python does, except that it spares what the parent has made: that would take long."""
     # Without other threads there is nothing to wait for.
-    if threading.active_count() > 1:
-        threading._shutdown()
+    if has_threads():
+        sys.modules["threading"]._shutdown()
     try:
         atexit._run_exitfuncs()
     except BaseException:
         # Before Python 3.10 the last error is raised as well as printed.
         pass
+    _clean_up(last)
+    if code < 0:
+        _signal.signal(-code, _signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    os._exit(code)
+
+
+def _clean_up(last):
+    """Destroys the modules behind the `last` one of the parent, and flushes all files."""
     files = [one for one in gc.get_objects() if issubclass(type(one), _IOBase)]
     _flush(files)
     # Without their modules, objects of the user are destroyed, and may still write.
-    for name in list(itertools.takewhile(lambda name: name != last, reversed(sys.modules))):
+    for name in list(iter(reversed(sys.modules).__next__, last)):
         del sys.modules[name]
     gc.collect()
     # Only now files are closed, and none of them before another one that writes to it.
     files.clear()
     _flush([sys.__stdout__, sys.__stderr__, sys.stdout, sys.stderr])
-    if code < 0:
-        signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
-    os._exit(code)
+
+
+def has_threads():
+    """Whether other threads run. Once `threading` is imported, each fork pays 140 pages for it."""
+    return "threading" in sys.modules and sys.modules["threading"].active_count() > 1
 
 
 def _flush(files):

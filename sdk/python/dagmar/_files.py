@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 
 from dagmar import _objects, _records
 
@@ -90,8 +89,11 @@ def _link(file, link):
 def _copy(source, place):
     if os.path.exists(place) and os.path.samefile(source, place):
         return
+    # Not at the top: `shutil` loads six native libraries, for which every fork would pay.
+    from shutil import copy2
+
     os.makedirs(os.path.dirname(place) or ".", exist_ok=True)
     # A step that runs beside this one never reads half of a file.
     new = f"{place}.{os.getpid()}.new"
-    shutil.copy2(source, new)
+    copy2(source, new)
     os.replace(new, place)

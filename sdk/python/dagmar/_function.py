@@ -3,20 +3,18 @@
 import importlib
 import json
 import os
-import re
 import sys
 import typing
 
 from dagmar import _ahead, _casts, _hints, _metrics, _objects, _parameters, _places, _records
+from dagmar._parameters import ENVIRONMENT
 
 _HERE = os.path.dirname(os.path.abspath(__file__))
+_LIBRARY = os.path.dirname(_HERE)
 _REDUCE = os.path.join(_HERE, "_reduce.py")
 
 #: Types of values that nothing has to be waited for.
 _PLAIN = (type(None), bool, int, float, str, list, dict, tuple)
-
-#: Compiled here and not when it is needed: a fork would have to load the compiler's pages.
-_LAMBDA = re.compile(r"lambda\b")
 
 #: The flag in the code of a function that takes keywords of any name.
 _TAKES_REST = 0x08
@@ -98,8 +96,9 @@ def _begin():
 
 
 def _run(work):
-    ahead = os.environ.pop("DAGMAR_AHEAD", None)
-    if os.environ.get("MLFLOW_DAGMAR_AUTOLOG") == "mlflow":
+    ahead = ENVIRONMENT.pop(b"DAGMAR_AHEAD", None)
+    os.unsetenv(b"DAGMAR_AHEAD")
+    if ENVIRONMENT.get(b"MLFLOW_DAGMAR_AUTOLOG") == b"mlflow":
         import mlflow
 
         mlflow.autolog(log_models=False)
@@ -107,7 +106,7 @@ def _run(work):
         try:
             work()
         finally:
-            _ahead.note(ahead)
+            _ahead.note(ahead and os.fsdecode(ahead))
             # Also after `sys.exit(0)`: the worker reads outputs only if the step succeeded.
             _metrics.track_variables()
             texts = _parameters.changed()
@@ -129,14 +128,13 @@ def _run(work):
 def _use_project():
     """Makes modules beside the pipeline importable, before all others, as `python file.py` does."""
     # Python has made all paths absolute.
-    ours = os.path.dirname(_HERE)
-    others = [path for path in sys.path if path not in ("", ours)]
-    beside = os.environ.get(_places.VARIABLE)
-    beside = [os.path.abspath(beside)] if beside else []
+    others = [path for path in sys.path if path not in ("", _LIBRARY)]
+    beside = ENVIRONMENT.get(_places.VARIABLE.encode())
+    beside = [os.path.abspath(os.fsdecode(beside))] if beside else []
     # Ours comes last, so that none of its names hides one of the user's.
-    sys.path[:] = [os.getcwd(), *beside, *others, ours]
+    sys.path[:] = [os.getcwd(), *beside, *others, _LIBRARY]
     # A shell does the same for its commands.
-    if os.environ.get("PWD") != sys.path[0]:
+    if ENVIRONMENT.get(b"PWD") != os.getcwdb():
         os.environ["PWD"] = sys.path[0]
 
 
@@ -170,7 +168,7 @@ def find(target):
     names = path.split(".")
     while True:
         try:
-            found = _import(module)
+            found = load(module)
             break
         except ModuleNotFoundError as error:
             # Only the part that was asked for: a module may lack one that it imports itself.
@@ -192,7 +190,7 @@ def find(target):
     return found
 
 
-def _import(name):
+def load(name):
     """Imports a module, up to where it runs a pipeline."""
     IMPORTING.append(name)
     try:
@@ -204,7 +202,7 @@ def _import(name):
 
 
 def is_lambda(text):
-    return _LAMBDA.match(text) is not None
+    return text.startswith("lambda") and not (text[6:7].isalnum() or text[6:7] == "_")
 
 
 def _no_module(name, target):

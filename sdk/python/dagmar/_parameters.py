@@ -60,7 +60,7 @@ GIVEN = Parameters()
 
 def variables(prefixes=PREFIXES):
     """The environment variables with these prefixes; usually those that hold parameters."""
-    wanted = tuple(map(os.fsencode, prefixes))
+    wanted = tuple(map(str.encode, prefixes))
     # As bytes, since most variables are of no interest, and decoding all of them takes longer.
     names = [os.fsdecode(name) for name in ENVIRONMENT if name.startswith(wanted)]
     return {name: os.environ[name] for name in names}

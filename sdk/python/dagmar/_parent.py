@@ -8,15 +8,14 @@ fork that has ended.
 The parent never sees parameters or secrets: each fork gets them over a socket of its own.
 """
 
+# Each native library makes forks dearer, and `socket` would load three more.
+import _socket as socket
 import contextlib
 import gc
-import importlib
 import os
-import socket
 import sys
-import threading
 
-from dagmar import _ahead, _anew, _child, _seeds, _thrift
+from dagmar import _ahead, _anew, _child, _function, _seeds, _thrift
 
 #: The socket's number.
 _CONTROL = 3
@@ -45,7 +44,8 @@ def main(first, directory):
         if not sys.argv[2]:
             # Without a project, the directory is the copy for one step, and does not last.
             os.chdir(os.path.dirname(os.path.dirname(__file__)))
-        modules, printed = _import_ahead(*sys.argv[1:])
+        names, sources = _ahead.read(sys.argv[1])
+        modules, printed = _import_ahead(names, *sys.argv[1:])
         obstacle = f"an import prints {printed!r}" if printed else _obstacle()
         # Where memory is short, this process goes first: its forks do not need it.
         importance = _child.become(_LEAST_IMPORTANT)
@@ -56,15 +56,14 @@ def main(first, directory):
         os._exit(0)
     ahead = {name.partition(".")[0] for name in modules - first}
     watch = _anew.Watch({name.partition(".")[0] for name in set(sys.modules) - first})
-    _serve(control, changes, lambda files: _child.main(files, importance, changes, ahead, watch))
+    begin = lambda files: _child.main(files, importance, changes, ahead, watch)
+    _serve(control, lambda: _thrift.prepare(changes, sources), begin)
 
 
-def _import_ahead(file, project, *named):
-    """Imports the modules that `file` names, and those that the user has named, which can be parts
+def _import_ahead(names, file, project, *named):
+    """Imports the modules with these names, and those that the user has named, which can be parts
     of the project. Returns the names of the first ones with all that they need, and the first line
     that was printed: every step would have to print it."""
-    with open(file, encoding="utf-8") as text:
-        names = text.read().splitlines()
     # Python of conda has no `memfd_create`.
     printed = os.open(f"{file}-{os.getpid()}", os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     os.unlink(f"{file}-{os.getpid()}")
@@ -94,7 +93,7 @@ def _import_ahead(file, project, *named):
 
 def _import(name):
     try:
-        importlib.import_module(name)
+        _function.load(name)
     except BaseException:
         # A step that needs the module tells what is wrong with it.
         pass
@@ -104,7 +103,7 @@ def _obstacle():
     """What a fork of this process would lack or share with others; empty if there is nothing."""
     if os.getpgrp() != os.getpid():
         return "another program runs around Python"
-    if threading.active_count() > 1:
+    if _child.has_threads():
         return "a thread of Python runs after the imports"
     try:
         os.waitpid(-1, os.WNOHANG)
@@ -131,13 +130,12 @@ def _obstacle():
     return ""
 
 
-def _serve(control, changes, begin):
+def _serve(control, prepare, begin):
     """Answers requests. In each fork it calls `begin`, which never returns: what this process has
     on its stack would be written to, and so copied, if it was given up."""
     places = _places()
-    state, forks, renewals = _state(places), 0, _thrift.prepare(changes)
+    state, forks, renewals = _state(places), 0, prepare()
     control.settimeout(_IDLE_SECONDS)
-    gc.collect()
     while True:
         try:
             request, rights, _, _ = control.recvmsg(4, _SPACE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, overload
 
@@ -60,7 +61,7 @@ class Pipeline(_places.Placed):
         fail_fast: bool = False,
         add_terminal_nodes: bool = True,
     ) -> None:
-        super().__init__()
+        self._place = _places.here()
         self.steps = [as_step(step) for step in steps]
         self.start_at = start_at
         self.name = name
@@ -120,12 +121,14 @@ class Pipeline(_places.Placed):
 
     def run(self, **options: Unpack[RunOptions]) -> Run:
         """Runs the pipeline, shows its progress, and returns the run when it has succeeded."""
+        _check_is_wanted()
         from dagmar import _runs
 
         return _runs.start(self, options)
 
     def submit(self, **options: Unpack[RunOptions]) -> Run:
         """Starts a run that goes on without this program, and returns it."""
+        _check_is_wanted()
         from dagmar import _runs
 
         return _runs.submit(self, options)
@@ -146,6 +149,7 @@ class Pipeline(_places.Placed):
         `with_source=True` gives pairs of a step and its event. The step is a path, such as
         `each[0].answer`.
         """
+        _check_is_wanted()
         from dagmar import _runs
 
         return _runs.stream(self, options, with_source)
@@ -171,6 +175,14 @@ class Pipeline(_places.Placed):
     ) -> AsyncIterator[dict[str, Any]]:
         """The same as `stream`, with the arguments of runnable."""
         return self.stream(**_known(configuration_file, run_id, tag, parameters_file))
+
+
+def _check_is_wanted() -> None:
+    """Ends the import of a module by a step: it has defined what the step needs. Comes before
+    the import of `_runs`, whose libraries would make every fork dearer."""
+    functions = sys.modules.get("dagmar._function")
+    if functions is not None and functions.IMPORTING:
+        raise functions.Defined(sys.modules[functions.IMPORTING[-1]])
 
 
 def _known(configuration_file: str, run_id: str, tag: str, parameters_file: str) -> RunOptions:

@@ -23,9 +23,9 @@ _HERE = os.path.dirname(os.path.abspath(__file__)) + os.sep
 
 
 def here() -> tuple[str, int]:
-    """The file and the line of the user's program that is executed."""
-    frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_HERE):
+    """The file and the line of the user's program that has called a constructor."""
+    frame = sys._getframe(2)
+    while frame.f_code.co_filename.startswith(_HERE) and frame.f_back is not None:
         frame = frame.f_back
     return frame.f_code.co_filename, frame.f_lineno
 
@@ -33,8 +33,7 @@ def here() -> tuple[str, int]:
 class Placed:
     """Something that a line of the user's program defines."""
 
-    def __init__(self) -> None:
-        self._place = here()
+    _place: tuple[str, int]
 
     @property
     def line(self) -> str:

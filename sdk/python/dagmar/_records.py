@@ -21,8 +21,8 @@ def record(way, name, value):
 
 def append(records):
     """Writes lines at once, so that those of several processes never mix."""
-    path = os.environ.get("DAGMAR_OUTPUT")
-    if not records or not path:
+    path = records and os.environ.get("DAGMAR_OUTPUT")
+    if not path:
         return
     text = "".join(records).encode("utf-8", "surrogatepass")
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)

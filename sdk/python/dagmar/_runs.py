@@ -278,7 +278,6 @@ def _sent(pipeline: Pipeline, options: RunOptions) -> str:
 
 def _words(options: RunOptions) -> list[str]:
     """The command line of a run."""
-    _check_is_wanted()
     check_options("a run", options, RunOptions)
     words = ["run", "-", "--stdin-parameters", "--output", "json"]
     named = {
@@ -294,10 +293,3 @@ def _words(options: RunOptions) -> list[str]:
         words += [option, str(value)] if value else []
     words += ["--isolated"] if options.get("isolated") else []
     return words
-
-
-def _check_is_wanted() -> None:
-    """Ends the import of a module by a step: it has defined what the step needs."""
-    functions = sys.modules.get("dagmar._function")
-    if functions is not None and functions.IMPORTING:
-        raise functions.Defined(sys.modules[functions.IMPORTING[-1]])

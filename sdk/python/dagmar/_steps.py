@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Callable, TypedDict, Union
@@ -135,6 +134,25 @@ def pickled(name: str) -> Mapping[str, str]:
     return {"name": name, "kind": "object"}
 
 
+class _Link:
+    """The attribute `needs` or `next`, which keeps `named_by` of the steps in it right."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = f"_{name}"
+
+    def __get__(self, step: Step | None, owner: type | None = None) -> Any:
+        return getattr(step, self._name, None)
+
+    def __set__(self, step: Step, value: None | Target | Sequence[Target]) -> None:
+        for other in each(self.__get__(step)):
+            if step in getattr(other, "named_by", []):
+                other.named_by.remove(step)
+        for other in each(value):
+            if isinstance(other, Step):
+                other.named_by.append(step)
+        setattr(step, self._name, value)
+
+
 class Step(_places.Placed):
     """One step of a pipeline. `a >> b` runs `b` after `a`."""
 
@@ -145,14 +163,15 @@ class Step(_places.Placed):
     #: Whether other options are allowed.
     is_free = False
 
-    next: Target | None = None
-    needs: None | Target | Sequence[Target] = None
+    next = _Link()
+    needs = _Link()
     on_failure: None | Target | Pipeline = None
     terminate_with_success: bool = False
     terminate_with_failure: bool = False
 
     def __init__(self, name: str, **options: Any) -> None:
-        super().__init__()
+        # Each step that imports the program runs these lines for all steps: keep them cheap.
+        self._place = _places.here()
         self.name = name
         #: The steps before this one, as `>>` says.
         self.after: list[Step] = []
@@ -160,7 +179,7 @@ class Step(_places.Placed):
         self.named_by: list[Step] = []
         #: The keys of a pipeline file, but not those that link steps.
         self.keys: dict[str, Any] = {}
-        if not self.is_free:
+        if options and not self.is_free:
             check_options(type(self).__name__, options, self.options)
         for option, value in options.items():
             if option in _LINKS:
@@ -170,8 +189,9 @@ class Step(_places.Placed):
 
     def __rshift__(self, other: Any) -> Any:
         """`self >> other`: a step, a decorated function, or a list of steps after this one."""
-        for step in each(other):
-            as_step(step).depends_on(self)
+        for step in map(as_step, each(other)):
+            step.after.append(self)
+            self.named_by.append(step)
         return other
 
     def __lshift__(self, other: Any) -> Any:
@@ -194,17 +214,6 @@ class Step(_places.Placed):
             self.after.append(other)
             other.named_by.append(self)
         return self
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Keeps `named_by` of the steps in `needs` and `next` right."""
-        if name in ("needs", "next"):
-            for other in each(getattr(self, name)):
-                if self in getattr(other, "named_by", []):
-                    other.named_by.remove(self)
-            for other in each(value):
-                if isinstance(other, Step):
-                    other.named_by.append(self)
-        super().__setattr__(name, value)
 
     def as_pipeline(self) -> Pipeline:
         """A pipeline of this step, and of those that are connected with it."""
@@ -238,6 +247,8 @@ def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
     known = _annotations(options)
     for option in given:
         if option not in known:
+            import difflib
+
             near = difflib.get_close_matches(option, known, 1)
             meant = f"; did you mean `{near[0]}`?" if near else ""
             raise PipelineError(f"{owner} has no option `{option}`{meant}")
@@ -270,11 +281,8 @@ class PythonTask(Step):
             path = function if isinstance(function, str) else getattr(function, "__qualname__", "")
             name = path.replace(":", ".").rpartition(".")[2]
         super().__init__(name, **options)
-        self.keys = {
-            "command_type": "python",
-            "command": _places.of_function(function),
-            **self.keys,
-        }
+        command = _places.of_function(function)
+        self.keys = {"command_type": "python", "command": command, **self.keys}
         #: Steps that import a decorated function find this one.
         self.dagmar_function = function
 

@@ -5,11 +5,13 @@ page, which takes some 4 µs. So a fork that does little costs as much as the pa
 to: Python writes to each object that it uses, and to what it notes of code that runs.
 """
 
+import gc
 import os
 import sys
 from importlib.machinery import PathFinder
 
-from dagmar import _ahead, _function, _seeds
+import dagmar
+from dagmar import _ahead, _child, _compiled, _function, _seeds
 
 try:
     import ctypes
@@ -25,11 +27,15 @@ def nothing():
     """The function of the rehearsal."""
 
 
-def prepare(changes):
+def prepare(changes, sources):
     """Prepares this process, and returns the functions to call before each fork."""
+    # The rehearsal imports this module as forks import those of the project.
+    _compiled.offer({**sources, **_ahead.sources({__name__: __file__})})
     _renew_finders()
+    _resolve_names()
     _rehearse(changes)
     renewals = [_reseeding(), *_seeds.renewals()]
+    gc.collect()
     _make_room()
     return renewals
 
@@ -45,18 +51,26 @@ def _renew_finders():
     sys.path_importer_cache[os.getcwd()].invalidate_caches()
 
 
+def _resolve_names():
+    """Looks up the names of Dagmar that are loaded at their first use, if they are loaded."""
+    for module, names in dagmar._LATER.items():
+        for name in names if f"dagmar.{module}" in sys.modules else ():
+            getattr(dagmar, name)
+
+
 def _rehearse(changes):
     """Runs a function that does nothing, as a fork will run one."""
     arguments, path = sys.argv, sys.path[:]
+    gc.freeze()
     # This one would import MLflow, and have it watch this process.
     watched = os.environ.pop("MLFLOW_DAGMAR_AUTOLOG", None)
     for _ in range(_REHEARSALS):
         sys.modules.pop(__name__)
         sys.argv = ["", f"{__name__}:nothing", ""]
-        changes.apply({b"DAGMAR_REHEARSAL": b"1"}, changes.directory)
-        del os.environ["DAGMAR_REHEARSAL"]
+        _child.rehearse(changes)
         _function.main()
         sys.argv, sys.path[:] = arguments, path
+    gc.unfreeze()
     if watched is not None:
         os.environ["MLFLOW_DAGMAR_AUTOLOG"] = watched
 

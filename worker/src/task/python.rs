@@ -23,7 +23,7 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 34] = package![
+const PACKAGE: [(&str, &str); 35] = package![
     "__init__.py",
     "_ahead.py",
     "_ancestors.py",
@@ -31,6 +31,7 @@ const PACKAGE: [(&str, &str); 34] = package![
     "_api.py",
     "_casts.py",
     "_child.py",
+    "_compiled.py",
     "_errors.py",
     "_events.py",
     "_familiar.py",
