@@ -45,24 +45,46 @@ print(time.time() - begun)
 
 
 PROGRAM = """
-import time
-from dagmar import Map, Pipeline, PythonTask, Stub
+import os, sys, time
+from dagmar import Loop, Map, Pipeline, PythonTask, Stub
 
 def nothing(): pass
 
-# Each step imports this file, and would build the pipelines again.
-if __name__ == "__main__":
+def forks():
+    # A warm step is a copy of the parent, with the same modules.
+    if "dagmar._parent" not in sys.modules:
+        return False, 0
+    begun = time.time()
+    for _ in range(1000):
+        os.waitpid(os.fork() or os._exit(0), 0)
+    return True, time.time() - begun
+
+def several(**options):
     first = Stub("first")
     steps = [PythonTask(f"s{number}", nothing) for number in range(1000)]
     first >> steps
-    several = Pipeline([first, *steps])
+    return Pipeline([first, *steps], **options)
+
+def mapped():
     each = Map("each", nothing, iterate_on="xs", iterate_as="x")
-    one = Pipeline([each], parameters={"xs": list(range(1000))})
-    for pipeline in (several, one, several, one):
-        begun = time.time()
-        pipeline.run()
-        print(round(time.time() - begun, 2), end=" ")
+    return Pipeline([each], parameters={"xs": list(range(1000))})
+
+AT_IMPORT
+if __name__ == "__main__":
+    begun = time.time()
+    PIPELINE.run()
+    took = time.time() - begun
+    bare = PythonTask("forks", forks, returns=["is_warm", "seconds"])
+    print(took, Pipeline([Loop("until", bare, 1000, break_on="is_warm")]).run()["seconds"])
 """
+
+#: The line that each import of the program runs, and the pipeline.
+PROGRAMS = {
+    "1,000 steps": ("", "several()"),
+    "a map of 1,000": ("", "mapped()"),
+    "1,000 steps, built at import": ("built = several()", "built"),
+    "the same, imported ahead": ("built = several(warm=['program'])", "built"),
+}
 
 
 def measured(words, **options):
@@ -109,15 +131,18 @@ def warm():
 
 
 def program():
-    """A thousand functions from a Python program, beside a thousand bare forks."""
-    with open("program.py", "w") as file:
-        file.write(PROGRAM)
+    """A thousand functions from a Python program, beside a thousand bare forks of their parent."""
     package = os.path.join(os.path.dirname(__file__), "../../sdk/python")
     known = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
-    _, _, took = measured([PYTHON, "program.py"], env=known, stderr=subprocess.DEVNULL)
+    for name, (at_import, pipeline) in PROGRAMS.items():
+        with open("program.py", "w") as file:
+            file.write(PROGRAM.replace("AT_IMPORT", at_import).replace("PIPELINE", pipeline))
+        _, _, said = measured([PYTHON, "program.py"], env=known, stderr=subprocess.DEVNULL)
+        took, bare = map(float, said.split())
+        print(f"{name}: {took:.2f} s; forks of the parent {bare:.2f}, beyond {took - bare:.2f}")
     forks = [PYTHON, "-c", FORKS.replace("import pandas", ""), "1000", "1", "bare"]
     forked = float(measured(forks)[2])
-    print(f"1,000 steps, then a map of 1,000, twice: {took}s; 1,000 forks: {forked:.2f} s")
+    print(f"1,000 forks of a Python without modules: {forked:.2f} s")
 
 
 def cold():
