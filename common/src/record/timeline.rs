@@ -110,6 +110,10 @@ struct Level<'a> {
     last: Option<NodeNo>,
     /// The composite that leads to the next level, or to the rows.
     through: Option<NodeNo>,
+    /// The path of the next level, if that is an iteration of a loop.
+    iteration: Option<&'a str>,
+    /// The end of the iterations before that one.
+    iteration_ready: Option<WallTime>,
 }
 
 impl<'a> Part<'a> {
@@ -130,6 +134,7 @@ impl<'a> Part<'a> {
             // The newest section counts, if a step writes them.
             let Some((_, body)) = graph.composite(number).frames(key).pop() else { break };
             start += name.len() + 1 + key.len();
+            level.iteration = graph.composite(number).is_loop().then_some(&path[..start]);
             levels.push(Level::new(graph, body, &path[..start]));
             (start, composite) = (start + 1, None);
         }
@@ -220,7 +225,10 @@ impl<'a> Part<'a> {
             let ready = level.ready_times(begin);
             let answered = |node: NodeNo| level.answered(node, ready[node.0 as usize]);
             match level.through {
-                Some(node) => begin = ready[node.0 as usize],
+                Some(node) => {
+                    let own = ready[node.0 as usize];
+                    begin = level.iteration_ready.map_or(own, |ready| ready.max(own));
+                }
                 None => {
                     for (row, node) in self.rows.iter_mut().zip(&self.nodes) {
                         row.ready = node.map(|node| ready[node.0 as usize]);
@@ -263,7 +271,19 @@ impl<'a> Level<'a> {
         let section = graph.section(number);
         let times = vec![None; section.len() as usize];
         let (ends, begins, nodes) = (times.clone(), times, OnceCell::new());
-        Level { path, graph, number, section, nodes, ends, begins, last: None, through: None }
+        Level {
+            path,
+            graph,
+            number,
+            section,
+            nodes,
+            ends,
+            begins,
+            last: None,
+            through: None,
+            iteration: None,
+            iteration_ready: None,
+        }
     }
 
     fn node(&self, name: &str) -> Option<NodeNo> {
@@ -293,6 +313,10 @@ impl<'a> Level<'a> {
         if let Some(last) = self.last {
             let known = &mut self.ends[last.0 as usize];
             *known = (*known).max(end);
+            // Iterations come in their order, and each frame before its steps.
+            if self.iteration == Some(path) {
+                self.iteration_ready = *known;
+            }
             let known = &mut self.begins[last.0 as usize];
             *known = (*known).into_iter().chain(begin).min();
         }
@@ -364,125 +388,4 @@ fn end(node: &NodeRecord) -> Option<WallTime> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::fixture;
-    use super::super::json::tests::graph;
-    use super::*;
-    use crate::graph::Condition;
-
-    const NOON: i64 = 1_763_640_131_869_129;
-
-    /// Each row as `path status ready+began+ended`, in microseconds since the submission.
-    fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
-        rows_of(&fixture::record(), path, statuses)
-    }
-
-    fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<String> {
-        let question = TimelineQuestion {
-            path: path.to_owned(),
-            statuses: statuses.to_vec(),
-            most: 10,
-            skip: 0,
-        };
-        let entries = fixture::story().into_iter().map(Ok::<_, ()>);
-        let timeline = timeline(&graph(), record, entries, &question).unwrap();
-        let time = |at: Option<WallTime>| at.map_or("-".to_owned(), |at| (at.0 - NOON).to_string());
-        let row = |row: &Row| {
-            let times = [row.ready, row.began, row.ended].map(time).join(" ");
-            format!("{} {:?} {times} {}", row.path, row.status, row.counts.all())
-        };
-        timeline.rows.iter().map(row).collect()
-    }
-
-    #[test]
-    fn a_step_is_ready_when_everything_before_it_has_ended() {
-        assert_eq!(
-            rows("", &[]),
-            [
-                "extract Succeeded 0 1000 10299 0",
-                "m Failed 10299 1000 10299 2",
-                "report Skipped - - - 0"
-            ]
-        );
-    }
-
-    #[test]
-    fn attempts_before_a_retry_count_for_kept_steps_only() {
-        let submitted = WallTime(NOON + 5_000);
-        let rows = rows_of(&RunRecord { generation: 1, submitted, ..fixture::record() }, "", &[]);
-        assert_eq!(rows[0], "extract Succeeded 5000 1000 10299 0");
-        assert_eq!(rows[1], "m Failed - - - 2");
-    }
-
-    /// The rows of the whole run if one step of it has a condition.
-    fn rows_with(
-        name: &str,
-        (approval, ends_section): (Option<&str>, bool),
-        change: impl Fn(&mut NodeRecord),
-    ) -> Vec<Row> {
-        let mut graph = graph();
-        let section = graph.section(SectionNo(0));
-        let node = section.nodes().find(|node| section.name(*node) == name).unwrap();
-        graph.conditions = vec![Condition {
-            section: SectionNo(0),
-            node,
-            when: None,
-            states: Vec::new(),
-            closing: None,
-            ends_section,
-            approval: approval.map(str::to_owned),
-        }];
-        let mut story = fixture::story();
-        for entry in &mut story {
-            if let StoryEntry::Node(node) = entry
-                && *node.path == *name
-            {
-                change(node);
-            }
-        }
-        let question = TimelineQuestion { most: 10, ..TimelineQuestion::default() };
-        let entries = story.into_iter().map(Ok::<_, ()>);
-        timeline(&graph, &fixture::record(), entries, &question).unwrap().rows
-    }
-
-    #[test]
-    fn an_approval_took_until_its_answer_or_until_the_next_step_began() {
-        let rows = rows_with("extract", (Some("sure?"), false), |node| node.attempts.clear());
-        assert_eq!((rows[0].began, rows[0].ended), (rows[0].ready, Some(WallTime(NOON + 1_000))));
-        let answered = WallTime(NOON + 871);
-        let rows = rows_with("extract", (Some("sure?"), false), |node| {
-            node.attempts.clear();
-            node.reason = answer::text(true, "anna", "", answered).into();
-        });
-        assert_eq!((rows[0].ended, rows[1].ready), (Some(answered), Some(answered)));
-    }
-
-    #[test]
-    fn a_closing_step_is_ready_when_its_section_has_ended() {
-        let rows = rows_with("report", (None, true), |node| {
-            let began = WallTime(NOON + 20_000);
-            node.status = NodeStatus::Succeeded;
-            node.attempts = vec![AttemptRecord { began, ..fixture::attempt(1, None) }];
-        });
-        assert_eq!(rows[2].ready, Some(WallTime(NOON + 10_299)));
-    }
-
-    #[test]
-    fn a_step_whose_beginning_is_not_known_yet_began_when_it_could() {
-        let rows = rows_with("extract", (None, false), |node| {
-            node.status = NodeStatus::Leased;
-            node.attempts.iter_mut().for_each(|attempt| attempt.began = WallTime::default());
-        });
-        let (row, submitted) = (&rows[0], Some(WallTime(NOON)));
-        assert_eq!((row.began, Some(row.attempts[0].began)), (submitted, submitted));
-    }
-
-    #[test]
-    fn a_part_has_its_own_rows() {
-        assert_eq!(rows("m", &[]), ["m.0 Succeeded - - - 1", "m.1 Failed 10299 1000 10299 1"]);
-        assert_eq!(rows("m.1", &[]), ["m.1.w Failed 10299 1000 10299 0"]);
-        assert_eq!(rows("extract", &[]), ["extract Succeeded 0 1000 10299 0"]);
-        assert_eq!(rows("m", &[NodeStatus::Succeeded]).len(), 1);
-        assert!(rows("no", &[]).is_empty() && rows("m.1.no", &[]).is_empty());
-    }
-}
+mod tests;
