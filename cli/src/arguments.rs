@@ -310,7 +310,7 @@ pub struct LogsArguments {
     /// A run, RUN/STEP, RUN/MAP[ITEM] or RUN/STEP:ATTEMPT
     #[arg(add = runs())]
     pub run: String,
-    /// Keep printing until the run ends
+    /// Keep printing until the run ends, or the step that is named
     #[arg(short, long)]
     pub follow: bool,
     /// Begin each line with the time at which it was written

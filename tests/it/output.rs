@@ -239,3 +239,25 @@ steps:
     assert!(logs.out.ends_with("after | after\n"));
     drop(disk);
 }
+
+#[test]
+fn the_follower_of_a_step_ends_with_that_step() {
+    let room = Room::with(
+        "
+steps:
+  p:
+    type: parallel
+    branches: {x: {steps: {a: {command: 'echo one; until [ -e go ]; do sleep 0.05; done'}}}}
+  sure: {type: approval}
+",
+    );
+    assert_eq!(room.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    let mut follower = room.start(&["logs", "-f", "r/p"]);
+    until("the step runs", || room.dagmar(&["logs", "r"]).out.contains("one").then_some(()));
+    assert!(!follower.has_ended());
+    room.write("go", "");
+    assert!(follower.end().out.ends_with("one\n"));
+    assert_eq!(room.dagmar(&["logs", "-f", "r/p.x.a"]).out, "one\n");
+    assert_eq!(room.dagmar(&["approve", "r"]).code, Some(0));
+    room.until_nothing_runs();
+}

@@ -20,6 +20,7 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
         path: found.path.as_deref().map(Into::into),
         attempt: found.attempt,
         follow: arguments.follow,
+        ends_with_step: true,
         from: 0,
     };
     if arguments.follow {

@@ -46,7 +46,7 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
         let aside = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = Segments::open(&aside);
         let segments = segments.map_err(|error| Problem::storage("make", &aside, &error))?;
-        let question = LogQuestion { path: None, attempt: None, follow: false, from: 0 };
+        let question = LogQuestion::default();
         let output = Output {
             pieces: cluster.logs(run, question)?.into_iter().peekable(),
             segments,

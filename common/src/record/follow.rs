@@ -110,6 +110,8 @@ pub struct LogQuestion {
     pub attempt: Option<u32>,
     /// If true, the answer continues until the run ends.
     pub follow: bool,
+    /// If true, the answer ends with the step at `path`, though a retry may run that step again.
+    pub ends_with_step: bool,
     /// Leaves out so many bytes at the beginning of each attempt.
     pub from: u64,
 }

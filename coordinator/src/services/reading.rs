@@ -1,4 +1,4 @@
-//! The output of a live run: what there is now, or all of it until the run ends.
+//! The output of a live run: what there is now, or all of it until the run or a step ends.
 //!
 //! The state is copied once, for the attempts that there are. From then on the run's events name
 //! the steps that changed, and only these are looked up.
@@ -12,12 +12,12 @@ use dagmar_common::ids::{LogIndex, RunId, RunNo};
 use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{LogPiece, LogQuestion};
 use dagmar_common::record::{
-    AttemptRecord, AttemptStatus, NodeRecord, RunStatus, StoryEntry, spread,
+    AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunStatus, StoryEntry, spread,
 };
 use dagmar_coordinator_core::effect::RunEvent;
 
 use super::here::{Here, no_such_run, spawn};
-use super::output::{self, PIECES_MAX};
+use super::output::{self, PIECES_MAX, is_inside};
 use crate::handle::{Hold, Interest, Watched};
 
 /// The pause between two looks at the output of running attempts. Such a look asks the worker's
@@ -42,6 +42,7 @@ pub fn logs(
         pieces: pieces.clone(),
         open: BTreeMap::new(),
         finished: BTreeSet::new(),
+        has_step_ended: false,
         _hold: hold,
     };
     // Read before the answer: a run may have left the state for the archives right before the hold.
@@ -65,6 +66,8 @@ struct Follower {
     /// Attempts whose output is not sent completely.
     open: BTreeMap<Name, Open>,
     finished: BTreeSet<Name>,
+    /// Whether the step with which the answer ends had ended in the last copy of the state.
+    has_step_ended: bool,
     _hold: Hold,
 }
 
@@ -107,7 +110,9 @@ impl Follower {
     fn run(mut self, events: &Receiver<Watched>, mut has_ended: bool) -> Result<(), Ended> {
         loop {
             let (has_news, is_ending) = self.send_output()?;
-            let is_over = has_ended || (!self.question.follow && !is_ending);
+            let is_over = has_ended
+                || (self.has_step_ended && self.open.is_empty())
+                || (!self.question.follow && !is_ending);
             if is_over && !has_news {
                 return Ok(());
             }
@@ -137,9 +142,14 @@ impl Follower {
         let view = state.run(self.number).ok_or_else(|| no_such_run(&self.run))?;
         for entry in view.node_records() {
             spread::<Problem>(entry, &mut |entry| {
-                if let StoryEntry::Node(node) = entry {
-                    self.add(&node);
-                }
+                self.has_step_ended |= match entry {
+                    StoryEntry::Node(node) => {
+                        self.add(&node);
+                        self.ends_answer(&node.path, node.status)
+                    }
+                    StoryEntry::Frame(frame) => self.ends_answer(&frame.path, frame.status),
+                    StoryEntry::Alike(_) => false,
+                };
                 Ok(())
             })?;
         }
@@ -172,10 +182,20 @@ impl Follower {
             });
             let changed = changed.map_err(|stopped| self.here.stopped(stopped))?;
             for node in changed.ok_or_else(|| no_such_run(&self.run))? {
+                if self.ends_answer(&node.path, node.status) {
+                    // Events of the steps inside may still be on their way.
+                    return Ok(self.list()?);
+                }
                 self.add(&node);
             }
         }
         Ok(has_ended)
+    }
+
+    /// Whether this is the end of the step that is followed, or of a part of the run around it.
+    fn ends_answer(&self, path: &str, status: NodeStatus) -> bool {
+        let asked = self.question.path.as_ref().filter(|_| self.question.ends_with_step);
+        status.has_ended() && asked.is_some_and(|asked| is_inside(asked, path))
     }
 
     fn add(&mut self, node: &NodeRecord) {

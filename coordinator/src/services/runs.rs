@@ -176,6 +176,7 @@ impl RunService for RunDoor {
             path: (!request.path.is_empty()).then(|| request.path.into()),
             attempt: (request.attempt > 0).then_some(request.attempt),
             follow: request.follow,
+            ends_with_step: request.ends_with_step,
             from: request.offset,
         };
         // Offsets are counted here: streams of steps are mixed, and each attempt has its own.

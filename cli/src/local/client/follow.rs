@@ -306,6 +306,7 @@ impl Follower for Output {
             path: self.question.path.as_deref().unwrap_or_default().to_owned(),
             attempt: self.question.attempt.unwrap_or(0),
             follow: self.question.follow,
+            ends_with_step: self.question.ends_with_step,
             offset: self.question.from,
         };
         service.read_logs(request).await
