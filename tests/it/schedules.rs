@@ -174,6 +174,12 @@ fn a_cluster_runs_a_pipeline_by_itself() {
 
     assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar rerun"));
     assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
+    assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaces"));
+    let other = Room::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    let mut add = cluster.room.command(&["schedule", "add", "--on", &cluster.address]);
+    add.current_dir(other.path(""));
+    let refused = crate::room::Working::start(add).end();
+    assert!(refused.err.contains("another pipeline: pipeline.yaml of "), "{refused:?}");
     cluster.room.write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
     assert!(cluster.dagmar(&["schedule", "add"]).err.contains("runs another pipeline"));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));

@@ -16,6 +16,7 @@ use crate::arguments::{ParameterArguments, RunArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::local::client::Client;
+use crate::local::git;
 use crate::render::schedules::{Last, Recurring, moment, recurring};
 use crate::render::text::escaped;
 
@@ -63,9 +64,14 @@ fn add(
     let stem = source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let name = if wanted.name.is_empty() { stem } else { wanted.name.clone() };
     let replaced = named(cluster, &name)?;
+    let project = git::project_name(session.project.root());
+    // Many projects have a `pipeline.yaml`, so the name of a file counts within its project only.
+    let is_foreign =
+        |other: &str| compiled.name.is_empty() && !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
-        && other.pipeline != pipeline_of(&run::context(&source, &compiled))
+        && (other.pipeline != pipeline_of(&run::context(&source, &compiled))
+            || is_foreign(&other.project))
     {
         return Err(taken(other, &shown).into());
     }
@@ -77,13 +83,14 @@ fn add(
         cron: schedule.times.as_str().to_owned(),
         time_zone: schedule.time_zone.unwrap_or_default(),
         submission: Some(submit_request(submission)),
+        project,
         ..wanted
     };
     let next = cluster.set_schedule(wanted)?;
     let mut out = stdout();
     writeln!(out, "{name} runs by itself on the cluster, next on {}", local(next))?;
     if let Some(old) = replaced {
-        let (pipeline, times) = (escaped(&old.pipeline), escaped(&times(&old)));
+        let (pipeline, times) = (pipeline(&old), escaped(&times(&old)));
         writeln!(out, "  replaces the schedule of this name, which ran {pipeline} at {times}")?;
     }
     out.flush()?;
@@ -95,10 +102,16 @@ fn named(cluster: &Client, name: &str) -> Result<Option<v1::ScheduleSummary>, Pr
 }
 
 fn taken(other: &v1::ScheduleSummary, file: &str) -> Problem {
-    let (name, pipeline) = (&other.name, escaped(&other.pipeline));
+    let (name, pipeline) = (&other.name, pipeline(other));
     Problem::new(Code::Usage, format!("the schedule {name} runs another pipeline: {pipeline}"))
         .try_this(format!("dagmar schedule add {file} --name OTHER    keeps both"))
         .try_this(format!("dagmar schedule add {file} --name {name}    replaces that schedule"))
+}
+
+/// The pipeline of a schedule, with its project.
+fn pipeline(schedule: &v1::ScheduleSummary) -> String {
+    let of = if schedule.project.is_empty() { "" } else { " of " };
+    format!("{}{of}{}", escaped(&schedule.pipeline), escaped(&schedule.project))
 }
 
 /// The times of a schedule, with the options that it was added with.

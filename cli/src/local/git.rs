@@ -61,6 +61,17 @@ impl CodeLookup {
     }
 }
 
+/// A name that tells the project in `dir` from others, and that all clones of a repository share.
+pub fn project_name(dir: &Path) -> String {
+    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let shared = Repository::discover(&dir).ok().and_then(|repository| {
+        let (url, inside) = (remote(&repository), dir.strip_prefix(repository.workdir()?).ok()?);
+        (!url.is_empty()).then(|| format!("{url}/{}", inside.display()))
+    });
+    let host = rustix::system::uname();
+    shared.unwrap_or_else(|| format!("{}:{}", host.nodename().to_string_lossy(), dir.display()))
+}
+
 /// Reads the identity of the code around `dir`. Faults are noted in it, never returned as errors.
 pub fn identity(dir: &Path, since: WallTime) -> CodeIdentity {
     let repository = match Repository::discover(dir) {

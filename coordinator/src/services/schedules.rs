@@ -108,6 +108,7 @@ impl Kept {
             recent,
             overlaps: schedule.overlaps,
             skips_missed: schedule.skips_missed,
+            project: schedule.project,
         })
     }
 }
