@@ -93,18 +93,32 @@ fn options_for_argo_are_translated_or_explained() {
 executor:
   type: argo
   config:
-    retry_strategy: {limit: 0}
+    retry_strategy:
+      limit: 0
+    overrides:
+      slow:
+        parallelism: 1
+    parallelism: 0
     defaults:
       image: ours
     argoWorkflow:
-      metadata: {namespace: team, labels: {a: b}}
+      metadata: {generateName: x-, namespace: team, labels: {a: b}}
 ";
-    let room = Room::new();
+    let room = Room::with("steps: {a: {command: x, overrides: {argo: slow}}}");
     room.write("c.yaml", old);
     let said = room.dagmar(&["convert", "-o", "new", "c.yaml"]);
-    assert!(said.out.contains("write `retry`") && said.out.contains("bucket: NAME"), "{said:?}");
-    let end = "0}\n    image: \"ours\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
+    assert!(said.out.contains("line 9: `parallelism` is no option here"), "{said:?}");
+    assert!(
+        said.out.contains("write `retry`") && said.out.contains("DAGMAR_VAR_store"),
+        "{said:?}"
+    );
+    let end = "\"ours\"\n    name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
     assert!(room.read("new/c.yaml").ends_with(end), "{}", room.read("new/c.yaml"));
+    let mut compile = room.command(&["compile", "--to", "argo", "-c", "new/c.yaml", "-o", "w"]);
+    let compiled = compile.env("DAGMAR_VAR_store", "memory:").output().expect("the program starts");
+    let workflow = room.read("w");
+    assert!(workflow.contains("image: ours"), "{compiled:?}");
+    assert!(!workflow.contains("parallelism") && !workflow.contains("x--"), "{workflow}");
 }
 
 #[test]

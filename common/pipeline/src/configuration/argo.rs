@@ -95,18 +95,25 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         return None;
     };
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
-    let (name, store) = (text("name"), text("store"));
+    // A `generateName` of runnable ends with a dash, as no name in Kubernetes may.
+    let name = text("name").map(|name| name.trim_end_matches('-').to_owned());
+    let store = text("store");
     let dagmar_image = text("dagmar_image").unwrap_or_else(|| DAGMAR_IMAGE.to_owned());
     let output_file = text("output_file").unwrap_or_else(|| OUTPUT_FILE.to_owned());
     let inputs = get("expose_parameters_as_inputs");
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
     let metadata = members(&get, &METADATA.map(|name| (name, name)), report);
-    let spec = members(&get, &SPEC, report);
+    let mut spec = members(&get, &SPEC, report);
+    // Files of Magnus have 0 for no limit, and Argo would start no pod.
+    spec.retain(|field, value| field != "parallelism" || *value != 0);
     let container = members(&get, &CONTAINER, report);
     let overrides = get("overrides").and_then(|field| field.map(report));
     let overrides = overrides.into_iter().flat_map(Map::iter).filter_map(|(key, value)| {
-        let own = Field { key, value }.map(report)?;
-        let fields = Fields::read(own, keys::ARGO_OVERRIDE, "an override", report);
+        let own = Field { key, value };
+        if own.is_empty() {
+            return Some((key.value.to_owned(), Override::default()));
+        }
+        let fields = Fields::read(own.map(report)?, keys::ARGO_OVERRIDE, "an override", report);
         let get = |name: &str| fields.get(name).filter(|field| !field.is_empty());
         let template = members(&get, &OWN_TEMPLATE, report);
         let container = members(&get, &OWN_CONTAINER, report);

@@ -39,6 +39,14 @@ pub fn remove(text: &str, key: usize, end: usize) -> Edit {
     Edit { range, new: String::new() }
 }
 
+/// Makes comments of the lines of an entry. None if the entry stands in no block.
+pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
+    let range = is_block(text, key).then(|| block(text, key))?;
+    let indent = &text[range.start..key];
+    let rest = text[key..range.end].replace(&format!("\n{indent}"), &format!("\n{indent}# "));
+    Some(Edit { range, new: format!("{indent}# {rest}") })
+}
+
 /// The lines of an entry: that of its key, and those below that stand deeper.
 fn block(text: &str, key: usize) -> Range<usize> {
     let first = line(text, key);

@@ -100,21 +100,19 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
         conversion = unchanged;
     }
     let (before, found) = read(&conversion.text);
-    conversion.left = notes(&found);
+    let mut left = notes(&found);
     if conversion.text != text {
         // Notes name lines of the old file.
-        conversion.left.iter_mut().for_each(|note| note.lines.clear());
+        left.iter_mut().for_each(|note| note.lines.clear());
     }
-    argo::advise(text, &mut conversion.left);
-    if before.elsewhere().is_some() && before.shared_store().is_none() {
-        let says = "steps in containers share a bucket, and the file names none; write \
-                    `run_log_store: {type: s3, bucket: NAME}`";
-        conversion.left.push(Note { lines: Vec::new(), text: says.to_owned() });
-    }
+    conversion.left.extend(left);
     conversion.follow(&CONFIGURATIONS, &|new| {
         let (after, still) = read(new);
         after == before && still.count(Severity::Error) == found.count(Severity::Error)
     });
+    if before.elsewhere().is_some() && before.shared_store().is_none() {
+        argo::ask_for_store(&mut conversion);
+    }
     for (option, why) in IDLE {
         let mut lines = Vec::new();
         with_root(text, |root| {
@@ -223,7 +221,7 @@ pub fn map_of(value: Yaml<'_>) -> Option<Map<'_>> {
     }
 }
 
-fn maps_in<'t>(map: Map<'t>) -> Vec<Map<'t>> {
+pub fn maps_in<'t>(map: Map<'t>) -> Vec<Map<'t>> {
     map.iter().filter_map(|(_, value)| map_of(value)).collect()
 }
 
