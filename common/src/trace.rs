@@ -2,6 +2,8 @@
 //! and the exporter of its run find the same without asking each other.
 
 use crate::ids::{Digest, RunId};
+use crate::time::WallTime;
+use crate::value::Value;
 
 /// The variable with the address of the collector.
 pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
@@ -9,13 +11,22 @@ pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 pub const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 /// The variable in which programs find the span that they belong to.
 pub const PARENT: &str = "TRACEPARENT";
+/// The field of a run's context with the time at which its pipeline was written for another engine.
+pub const EXPORTED: &str = "exported_at";
 
 const TRACE_DIGITS: usize = 32;
 const SPAN_DIGITS: usize = 16;
 
-/// The trace of a run.
-pub fn trace_id(run: &RunId) -> String {
-    digits(run.as_str(), TRACE_DIGITS)
+/// The trace of a run. The `origin` tells runs of one name apart: the time of the submission,
+/// unless the run was [`exported`].
+pub fn trace_id(run: &RunId, origin: WallTime) -> String {
+    digits(&format!("{run} {}", origin.0), TRACE_DIGITS)
+}
+
+/// The origin of a run on another engine, whose processes each submit the run at another time.
+pub fn exported(context: &Value) -> Option<WallTime> {
+    let (_, rest) = context.spelled().split_once(&format!("\"{EXPORTED}\": "))?;
+    rest.split([',', '}']).next()?.parse().ok().map(WallTime)
 }
 
 /// The span of an attempt, or with 0 that of what holds attempts. The path of a run is empty.
@@ -24,8 +35,8 @@ pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
 }
 
 /// The text of [`PARENT`] for an attempt.
-pub fn parent(run: &RunId, path: &str, attempt: u32) -> String {
-    format!("00-{}-{}-01", trace_id(run), span_id(run, path, attempt))
+pub fn parent(run: &RunId, origin: WallTime, path: &str, attempt: u32) -> String {
+    format!("00-{}-{}-01", trace_id(run, origin), span_id(run, path, attempt))
 }
 
 fn digits(text: &str, count: usize) -> String {

@@ -89,7 +89,7 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
 
 #[test]
 fn a_collector_gets_the_trace_of_a_run() {
-    let (url, bodies) = webhook(&["200 OK"]);
+    let (url, bodies) = webhook(&["200 OK", "200 OK"]);
     let room = Room::with(
         "parameters: {xs: [1, 2]}\nsteps:\n  say: {command: 'echo $TRACEPARENT'}\n  each: {type: \
          map, iterate_on: xs, iterate_as: x, branch: {steps: {work: {command: 'test $x = 1'}}}}\n",
@@ -117,6 +117,10 @@ fn a_collector_gets_the_trace_of_a_run() {
     let (trace, span) = (say["traceId"].as_str(), say["spanId"].as_str());
     let expected = format!("00-{}-{}-01\n", trace.unwrap_or(""), span.unwrap_or(""));
     assert_eq!(room.dagmar(&["logs", "r/say"]).out, expected);
+    assert_eq!(room.dagmar(&["rm", "r"]).code, Some(0));
+    assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
+    let other = bodies.try_recv().expect("the second run was told, too");
+    assert_ne!(other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"], say["traceId"]);
 }
 
 #[test]

@@ -203,6 +203,7 @@ fn trial(number: usize, task: &Arc<Task>) -> Start {
         name: TrialName {
             run: RunNo(1),
             run_id: RunId::new("bench"),
+            origin: Default::default(),
             tag: "".into(),
             path: "step".into(),
             node: NodeNo(number as u32),

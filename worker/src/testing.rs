@@ -44,6 +44,7 @@ pub fn start(fence: u64, script: &str) -> Start {
         name: TrialName {
             run: RunNo(7),
             run_id: RunId::new("calm-run"),
+            origin: Default::default(),
             tag: "nightly".into(),
             path: "map.3.step".into(),
             node: NodeNo(0),

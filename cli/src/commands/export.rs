@@ -6,6 +6,7 @@ use std::path::Path;
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind};
 use dagmar_common::problem::{Code, Problem, shell_word, shown};
 use dagmar_common::record::words;
+use dagmar_common::trace;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
 use serde_json::json;
@@ -142,6 +143,7 @@ fn plan(
     depot.wait(depot.shared.send(&depot.here, &blobs))?;
     let mut context = run::context(source, compiled);
     context[run::CODE] = code.to_string().into();
+    context[trace::EXPORTED] = ls::now().0.into();
     let graph = depot.keep(&compiled::seal(&compiled.graph))?;
     let identity = git::begin(session.project.root(), None, ls::now()).finish();
     Ok(Plan { graph, context, code: identity })

@@ -161,6 +161,7 @@ fn first_trial(submission: &Submission, graph: &Graph, path: &str, task: &Task) 
     let name = TrialName {
         run: RunNo::default(),
         run_id: submission.run.clone(),
+        origin: Default::default(),
         tag: submission.tag.as_str().into(),
         path: path.into(),
         node,

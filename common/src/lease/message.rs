@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
+use crate::time::WallTime;
 use crate::value::Value;
 use crate::view::Scope;
 
@@ -229,6 +230,8 @@ pub struct MapNames {
 pub struct TrialName {
     pub run: RunNo,
     pub run_id: RunId,
+    /// The time that tells the trace of the run from those of other runs with its name.
+    pub origin: WallTime,
     pub tag: Arc<str>,
     /// The dot path of the step: `step`, or `map.3.step`.
     pub path: Arc<str>,

@@ -11,7 +11,7 @@ use dagmar_common::record::{
     AttemptRecord, AttemptStatus, NodeRecord, RunStatus, StoryEntry, spread, words,
 };
 use dagmar_common::time::WallTime;
-use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
+use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, exported, span_id, trace_id};
 use dagmar_web::webhook;
 use serde_json::{Value as Json, json};
 
@@ -116,12 +116,12 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
     let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
     for (path, (began, ended)) in &around {
         let (id, parent) = ids(path);
-        spans.push(span(run, (&id, Some(&parent)), path, (*began, *ended)));
+        spans.push(span((&id, Some(&parent)), path, (*began, *ended)));
     }
     let ended = record.ended.unwrap_or(record.submitted);
     let name =
         if archive.manifest.pipeline.is_empty() { "run" } else { &archive.manifest.pipeline };
-    let mut root = span(run, (&span_id(run, "", 0), None), name, (record.submitted, ended));
+    let mut root = span((&span_id(run, "", 0), None), name, (record.submitted, ended));
     root["attributes"] = json!([
         text("dagmar.run", run.as_str()),
         text("dagmar.tag", &record.tag),
@@ -130,6 +130,10 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
     let is_good = record.status == RunStatus::Succeeded;
     root["status"] = json!({ "code": if is_good { STATUS_OK } else { STATUS_ERROR } });
     spans.push(root);
+    let id = trace_id(run, exported(&record.context).unwrap_or(record.submitted));
+    for span in &mut spans {
+        span["traceId"] = id.as_str().into();
+    }
     Ok(spans)
 }
 
@@ -163,7 +167,7 @@ impl Trace<'_> {
     ) -> Json {
         let id = span_id(self.run, &node.path, attempt.number);
         let parent = parent_of(self.run, &node.path);
-        let mut span = span(self.run, (&id, Some(&parent)), &node.path, times);
+        let mut span = span((&id, Some(&parent)), &node.path, times);
         span["attributes"] = json!([
             text("dagmar.step", &node.path),
             text("dagmar.worker", &attempt.worker),
@@ -186,14 +190,12 @@ fn parent_of(run: &RunId, path: &str) -> String {
 }
 
 fn span(
-    run: &RunId,
     (id, parent): (&str, Option<&str>),
     name: &str,
     (began, ended): (WallTime, WallTime),
 ) -> Json {
     let nanoseconds = |at: WallTime| (i128::from(at.0) * 1_000).to_string();
     json!({
-        "traceId": trace_id(run),
         "spanId": id,
         "parentSpanId": parent.unwrap_or_default(),
         "name": name,

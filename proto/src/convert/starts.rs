@@ -8,6 +8,7 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_common::lease::{Before, MapNames, Start, TrialName};
+use dagmar_common::time::WallTime;
 use dagmar_common::view::{Scope, View};
 use prost::Message;
 
@@ -37,7 +38,7 @@ impl StartEncoder {
         for start in starts {
             let task = self.task(start, &mut entries);
             let base = start.scope.base.as_ref().map(|base| self.scope(base, &mut entries));
-            let TrialName { run, run_id, tag, path, node, attempt, indices, maps, granted } =
+            let TrialName { run, run_id, tag, path, node, attempt, indices, maps, granted, .. } =
                 &start.name;
             let trial = v1::StartTrial {
                 fence: start.fence.0,
@@ -45,6 +46,7 @@ impl StartEncoder {
                 scope: Some(v1::Scope { values: values(&start.scope.overlay), base }),
                 run_number: run.0,
                 run_id: run_id.as_str().to_owned(),
+                origin_micros: start.name.origin.0,
                 tag: tag.to_string(),
                 path: path.to_string(),
                 node: node.0,
@@ -199,6 +201,7 @@ impl StartDecoder {
             name: TrialName {
                 run: RunNo(trial.run_number),
                 run_id: RunId::new(&trial.run_id),
+                origin: WallTime(trial.origin_micros),
                 tag: trial.tag.into(),
                 path: trial.path.into(),
                 node: NodeNo(trial.node),

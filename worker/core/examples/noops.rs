@@ -78,6 +78,7 @@ fn start(fence: Fence, task: &Arc<Task>) -> Start {
     let name = TrialName {
         run: RunNo(1),
         run_id: RunId::new("bench"),
+        origin: Default::default(),
         tag: "".into(),
         path: format!("wide.{fence}").into(),
         node: NodeNo(0),

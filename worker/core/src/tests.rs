@@ -166,13 +166,12 @@ fn start_of(fence: u64, path: &str, function: Function, cpu_millis: u32) -> Star
         backoff: None,
         time_limit: None,
         resources: Resources { cpu_millis },
-        care: Default::default(),
-        mutex: None,
         ..Task::default()
     };
     let name = TrialName {
         run: RunNo(1),
         run_id: RunId::new("r"),
+        origin: Default::default(),
         tag: "".into(),
         path: path.into(),
         node: NodeNo(0),

@@ -192,7 +192,7 @@ impl Environments {
         }
         if self.is_traced {
             let name = &start.name;
-            let parent = trace::parent(&name.run_id, &name.path, name.attempt);
+            let parent = trace::parent(&name.run_id, name.origin, &name.path, name.attempt);
             additions.push_entry(trace::PARENT, parent.as_bytes());
         }
         Ok(Prepared { key, number, additions, output })

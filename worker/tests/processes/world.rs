@@ -231,6 +231,7 @@ fn start(fence: u64, command: TaskCommand) -> Start {
         name: TrialName {
             run: RunNo(1),
             run_id: RunId::new("calm-run"),
+            origin: Default::default(),
             tag: "nightly".into(),
             path: "square.2.step".into(),
             node: NodeNo(0),

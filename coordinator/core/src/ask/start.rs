@@ -31,6 +31,7 @@ impl State {
             name: TrialName {
                 run: run.number,
                 run_id: run.id.clone(),
+                origin: run.context.exported.unwrap_or(run.submitted),
                 tag: run.tag.clone(),
                 path,
                 node: no,

@@ -52,6 +52,8 @@ pub(crate) struct Context {
     pub code: Option<Digest>,
     /// Whether it says how the steps before a single one have ended. Few runs do.
     pub has_before: bool,
+    /// The time at which the pipeline was written for another engine.
+    pub exported: Option<WallTime>,
 }
 
 #[derive(Clone, Debug)]
@@ -194,7 +196,8 @@ impl From<Value> for Context {
         let found = json.spelled().split_once(r#""code_snapshot": ""#);
         let code = found.and_then(|(_, rest)| Digest::from_hex(rest.split('"').next()?));
         let has_before = json.spelled().contains(BEFORE);
-        Context { json, code, has_before }
+        let exported = dagmar_common::trace::exported(&json);
+        Context { json, code, has_before, exported }
     }
 }
 
