@@ -62,7 +62,9 @@ fn story(mut record: Json) -> Json {
 /// Runs a pipeline here, as a workflow of Argo and as a state machine of AWS, and compares the run
 /// logs.
 fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
-    check_aws(pipeline, given);
+    if let Some((room, last, pods)) = run_on_aws(pipeline, given) {
+        check_logs(&room, last, &pods);
+    }
     let room = room(pipeline);
     export(&room);
     let local = run_here(&room, given);
@@ -76,20 +78,25 @@ fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
 
 /// Compares the run log of the last pod with that of the local run.
 fn check_logs(room: &Room, last: usize, pods: &str) {
-    let mut show = room.command(&["show", "there", "-o", "json"]);
-    let shown = show.current_dir(room.path(&format!("pod-{last}"))).output();
-    let shown = shown.expect("the program starts").stdout;
-    let there: Json = serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"));
+    let there = log_of_pod(room, last, pods);
     let here = room.record("here").expect("the local run has a log");
     let (there, here) = (format!("{:#}", story(there)), format!("{:#}", story(here)));
     assert!(there == here, "{pods}\n{}", differences(&there, &here));
 }
 
-/// Runs a pipeline as a state machine, too, if this machine has an interpreter for these.
-fn check_aws(pipeline: &str, given: &[(&str, &str)]) {
+fn log_of_pod(room: &Room, last: usize, pods: &str) -> Json {
+    let mut show = room.command(&["show", "there", "-o", "json"]);
+    let shown = show.current_dir(room.path(&format!("pod-{last}"))).output();
+    let shown = shown.expect("the program starts").stdout;
+    serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
+}
+
+/// Runs a pipeline here and as a state machine, if this machine has an interpreter for these.
+/// Returns the room, the number of the last container, and what all containers said.
+fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> Option<(Room, usize, String)> {
     let room = Room::with(pipeline);
     if !has(&room, "moto.stepfunctions.parser.api", "moto[server]") {
-        return;
+        return None;
     }
     let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
     let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
@@ -106,7 +113,7 @@ fn check_aws(pipeline: &str, given: &[(&str, &str)]) {
         .unwrap_or_else(|_| panic!("{said}\n{}", String::from_utf8_lossy(&ran.stderr)));
     let pods = format!("{ended:#}");
     assert_eq!(ended["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
-    check_logs(&room, ended["pods"].as_array().map_or(0, Vec::len) - 1, &pods);
+    Some((room, ended["pods"].as_array().map_or(0, Vec::len) - 1, pods))
 }
 
 fn run_here(room: &Room, given: &[(&str, &str)]) -> Said {
@@ -427,4 +434,50 @@ steps:
     let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
+}
+
+#[test]
+fn a_state_machine_ends_its_run_at_the_time_limit() {
+    let pipeline = "
+time_limit: 2s
+steps:
+  a: {command: sleep 100}
+  b: {needs: [a], type: loop, max_iterations: 2, branch: {steps: {c: {command: 'true'}}}}
+  tell: {command: 'true', when: failure()}
+";
+    let Some((room, last, pods)) = run_on_aws(pipeline, &[]) else { return };
+    let (there, here) = (log_of_pod(&room, last, &pods), room.record("here").expect("it ran"));
+    // On a busy machine, the time is over before the first attempt.
+    for field in ["/status", "/reason", "/dag_hash", "/steps/b/status", "/steps/tell/status"] {
+        let expected = here.pointer(field).expect("run logs have the field");
+        assert_eq!(there.pointer(field), Some(expected), "{field}: {pods}");
+    }
+}
+
+#[test]
+fn a_secret_of_one_step_is_masked_in_the_others_which_share_its_trace() {
+    let room = room(
+        "
+steps:
+  a: {command: 'echo $KEY >f; echo ${TRACEPARENT%-*-*}', secrets: [KEY], catalog: {put: [f]}}
+  b:
+    needs: [a]
+    command: 'echo $(cat f) ${KEY-unset} ${TRACEPARENT%-*-*}; exit 3'
+    catalog: {get: [f]}
+",
+    );
+    let secrets = ["KEY", "OTEL_EXPORTER_OTLP_ENDPOINT"].map(|name| {
+        format!("{{environment_variable: {name}, secret_name: s, secret_key: {}}}", &name[..1])
+    });
+    let options = format!("secrets_from_k8s: [{}], image", secrets.join(", "));
+    room.write("argo.yaml", &room.read("argo.yaml").replace("image", &options));
+    export(&room);
+    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    controller.secrets = [("s/K".into(), "canary-12345".into()), ("s/O".into(), "".into())].into();
+    assert_eq!(controller.run(), Phase::Failed);
+    room.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let [trace, other] = ["r/a", "r/b"].map(|step| room.dagmar(&["logs", step]).out);
+    assert!(trace.starts_with("00-"), "{trace}");
+    assert_eq!(other, format!("*** unset {trace}"));
+    assert_eq!(room.read("pod-1/message.txt"), "b failed: exit 3");
 }

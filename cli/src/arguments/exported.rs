@@ -35,6 +35,12 @@ pub struct ExecuteStepArguments {
     /// A variable whose value is masked in all that steps write
     #[arg(long, value_name = "NAME")]
     pub masked: Vec<String>,
+    /// The time from which the time limit of the pipeline counts, such as 2026-12-24T06:00:00Z
+    #[arg(long, value_name = "TIME")]
+    pub began: Option<jiff::Timestamp>,
+    /// A file that gets one line on how the step or the run has ended
+    #[arg(long, value_name = "FILE")]
+    pub message: Option<PathBuf>,
     /// The hash of the plan
     #[arg(long, value_name = "HASH")]
     pub plan: String,

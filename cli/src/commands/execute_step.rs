@@ -1,10 +1,11 @@
 //! `dagmar execute-step`: one step of an exported run, or its end, in a process of its own.
 
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, never, select};
+use crossbeam_channel::{Receiver, after, never, select};
 use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::lease::TrialName;
 use dagmar_common::problem::{Code, Problem};
@@ -12,6 +13,7 @@ use dagmar_common::record::follow::{Change, LogPiece, LogQuestion, Stream};
 use dagmar_common::record::{
     AttemptRecord, NodeRecord, NodeStatus, StoryEntry, Submission, spread, words,
 };
+use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::Mirror;
 
@@ -19,17 +21,21 @@ use crate::arguments::ExecuteStepArguments;
 use crate::exit::Exit;
 use crate::exported::{Depot, Part, Plan, Records, StepRecord, has_begun, note_begun};
 use crate::failure::{Done, Failure};
+use crate::local::embedded::SecretVariables;
 use crate::local::git::CodeLookup;
 use crate::local::{check_run_id, logs};
+use crate::render::progress;
 use crate::wiring::PipelineSource;
 
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, finish, own, signals, source};
+use super::{Session, cancel, finish, ls, own, signals, source};
 
 /// How long the last output of a step is waited for.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
 /// Why steps did not run that no process has begun.
 const STOPPED: &str = "its workflow was stopped, or a pod could not start";
+/// The time limit with which a run is replayed whose own limit is over.
+const REPLAY_LIMIT: Span = Span::from_secs(1);
 
 /// An exported run, as this process sees it.
 struct Exported<'a> {
@@ -38,7 +44,10 @@ struct Exported<'a> {
     submission: Submission,
     graph: Graph,
     plan: Plan,
-    masked: &'a [String],
+    secrets: SecretVariables,
+    /// The end of the run's time limit, unless the other engine keeps that limit.
+    deadline: Option<WallTime>,
+    message: Option<&'a Path>,
 }
 
 pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
@@ -48,11 +57,17 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+    let began = arguments.began.map(|began| WallTime(began.as_microsecond()));
+    let deadline = began.zip(graph.time_limit).map(|(began, limit)| began.plus(limit));
     if arguments.step.is_some() {
         leave_limits(&mut graph);
     }
     submission.graph = graph::encode(&graph).into();
-    let exported = Exported { session, depot, submission, graph, plan, masked: &arguments.masked };
+    let named = graph.tasks.iter().flat_map(|task| task.secrets.variables());
+    let hidden = named.filter(|name| arguments.masked.contains(name)).collect();
+    let secrets = SecretVariables { masked: arguments.masked.clone(), hidden };
+    let message = arguments.message.as_deref();
+    let exported = Exported { session, depot, submission, graph, plan, secrets, deadline, message };
     let mut records = Records::fetch(&exported.depot, &exported.submission.run)?;
     match &arguments.step {
         Some(path) if arguments.frames.is_some() || arguments.frames_name.is_some() => {
@@ -65,6 +80,10 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
                 depot.wait(depot.shared.put_files(&[(format!("frames/{name}"), own)]))?;
             }
             Ok(Exit::Success)
+        }
+        Some(path) if exported.is_late() => {
+            session.hint(&format!("{path} does not begin: the time limit of the run is over"));
+            Ok(Exit::Failed)
         }
         Some(path) => {
             // A process that was killed after it had stored its record is started again.
@@ -104,8 +123,10 @@ fn submission(
     })
 }
 
-/// Leaves it to the other engine how many frames run at once, and on which machines.
+/// Leaves it to the other engine how many frames run at once, and on which machines. The time
+/// limit of the run does not begin anew with each step.
 fn leave_limits(graph: &mut Graph) {
+    graph.time_limit = None;
     for composite in &mut graph.composites {
         if let CompositeMode::Map { max_parallel, .. }
         | CompositeMode::Parallel { max_parallel, .. } = &mut composite.mode
@@ -122,8 +143,11 @@ fn leave_limits(graph: &mut Graph) {
 impl Exported<'_> {
     /// Finds out which frames of a composite run now: all items, one branch, or one iteration.
     fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Problem> {
+        if self.is_late() {
+            return Ok(Vec::new());
+        }
         loop {
-            let place = (&self.session.project, &self.depot, self.masked);
+            let place = (&self.session.project, &self.depot, &self.secrets);
             let part = Part::begin(place, &self.submission, (&mut records, false), |_| false)?;
             let found = self.frames(&part, path);
             part.end()?;
@@ -174,7 +198,7 @@ impl Exported<'_> {
         note_begun(&self.depot, run, path)?;
         let stops = signals::listen();
         loop {
-            let place = (&self.session.project, &self.depot, self.masked);
+            let place = (&self.session.project, &self.depot, &self.secrets);
             let own: Arc<str> = path.into();
             let has = move |trial: &TrialName| trial.path == own;
             let part = Part::begin(place, &self.submission, (&mut records, false), has)?;
@@ -182,7 +206,7 @@ impl Exported<'_> {
             part.end()?;
             match ended? {
                 Ok(record) => {
-                    if !record.node.attempts.is_empty() {
+                    if !record.node.attempts.is_empty() || !record.node.status.has_ended() {
                         record.send(&self.depot, run)?;
                     }
                     return Ok(record.node);
@@ -205,6 +229,10 @@ impl Exported<'_> {
             LogQuestion { path: Some(path.into()), follow: true, ..LogQuestion::default() };
         let (mut pieces, mut printed) = (part.engine.runs().logs(run, question)?, 0);
         let (mut stops, mut is_stopped) = (stops.clone(), false);
+        let late = self.time_left().map_or_else(never, after);
+        // The run may have ended meanwhile, and refuses then.
+        let stop =
+            || cancel::request().map(|it| part.engine.runs().cancel(run, it, STOPPED).is_ok());
         loop {
             select! {
                 recv(part.changes) -> change => match change {
@@ -233,13 +261,11 @@ impl Exported<'_> {
                         return Ok(Err(other));
                     }
                 },
-                recv(stops) -> stop => {
-                    let runs = part.engine.runs();
-                    // The run may have ended meanwhile, and refuses then.
-                    is_stopped =
-                        stop.is_ok() && runs.cancel(run, cancel::request()?, STOPPED).is_ok();
+                recv(stops) -> signal => {
+                    is_stopped |= signal.is_ok() && stop()?;
                     stops = never();
                 },
+                recv(late) -> _ => is_stopped |= stop()?,
                 recv(pieces) -> piece => match piece {
                     Ok(Ok(piece)) => printed = print(&piece).max(printed),
                     _ => pieces = never(),
@@ -281,20 +307,20 @@ impl Exported<'_> {
         );
         let mut is_stopped = false;
         let ending = loop {
-            let place = (&self.session.project, &self.depot, self.masked);
+            let place = (&self.session.project, &self.depot, &self.secrets);
             let graph = self.graph.clone();
             let has = move |trial: &TrialName| graph.closes(&trial.path);
-            let part = Part::begin(place, &self.submission, (&mut records, true), has)?;
-            if is_stopped {
+            // Unlike a cancel, a time limit lets the run fail and calls the steps for failures.
+            let limited = (is_stopped && self.is_late()).then(|| self.limited());
+            let submission = limited.as_ref().unwrap_or(&self.submission);
+            let part = Part::begin(place, submission, (&mut records, true), has)?;
+            if is_stopped && limited.is_none() {
                 let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
                 part.engine.runs().cancel(run, cancel::request()?, &format!("{limit}{STOPPED}"))?;
             }
             match self.until_end(&part, is_stopped)? {
                 None => {
-                    let (project, looking) =
-                        (&self.session.project, CodeLookup::known(self.plan.code.clone()));
-                    let (runs, began) = (part.engine.runs(), records.began());
-                    let ending = finish::archive_run(project, &part.live, &*runs, looking, began)?;
+                    let ending = self.archive(&part, &records)?;
                     part.end()?;
                     break ending;
                 }
@@ -308,7 +334,41 @@ impl Exported<'_> {
             }
         };
         mirror.send(&ending.summary)?;
+        self.leave_message(&progress::end_line(&ending.summary, &self.session.err));
         own::tell(self.session, ending, View::of(Verbosity::Normal))
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        self.deadline.map(|deadline| Duration::from_micros(deadline.since(ls::now()).0))
+    }
+
+    fn is_late(&self) -> bool {
+        self.time_left() == Some(Duration::ZERO)
+    }
+
+    /// The submission with [`REPLAY_LIMIT`].
+    fn limited(&self) -> Submission {
+        let mut graph = self.graph.clone();
+        graph.time_limit = Some(REPLAY_LIMIT);
+        Submission { graph: graph::encode(&graph).into(), ..self.submission.clone() }
+    }
+
+    /// Archives the run with its own beginning and graph, in place of those of the replay.
+    fn archive(&self, part: &Part, records: &Records) -> Result<finish::Ending, Problem> {
+        let mut story = part.engine.runs().story(&self.submission.run)?;
+        story.record.submitted = records.began().unwrap_or(story.record.submitted);
+        story.record.graph = Graph::hash(&self.submission.graph);
+        story.graph = self.submission.graph.clone();
+        let looking = CodeLookup::known(self.plan.code.clone());
+        finish::archive_run(&self.session.project, &part.live, story, looking)
+    }
+
+    /// Leaves a line that the other engine shows beside this process.
+    fn leave_message(&self, line: &str) {
+        if let Some(file) = self.message {
+            // The output of this process has the same line.
+            let _ = std::fs::write(file, line);
+        }
     }
 
     /// Waits for the end of the run. Returns a step that should have run in another process.
@@ -343,7 +403,9 @@ impl Exported<'_> {
             (true, Some(reason)) => format!(": {reason}"),
             (true, None) => String::new(),
         };
-        self.session.hint(&format!("{path} {word}{reason}"));
+        let line = format!("{path} {word}{reason}");
+        self.session.hint(&line);
+        self.leave_message(&line);
         // A step that could not start has no output, and these lines say why.
         if let Some(last) = last.filter(|last| last.log.is_none() && !last.last_lines.is_empty()) {
             self.session.hint(last.last_lines.trim_end());

@@ -7,11 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dagmar_common::ids::RunId;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::{RunSummary, pipeline_of};
-use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
 use dagmar_coordinator::history::notify::{self, NOTIFIER};
 use dagmar_coordinator::history::{index, tables, traces, track};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::Story;
 use serde_json::Value as Json;
 
 use crate::local::git::{self, CodeLookup};
@@ -39,18 +38,14 @@ pub struct Ending {
 }
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
-/// A run whose steps ran in other processes `began` before this one.
 pub fn archive_run(
     project: &Project,
     live: &Live,
-    runs: &dyn Runs,
+    mut story: Story,
     looking: CodeLookup,
-    began: Option<WallTime>,
 ) -> Result<Ending, Problem> {
     let code = looking.finish();
     git::remember(live.dir(), &code)?;
-    let mut story = runs.story(live.run())?;
-    story.record.submitted = began.unwrap_or(story.record.submitted);
     let lost = Arc::new(AtomicU64::new(0));
     story.entries = logs::located(story.entries, live.logs(), lost.clone());
     let context = story.record.context.to_json();

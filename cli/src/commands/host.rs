@@ -145,7 +145,9 @@ pub fn perform(session: &Session, arguments: &HostArguments) -> Done {
         ),
     };
     let ending = lived.and_then(|_| {
-        let archived = finish::archive_run(&session.project, &live, &*engine.runs(), looking, None);
+        let story = engine.runs().story(live.run());
+        let archived =
+            story.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
         archived.map_err(Failure::from)
     });
     drop(socket);

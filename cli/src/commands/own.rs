@@ -105,7 +105,9 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
     let followed = follow::until_end(session, &*engine, &run, &changes, &interrupts, view);
     let lost_output = engine.lost_output();
     let ending = followed.and_then(|_| {
-        let archived = finish::archive_run(&session.project, &live, &*engine.runs(), looking, None);
+        let story = engine.runs().story(live.run());
+        let archived =
+            story.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
         archived.map_err(|problem| not_archived(&live, problem).into())
     });
     drop(socket);

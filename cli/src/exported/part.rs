@@ -11,7 +11,7 @@ use dagmar_common::record::follow::{Change, Detail};
 use super::{Depot, Records};
 use crate::house;
 use crate::local::Project;
-use crate::local::embedded::Share;
+use crate::local::embedded::{SecretVariables, Share};
 use crate::local::live::Live;
 use crate::wiring::{Engine, Opening};
 
@@ -30,7 +30,7 @@ impl Part {
     /// Begins the run with the records of all steps that have ended. Only trials for which `has`
     /// is true run here. For an archive, the output of all steps is brought, too.
     pub fn begin(
-        (project, depot, masked): (&Project, &Depot, &[String]),
+        (project, depot, secrets): (&Project, &Depot, &SecretVariables),
         submission: &Submission,
         (records, is_for_archive): (&mut Records, bool),
         has: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
@@ -48,7 +48,7 @@ impl Part {
             depot: depot.clone(),
             has: Arc::new(has),
             others: sender,
-            masked: masked.to_vec(),
+            secrets: secrets.clone(),
         };
         let engine = house::open(&live, Opening::New, Some(share))?;
         let begun = engine.follow(Detail::Everything).and_then(|changes| {

@@ -59,8 +59,16 @@ pub struct Share {
     pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
     /// Gets the paths of steps that are ready, and that this process does not have.
     pub others: Sender<Arc<str>>,
-    /// Variables of this process whose values are masked in all that steps write.
+    pub secrets: SecretVariables,
+}
+
+/// The variables of this process that hold secrets.
+#[derive(Clone)]
+pub struct SecretVariables {
+    /// All of them. Their values are masked in all that steps write.
     pub masked: Vec<String>,
+    /// The variables that only steps get which name them.
+    pub hidden: Vec<String>,
 }
 
 impl Share {
@@ -76,7 +84,7 @@ impl Share {
         });
         for start in starts {
             let task = Arc::make_mut(&mut start.task);
-            task.secrets.others.push((SecretSource::default(), self.masked.clone()));
+            task.secrets.others.push((SecretSource::default(), self.secrets.masked.clone()));
             // This process runs in the container already.
             task.surroundings.container = None;
         }
@@ -124,12 +132,12 @@ impl Embedded {
         let (workspaces, blobs) = (place.directory.join(WORKSPACES), state.join(CATALOG));
         let (stages, texts) = match &place.share {
             None => {
-                let wake = wake.clone();
-                let stages = Stages::in_place(&place.project, &workspaces, &blobs, wake);
+                let stages = Stages::in_place(&place.project, &workspaces, &blobs, wake.clone());
                 let texts = stages.texts();
                 (stages, texts)
             }
-            Some(Share { depot, .. }) => {
+            Some(Share { depot, secrets, .. }) => {
+                config.hide(&secrets.hidden);
                 let remote = Box::new(depot.clone());
                 let stages = Stages::apart(&place.directory, remote, None, wake.clone())?;
                 (stages, depot.texts())

@@ -45,6 +45,8 @@ Ecs = state_task_service_ecs.StateTaskServiceEcs
 def run_task(self, env, normalised_parameters, **_named):
     """Runs the command of a container here. As on AWS, the state fails with it."""
     (container,) = normalised_parameters["Overrides"]["ContainerOverrides"]
+    # For AWS the start of an execution is a text, and for moto an object.
+    container["Command"] = [str(word) for word in container["Command"]]
     with lock:
         directory = f"pod-{len(pods)}"
         pod = {"command": container["Command"], "directory": directory}

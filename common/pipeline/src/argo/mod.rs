@@ -47,9 +47,13 @@ pub fn workflow(
     writer.templates.push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
     let end = writer.pod("end", None);
     writer.templates.push(end);
+    // A workflow takes the message of its exit handler. That of a template with retries would only
+    // say why there is no further retry.
+    let end = json!({ "name": "end", "template": "end" });
+    writer.templates.push(json!({ "name": "exit", "steps": [[end]] }));
     let mut spec = json!({
         "entrypoint": "run",
-        "onExit": "end",
+        "onExit": "exit",
         "arguments": { "parameters": writer.arguments() },
         "volumes": writer.volumes(),
     });

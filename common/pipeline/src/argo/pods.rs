@@ -12,6 +12,8 @@ const VOLUME: &str = "dagmar";
 const MOUNTED: &str = "/dagmar";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
 const FRAMES: &str = "frames.json";
+/// The file whose text Argo shows beside a failed pod.
+const MESSAGE: &str = "message.txt";
 /// The beginning of the annotations that carry the values of parameters.
 const INPUT: &str = "dagmar-parameter-";
 
@@ -51,16 +53,10 @@ impl Writer<'_> {
 
     /// A template that executes the step of its input, or without a task, ends the run.
     pub fn pod(&self, name: &str, task: Option<&Task>) -> Json {
-        let (store, plan) = (self.shipped.store, self.shipped.plan.to_string());
-        let mut args =
-            vec!["--run", "{{workflow.name}}", "--store", store, "--plan", plan.as_str()];
-        let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
-        let secrets = secrets.filter(|name| !OPEN.contains(name));
-        args.extend(secrets.flat_map(|name| ["--masked", name]));
+        let args = self.words(task.is_some());
         let mut template = json!({ "name": name });
         if task.is_some() {
             template["inputs"] = json!({ "parameters": [{ "name": "step" }] });
-            args.extend(["--", "{{inputs.parameters.step}}"]);
         }
         // A failed step exits with 1, and the end of a cancelled run with 3. Any other exit is that
         // of the pod, and uses no attempt.
@@ -96,6 +92,7 @@ impl Writer<'_> {
             "image": own_image.unwrap_or(&self.argo.image),
             "command": [format!("{MOUNTED}/dagmar"), "execute-step"],
             "args": args,
+            "terminationMessagePath": format!("{MOUNTED}/{MESSAGE}"),
             "workingDir": MOUNTED,
             "env": self.environment(&tasks),
             "volumeMounts": mounts,
@@ -119,6 +116,21 @@ impl Writer<'_> {
         template
     }
 
+    /// The arguments of `dagmar execute-step`.
+    fn words(&self, has_step: bool) -> Json {
+        let (store, plan) = (self.shipped.store, self.shipped.plan.to_string());
+        let mut args =
+            vec!["--run", "{{workflow.name}}", "--store", store, "--plan", plan.as_str()];
+        let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
+        let secrets = secrets.filter(|name| !OPEN.contains(name));
+        args.extend(secrets.flat_map(|name| ["--masked", name]));
+        args.extend(["--message", MESSAGE]);
+        if has_step {
+            args.extend(["--", "{{inputs.parameters.step}}"]);
+        }
+        args.into()
+    }
+
     /// The volumes of all pods.
     pub fn volumes(&self) -> Vec<Json> {
         let own = json!({ "name": VOLUME, "emptyDir": {} });
@@ -136,8 +148,8 @@ impl Writer<'_> {
         values.enumerate().map(|(place, value)| (format!("{INPUT}{place}"), value)).collect()
     }
 
-    /// The parameters that were given to the workflow, and secrets. A secret that steps name is
-    /// only for these; all others are for everyone, such as credentials of the store.
+    /// The parameters that were given to the workflow, and secrets. Each pod has all secrets, so as
+    /// to mask them; `dagmar execute-step` gives a secret that steps name only to these.
     fn environment(&self, tasks: &[&Task]) -> Vec<Json> {
         let given = self.inputs().enumerate().map(|(place, input)| {
             let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT}{place}']") });
@@ -148,9 +160,10 @@ impl Writer<'_> {
             tasks.iter().any(|task| names(task, name))
                 || !self.graph.tasks.iter().any(|task| names(task, name))
         };
-        let secrets = self.argo.secrets.iter().filter(|secret| is_for(&secret.variable));
-        let secrets = secrets.map(|secret| {
-            let reference = json!({ "name": secret.name, "key": secret.key });
+        let secrets = self.argo.secrets.iter().map(|secret| {
+            // A missing secret keeps only those pods from starting whose steps need it.
+            let optional = !is_for(&secret.variable);
+            let reference = json!({ "name": secret.name, "key": secret.key, "optional": optional });
             json!({ "name": secret.variable, "valueFrom": { "secretKeyRef": reference } })
         });
         given.chain(secrets).collect()

@@ -18,6 +18,10 @@ use serde_json::{Map as Members, Value as Json, json};
 use crate::argo::{Shipped, as_text};
 use crate::configuration::StepFunctions;
 
+/// The time after the limit of a pipeline at which AWS gives up. The containers keep the limit
+/// itself, because no state runs after the timeout of a machine, not even the end of the run.
+const OVERTIME_SECONDS: u64 = 24 * 3_600;
+
 /// Writes the definition of a state machine, in the Amazon States Language.
 pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) -> String {
     let mut writer = Writer { graph, settings, shipped, names: BTreeSet::new() };
@@ -51,7 +55,7 @@ pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) ->
     });
     let mut whole = json!({ "Comment": shipped.name, "StartAt": defaults, "States": states });
     if let Some(limit) = graph.time_limit {
-        whole["TimeoutSeconds"] = limit.0.div_ceil(1_000_000).into();
+        whole["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + OVERTIME_SECONDS).into();
     }
     format!("{whole:#}\n")
 }

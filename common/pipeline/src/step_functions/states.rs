@@ -88,6 +88,9 @@ impl Writer<'_> {
         let words = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quoted);
         let mut words = words.to_vec();
         words.push("$$.Execution.Name".to_owned());
+        if self.graph.time_limit.is_some() {
+            words.extend([quoted("--began"), "$$.Execution.StartTime".to_owned()]);
+        }
         if let Some((path, task)) = &step {
             if task.is_none() {
                 words.extend([quoted("--frames-name"), "$.answer".to_owned()]);

@@ -75,6 +75,13 @@ impl Config {
         }
     }
 
+    /// Keeps these variables from all tasks that do not name them as secrets.
+    pub fn hide(&mut self, names: &[String]) {
+        let is_named = |variable: &OsString| names.iter().any(|name| variable == name.as_str());
+        self.secrets.extend(self.environment.iter().filter(|(name, _)| is_named(name)).cloned());
+        self.environment.retain(|(name, _)| !is_named(name));
+    }
+
     /// The Python side of this worker.
     pub(super) fn python(&self) -> io::Result<Python> {
         Python::install(&self.root, &self.environment, self.tenant.clone())
