@@ -82,6 +82,7 @@ fn trial(
     let name = TrialName {
         run: RunNo::default(),
         run_id: submission.run.clone(),
+        origin: Default::default(),
         tag: submission.tag.as_str().into(),
         path: path.into(),
         node,

@@ -157,7 +157,7 @@ fn check_files(
     let message = format!("{file} is not as {} found it", again.run);
     Err(Problem::new(Code::BadProject, message)
         .because("the run used the files of this directory, and kept no copies of them")
-        .try_this("bring the file back, for example with git")
+        .try_this("bring back what has changed; git can do so for files")
         .try_this("dagmar run --isolated    keeps the files of a run from now on"))
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct Context {
     pub has_before: bool,
     /// Whether some steps get another project, as when a mended run is reproduced.
     pub has_projects: bool,
+    /// The time at which the pipeline was written for another engine.
+    pub exported: Option<WallTime>,
 }
 
 #[derive(Clone, Debug)]
@@ -198,7 +200,8 @@ impl From<Value> for Context {
         let code = found.and_then(|(_, rest)| Digest::from_hex(rest.split('"').next()?));
         let has_before = json.spelled().contains(BEFORE);
         let has_projects = json.spelled().contains(OF_STEPS);
-        Context { json, code, has_before, has_projects }
+        let exported = dagmar_common::trace::exported(&json);
+        Context { json, code, has_before, has_projects, exported }
     }
 }
 
