@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashSet};
-use std::fs::OpenOptions;
-use std::io::{BufRead, Read, Seek, SeekFrom, Write};
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use super::History;
 use crate::files;
 
 const VERSION: u64 = 1;
-/// The pieces in which the index is read from its end.
+/// The pieces in which the index is read.
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Content of the index, and its damaged lines.
@@ -65,29 +65,32 @@ pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Problem> 
 
 /// Reads the index. Torn and damaged lines are reported and do not affect others.
 pub fn read(history: &History) -> Result<Index, Problem> {
-    let bytes = files::read_if_there(&history.index())?.unwrap_or_default();
-    let (runs, damage) = each(history, &bytes, parse);
+    let Some(file) = open(history)? else { return Ok(Index::default()) };
+    let (runs, damage) = each(history, &file, |line, _| parse(line))?;
     Ok(Index { runs: last_of_each(runs, |run| run.run_id.clone()).0, damage })
 }
 
 /// Reads the runs that were submitted last, at most so many, and the names of all. Of the other
 /// lines only the names and times are read.
 pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>), Problem> {
-    let bytes = files::read_if_there(&history.index())?.unwrap_or_default();
-    let read = |line| {
+    let Some(file) = open(history)? else { return Ok(Default::default()) };
+    let read = |line: &[u8], offset| {
         let text = checked(line)?;
-        let brief: Brief<'_> = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-        Ok((RunId::new(&brief.run), brief.submitted, text))
+        let whole = || summary(text).map(|run| (run.run_id, run.submitted));
+        let (run, submitted) = glance(text).map_or_else(whole, Ok)?;
+        Ok((run, submitted, offset, line.len()))
     };
-    let (briefs, mut damage) = each(history, &bytes, read);
+    let (briefs, mut damage) = each(history, &file, read)?;
     let (mut briefs, names) = last_of_each(briefs, |(run, ..)| run.clone());
     if most < briefs.len() {
         briefs.select_nth_unstable_by(most, |a, b| (b.1, &b.0).cmp(&(a.1, &a.0)));
         briefs.truncate(most);
     }
     let mut runs = Vec::with_capacity(briefs.len());
-    for (run, _, text) in briefs {
-        match summary(text) {
+    for (run, _, offset, length) in briefs {
+        let mut line = vec![0; length];
+        let read = file.read_exact_at(&mut line, offset).map_err(|error| error.to_string());
+        match read.and_then(|()| parse(&line)) {
             Ok(summary) => runs.push(summary),
             Err(why) => damage.push(format!("the line of {run} in the index is damaged: {why}")),
         }
@@ -95,37 +98,48 @@ pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>),
     Ok((Index { runs, damage }, names))
 }
 
-/// Reads all lines, and says which are damaged.
-fn each<'a, T>(
-    history: &History,
-    bytes: &'a [u8],
-    read: impl Fn(&'a [u8]) -> Result<T, String>,
-) -> (Vec<T>, Vec<String>) {
-    let file = history.index();
-    let (path, mut found, mut damage) = (file.display(), Vec::new(), Vec::new());
-    for (number, whole) in lines(bytes).enumerate() {
-        let line = whole.strip_suffix(b"\n").unwrap_or(whole);
-        if line.is_empty() {
-            continue;
-        }
-        match read(line) {
-            Ok(one) => found.push(one),
-            Err(_) if line == whole => {
-                damage.push(format!("the last line of {path} is incomplete"));
-            }
-            Err(why) => damage.push(format!("line {} of {path} is damaged: {why}", number + 1)),
-        }
-    }
-    (found, damage)
+/// The name and the time of submission in a line as [`append`] writes it, without parsing the rest.
+fn glance(text: &[u8]) -> Option<(RunId, WallTime)> {
+    let rest = str::from_utf8(text).ok()?.strip_prefix(r#"{"v":1,"run":""#)?;
+    let (run, rest) = rest.split_once('"').filter(|(run, _)| !run.contains('\\'))?;
+    // Only numbers follow this field.
+    let submitted = rest.rsplit(',').find_map(|field| field.strip_prefix(r#""submitted":"#))?;
+    Some((RunId::new(run), WallTime(submitted.parse().ok()?)))
 }
 
-/// The lines with their ends. `skip_until` finds these several times faster than `split`.
-fn lines(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let all = rest;
-        let length = rest.skip_until(b'\n').ok().filter(|length| *length > 0)?;
-        Some(&all[..length])
-    })
+fn open(history: &History) -> Result<Option<File>, Problem> {
+    match File::open(history.index()) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        file => file.map(Some).map_err(|error| Problem::storage("read", &history.index(), &error)),
+    }
+}
+
+/// Reads all lines, each with its offset, and says which are damaged.
+fn each<T>(
+    history: &History,
+    file: &File,
+    read: impl Fn(&[u8], u64) -> Result<T, String>,
+) -> Result<(Vec<T>, Vec<String>), Problem> {
+    let index = history.index();
+    let (path, mut found, mut damage) = (index.display(), Vec::new(), Vec::new());
+    let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
+    let (mut whole, mut offset, mut number) = (Vec::new(), 0, 1);
+    let fault = |error| Problem::storage("read", &index, &error);
+    while reader.read_until(b'\n', &mut whole).map_err(fault)? > 0 {
+        let line = whole.strip_suffix(b"\n").unwrap_or(&whole);
+        match read(line, offset) {
+            Ok(one) => found.push(one),
+            Err(_) if line.is_empty() => {}
+            Err(_) if line == whole => {
+                damage.push(format!("the last line of {path} is incomplete"));
+                break;
+            }
+            Err(why) => damage.push(format!("line {number} of {path} is damaged: {why}")),
+        }
+        (offset, number) = (offset + whole.len() as u64, number + 1);
+        whole.clear();
+    }
+    Ok((found, damage))
 }
 
 /// Keeps the last line of each run, and returns the names of all.
@@ -155,7 +169,7 @@ pub fn after(history: &History, offset: u64) -> Result<Vec<RunSummary>, Problem>
         return Ok(Vec::new());
     }
     let mut bytes = Vec::new();
-    let mut file = std::fs::File::open(&path).map_err(fault)?;
+    let mut file = File::open(&path).map_err(fault)?;
     file.seek(SeekFrom::Start(offset)).map_err(fault)?;
     file.read_to_end(&mut bytes).map_err(fault)?;
     Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| parse(line).ok()).collect())
@@ -174,7 +188,7 @@ pub fn back(
     if begin == 0 {
         return Ok(0);
     }
-    let file = std::fs::File::open(&path).map_err(fault)?;
+    let file = File::open(&path).map_err(fault)?;
     // Bytes from `begin` on whose line may begin before it.
     let mut text = Vec::new();
     while begin > 0 {
@@ -237,14 +251,6 @@ fn summary(text: &[u8]) -> Result<RunSummary, String> {
 #[derive(Deserialize)]
 struct Version {
     v: u64,
-}
-
-/// The part of a line that tells whether the rest matters.
-#[derive(Deserialize)]
-struct Brief<'a> {
-    #[serde(borrow)]
-    run: Cow<'a, str>,
-    submitted: i64,
 }
 
 /// A line without its checksum.
