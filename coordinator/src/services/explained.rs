@@ -61,7 +61,8 @@ pub fn why(
 }
 
 fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
-    let attempts = node.attempts.len();
+    // An attempt that was lost with its worker has the number of the next one.
+    let attempts = node.attempts.last().map_or(0, |last| last.number);
     let sentence = match node.status {
         NodeStatus::Succeeded if attempts > 1 => format!("succeeded at attempt {attempts}"),
         NodeStatus::Succeeded => "succeeded".to_owned(),
