@@ -44,7 +44,7 @@ impl Three {
         (found["address"].as_str().expect("a text").to_owned(), pid.expect("a number"))
     }
 
-    fn arguments<'a>(arguments: &[&'a str], on: &'a str) -> Vec<&'a str> {
+    pub fn arguments<'a>(arguments: &[&'a str], on: &'a str) -> Vec<&'a str> {
         [arguments, &["--on", on, "--token-file", "d/coordinator-1/token"]].concat()
     }
 

@@ -312,14 +312,19 @@ fn the_page_leads_to_other_coordinators_when_its_own_has_died() {
     let token = three.dagmar(&create, &address).out;
     browser.go(&format!("http://{address}/#token={}/run/r", token.trim()));
     browser.until_text("said by one");
+    let (other, _) = three.coordinator("coordinator-2");
+    let leader_last = format!("{other},{address}");
+    let (_page, link) = page(&three.room, &Three::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
     browser.click("Schedules");
     browser.until_text("Other coordinators have the same page");
-    let (other, _) = three.coordinator("coordinator-2");
     browser.click(&other);
     browser.until_text("Nothing begins");
     browser.click("Runs");
     browser.click("r");
+    browser.until_text("said by one");
+    // `dagmar ui` finds another coordinator by itself.
+    browser.go(&link);
     browser.until_text("said by one");
 }
 

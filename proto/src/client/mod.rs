@@ -112,7 +112,7 @@ pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Co
     }
     // This coordinator may be alone, cut off from the others, or removed.
     for other in places.all().into_iter().filter(|other| *other != here) {
-        let Ok(theirs) = connect(&other.clone().into(), with).await else { continue };
+        let Ok(theirs) = connect_at(&other, places, with).await else { continue };
         if let Some(leading) = leader_behind(&other, theirs, places, with).await {
             return Ok(leading);
         }
@@ -133,9 +133,21 @@ async fn leader_behind(
         places.prefer(address);
         return Some(connection);
     }
-    let Ok(leading) = connect(&leader.clone().into(), with).await else { return Some(connection) };
+    let Ok(leading) = connect_at(&leader, places, with).await else { return Some(connection) };
     places.prefer(&leader);
     Some(leading)
+}
+
+/// Connects to one coordinator. A connection that breaks later may be opened at any of the places.
+async fn connect_at(
+    address: &Address,
+    places: &Places,
+    with: &Credentials,
+) -> Result<Connection, Problem> {
+    let own = Places::from(address.clone());
+    let connection = connect(&own, with).await?;
+    own.learn(places.all());
+    Ok(connection)
 }
 
 /// Learns the places of all coordinators from one of them, and returns that of the leader.
