@@ -347,6 +347,7 @@ fn functions_that_no_other_process_can_import_are_refused() {
     check("lambda: 1", "a lambda has no name");
     check("outer()", "`inner` is defined inside of `outer`");
     check("outer", "`outer` is defined in a notebook or an interactive session");
+    check("__import__('functools').cache(outer)", "imports `outer` gets other wrappers");
     check("[].append", "is no function with a name");
     check("outer, timout=5", "PythonTask has no option `timout`; did you mean `timeout`?");
 }

@@ -97,7 +97,32 @@ def _path_of(function: Any) -> str:
         )
     if not isinstance(getattr(function, "__self__", module), (type, type(sys))):
         raise PipelineError(f"`{name}` belongs to an object, which other processes do not have")
+    if _is_wrapped_otherwise(function, module, name):
+        raise PipelineError(
+            f"another process that imports `{name}` gets other wrappers than this function has;"
+            " write the decorator with `@`, or give the wrapped function a name at the top level"
+            ' of a file, and pass the text "module:name"'
+        )
     return f"{_of_module(module, name)}:{name}"
+
+
+def function_of(found: Any) -> Any:
+    """The function of a step that `@task` has made; anything else as it is."""
+    # A wrapper around a step has copies of its attributes, but is of another class.
+    return found.dagmar_function if hasattr(type(found), "dagmar_function") else found
+
+
+def _is_wrapped_otherwise(function: Any, module: ModuleType, name: str) -> bool:
+    """Whether a name leads to the same function within other wrappers. While a decorator runs, the
+    name leads nowhere or to an earlier definition, so not every other object is a mistake."""
+    found: Any = module
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    if found is None or function_of(found) == function_of(function):
+        return False
+    from inspect import unwrap
+
+    return bool(unwrap(found) == unwrap(function))
 
 
 def _of_module(module: ModuleType, function: str) -> str:

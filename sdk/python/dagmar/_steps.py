@@ -268,6 +268,7 @@ class PythonTask(Step):
 
     kind = "python"
     options = PythonOptions
+    dagmar_function: None | str | Function = None
 
     def __init__(
         self,
@@ -288,7 +289,7 @@ class PythonTask(Step):
 
     def __call__(self, *arguments: Any, **named: Any) -> Any:
         """Calls the function here, as if it was no step."""
-        return self.dagmar_function(*arguments, **named)  # type: ignore[operator]
+        return self.dagmar_function(*arguments, **named)  # type: ignore[operator, misc]
 
 
 class AsyncPythonTask(PythonTask):
