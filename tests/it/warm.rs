@@ -113,6 +113,72 @@ fn a_forked_function_runs_as_if_it_was_started() {
     room.until_nothing_runs();
 }
 
+/// Functions that notice what a parent has done before them.
+const NOTICING: &str = r#"
+import ctypes, glob, gzip, os, sys, tempfile, typing, zipfile
+import steps
+
+def look():
+    with open("made.py", "w") as file:
+        file.write(f"KEY = '{'hush' * 2}'")
+    import made, theirs
+    return steps.is_fork()
+
+def leave_open():
+    global text, archive, key
+    sys.stdout.reconfigure(encoding="utf-8")
+    class Own:
+        def method(self): pass
+    typing.Optional[Own]
+    text, archive = gzip.open("text.gz", "wt"), zipfile.ZipFile("all.zip", "w")
+    key = tempfile.NamedTemporaryFile(dir=".", prefix="key")
+    text.write("text")
+
+def native():
+    c = ctypes.CDLL(None)
+    c.fopen.restype = ctypes.c_void_p
+    c.fputs(b"text", ctypes.c_void_p(c.fopen(b"native", b"w")))
+
+def check():
+    assert gzip.open("text.gz").read() == open("native", "rb").read() == b"text"
+    assert zipfile.is_zipfile("all.zip") and not glob.glob("key*")
+    [noted] = [word for word in open("/proc/self/cmdline").read().split("\0") if "/ahead-" in word]
+    assert b"hush" * 2 not in open(noted, "rb").read()
+    sys.path.insert(0, "src")
+    import theirs
+    assert theirs.settings == "src"
+    open("settings.py", "w").close()
+
+def optional():
+    import theirs
+    assert theirs.settings
+"#;
+
+#[test]
+fn forks_find_modules_and_close_files_as_if_they_were_started() {
+    if !has_python() {
+        return;
+    }
+    let first = PIPELINE.replace("LEVEL: 5", "PYTHONPATH: site-packages").replace("steps.", "m.");
+    let room = Room::with(&format!(
+        "{first}
+  open: {{needs: [first], command_type: python, command: m.leave_open}}
+  native: {{needs: [first], command_type: python, command: m.native}}
+  check: {{needs: [open, native], command_type: python, command: m.check}}
+  optional: {{needs: [check], command_type: python, command: m.optional}}
+"
+    ));
+    room.write("steps.py", FUNCTIONS);
+    room.write("m.py", NOTICING);
+    let optional = "try: import settings\nexcept ImportError: settings = None\n";
+    for (folder, text) in [("site-packages", optional), ("src", "settings = 'src'\n")] {
+        std::fs::create_dir(room.path(folder)).expect("it can be made");
+        room.write(&format!("{folder}/theirs.py"), text);
+    }
+    let ran = room.dagmar(&["run"]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+}
+
 /// A module that changes its own text, but not the length of the text.
 const CHANGING: &str = r#"
 def change():
@@ -153,8 +219,12 @@ fn a_program_that_is_imported_ahead_starts_no_run() {
     let room = room(
         "  tell: {needs: [first], command_type: python, command: steps.tell}\nwarm: [steps]\n",
     );
-    let program = "import dagmar\nIMPORTER = os.getpid()\n\
-                   def tell(): print(IMPORTER == os.getppid())\n\
+    // The first parent holds a module that changes during the imports, and must not fork.
+    room.write("edited.py", "IS_NEW = 0\n");
+    let program = "import dagmar, edited\nIMPORTER = os.getpid()\n\
+                   if '_warm' in sys.argv[0] and not edited.IS_NEW: \
+                   open('edited.py', 'w').write('IS_NEW = True')\n\
+                   def tell(): print(IMPORTER == os.getppid() and edited.IS_NEW)\n\
                    dagmar.Stub('s').as_pipeline().run(unknown=1)\n";
     room.write("steps.py", &format!("{FUNCTIONS}{program}"));
     let run = room.dagmar(&["run", "--run-id", "r"]);
@@ -282,9 +352,13 @@ steps:
 /// Runs functions that import a module of other people until the log tells why they are not forked.
 #[track_caller]
 fn check_cold(module: &str, expected: &str) {
+    check_cold_with(&["run"], module, expected);
+}
+
+#[track_caller]
+fn check_cold_with(words: &[&str], module: &str, expected: &str) {
     let room = Room::with(
         "
-env: {PYTHONPATH: site-packages}
 steps:
   first:
     type: loop
@@ -297,8 +371,10 @@ steps:
     );
     std::fs::create_dir(room.path("site-packages")).expect("it can be made");
     room.write("site-packages/theirs.py", module);
-    room.write("steps.py", "import theirs\ndef look(): return 'a fork:' in open('log').read()\n");
-    let mut command = room.command(&["run"]);
+    let look = format!("def look(): return 'a fork:' in open({:?}).read()", room.path("log"));
+    room.write("steps.py", &format!("import theirs\n{look}\n"));
+    let mut command = room.command(words);
+    command.env("PYTHONPATH", room.path("site-packages"));
     let log = std::fs::File::create(room.path("log")).expect("it can be written");
     command.env("DAGMAR_LOG", "info").stderr(log);
     assert_eq!(Working::start(command).end().code, Some(0), "{}", room.read("log"));
@@ -323,4 +399,8 @@ fn functions_are_not_forked_if_their_packages_cannot_be_shared() {
     check_cold("import select\none = select.epoll()\n", "anon_inode:[eventpoll] is open");
     check_cold("one = open('written', 'a')\n", "/");
     check_cold("print('hello')\n", "an import prints 'hello'");
+    check_cold("import logging\nlogging.basicConfig()\n", "an import sets up the root logger");
+    check_cold("import tempfile\none = tempfile.TemporaryDirectory()\n", "a handler of `atexit`");
+    let keeps = "import os\nROOT = os.getcwd()\n";
+    check_cold_with(&["run", "--isolated"], keeps, "`theirs.ROOT` keeps the directory");
 }

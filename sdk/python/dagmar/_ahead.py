@@ -3,11 +3,18 @@
 import marshal
 import os
 import sys
+import time
 
 _INSTALLED = ("site-packages", "dist-packages")
 
 #: The most text of the project that is compiled ahead; meanwhile steps start cold.
 _SOURCES_BYTES_MAX = 256 << 10
+
+#: `CLOCK_REALTIME_COARSE`, from which files get their times. The usual clock is ahead of this one.
+_CLOCK_OF_FILES = 5
+
+#: A time before this process ran any code of the user.
+_BEGAN_NS = time.clock_gettime_ns(_CLOCK_OF_FILES) if sys.platform == "linux" else 0
 
 
 def folders():
@@ -35,7 +42,9 @@ def note(file):
     modules = list(sys.modules.items())
     paths = {name: file_of(module) for name, module in modules if not name.endswith("__main__")}
     names = [name for name, path in paths.items() if path.startswith(inside)]
-    texts = sources({name: path for name, path in paths.items() if not path.startswith(inside)})
+    own = {name: path for name, path in paths.items() if not path.startswith(inside)}
+    # A module that the step has written can hold its secrets.
+    texts = sources({name: path for name, path in own.items() if not is_new(path)})
     new = f"{file}-{os.getpid()}"
     try:
         with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as noted:
@@ -64,6 +73,14 @@ def sources(paths):
         except OSError:
             pass
     return found
+
+
+def is_new(path):
+    """Whether a file or a folder has changed since this process began."""
+    try:
+        return os.stat(path).st_ctime_ns >= _BEGAN_NS
+    except OSError:
+        return False
 
 
 def file_of(module):

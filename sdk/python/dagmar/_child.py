@@ -5,6 +5,7 @@ import atexit
 import gc
 import os
 import posix
+import stat
 import sys
 import time
 
@@ -20,6 +21,12 @@ _DIGITS = 20
 
 #: The largest part of a message that is read at once.
 _PIECE = 1 << 16
+
+#: The descriptors that the step was given.
+_GIVEN = [0, 1, 2]
+
+#: A flag that all classes have which are written in Python.
+_HEAP_TYPE = 1 << 9
 
 _PROGRAMS = {"_main.py": _function.main, "_reduce.py": _function.main_of_reducer}
 
@@ -107,13 +114,12 @@ def become(importance):
     return before
 
 
-def main(files, importance, changes, ahead, watch):
+def main(files, importance, changes, watch):
     """Runs the step that these files belong to: its two streams, a socket with its orders, and the
     lock that it holds."""
     try:
         become(importance)
         _, words = watch.start = _begin(files, changes)
-        _renew(ahead)
     except BaseException:
         # Nobody has heard of this process. The step starts by itself, and tells what is wrong.
         os._exit(1)
@@ -134,8 +140,8 @@ def rehearse(changes):
     changes.apply(environment, changes.directory)
     _parameters.note(environment)
     del os.environ["DAGMAR_REHEARSAL"]
-    _renew(())
     _clean_up(next(reversed(sys.modules)))
+    _has_loose_ends()
 
 
 def _begin(files, changes):
@@ -146,7 +152,7 @@ def _begin(files, changes):
     os.dup2(stdout, 1)
     os.dup2(stderr, 2)
     if lock:
-        os.dup2(*lock, 3)
+        _GIVEN.append(os.dup2(*lock, 3))
     count, directory, *texts = receive(orders)
     words, environment = texts[: int(count)], entries(texts[int(count) :])
     changes.show(environment[_FENCE[:-1]])
@@ -159,20 +165,6 @@ def _begin(files, changes):
     for file in files:
         os.close(file)
     return directory, words
-
-
-def _renew(ahead):
-    """Forgets modules that the parent has loaded and that the project hides."""
-    # In a cold start, modules of the project stand before those of the same name elsewhere.
-    for entry in os.listdir():
-        hidden = entry.partition(".")[0]
-        if hidden in ahead and _is_module(entry):
-            for name in [name for name in sys.modules if name.partition(".")[0] == hidden]:
-                del sys.modules[name]
-
-
-def _is_module(entry):
-    return entry.endswith(".py") or os.path.isfile(os.path.join(entry, "__init__.py"))
 
 
 def _run(program):
@@ -191,7 +183,7 @@ def _run(program):
 
 
 def _finish(code, last):
-    """Ends as Python does, except that it spares what the parent has made: that would take long."""
+    """Ends as Python does, but if possible spares what the parent has made: that takes long."""
     # Without other threads there is nothing to wait for.
     if has_threads():
         sys.modules["threading"]._shutdown()
@@ -201,6 +193,8 @@ def _finish(code, last):
         # Before Python 3.10 the last error is raised as well as printed.
         pass
     _clean_up(last)
+    if code >= 0 and _has_loose_ends():
+        _finish_fully(code)
     if code < 0:
         _signal.signal(-code, _signal.SIG_DFL)
         os.kill(os.getpid(), -code)
@@ -218,6 +212,64 @@ def _clean_up(last):
     # Only now files are closed, and none of them before another one that writes to it.
     files.clear()
     _flush([sys.__stdout__, sys.__stderr__, sys.stdout, sys.stderr])
+
+
+def _has_loose_ends():
+    """Whether open files or objects with `__del__` have outlived the modules of the step. A cache
+    or a handler of the parent can refer to these, and native code has buffers of its own."""
+    try:
+        if _unfinished():
+            return True
+        for number in os.listdir("/proc/self/fd"):
+            link = f"/proc/self/fd/{number}"
+            # The descriptor of the listing is gone. A link has the mode of its descriptor.
+            if int(number) not in _GIVEN and os.access(link, os.F_OK):
+                if os.path.isfile(link) and os.lstat(link).st_mode & stat.S_IWUSR:
+                    return True
+    except Exception:
+        return True
+    return False
+
+
+def _finish_fully(code):
+    """Takes the whole way out of Python and of C."""
+    # A collection puts each object behind its owner.
+    gc.collect()
+    try:
+        from ctypes import PYFUNCTYPE, py_object, pythonapi
+
+        # Python would come to these only when the modules that they need are empty. Unlike a call
+        # of `__del__`, this one is not repeated. Plain files need no module, and stay open.
+        finalize = PYFUNCTYPE(None, py_object)(("PyObject_CallFinalizer", pythonapi))
+        for one in sorted(_unfinished(), key=lambda one: issubclass(type(one), _IOBase)):
+            if type(one).__module__ != "_io":
+                finalize(py_object(one))
+    finally:
+        gc.unfreeze()
+        sys.exit(code)
+
+
+def _unfinished():
+    """The objects of this fork that have work to do at their end, without the standard streams."""
+    found = []
+    for one in gc.get_objects():
+        kind = type(one)
+        if issubclass(kind, _IOBase):
+            has_work = _is_open(one)
+        else:
+            is_class = kind.__flags__ & _HEAP_TYPE
+            has_work = is_class and type(getattr(kind, "__del__", None)) is type(main)
+        if has_work and one is not sys.stdout and one is not sys.stderr:
+            found.append(one)
+    return found
+
+
+def _is_open(file):
+    try:
+        return not file.closed and file.writable()
+    except Exception:
+        # Detached from its buffer.
+        return False
 
 
 def has_threads():

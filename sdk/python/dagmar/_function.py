@@ -25,6 +25,9 @@ _REQUIRED = object()
 #: The modules of the user that are being imported.
 IMPORTING = []
 
+#: Whether code of the user may have run.
+has_begun = False
+
 
 class Defined(BaseException):
     """The end of a module that runs a pipeline when it is imported. A step needs what stands above,
@@ -96,6 +99,8 @@ def _begin():
 
 
 def _run(work):
+    global has_begun
+    has_begun = True
     ahead = ENVIRONMENT.pop(b"DAGMAR_AHEAD", None)
     os.unsetenv(b"DAGMAR_AHEAD")
     if ENVIRONMENT.get(b"MLFLOW_DAGMAR_AUTOLOG") == b"mlflow":
@@ -183,8 +188,7 @@ def find(target):
         if not hasattr(found, name):
             raise Refusal(_no_name(found, name, target))
         found = getattr(found, name)
-    # A decorated function is a step of its pipeline.
-    found = getattr(found, "dagmar_function", found)
+    found = _places.function_of(found)
     if not callable(found):
         raise Refusal(f"`{target}` is {_a(found)}, not a function")
     return found

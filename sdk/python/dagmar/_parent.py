@@ -12,10 +12,11 @@ The parent never sees parameters or secrets: each fork gets them over a socket o
 import _socket as socket
 import contextlib
 import gc
+import io
 import os
 import sys
 
-from dagmar import _ahead, _anew, _child, _function, _seeds, _thrift
+from dagmar import _ahead, _anew, _child, _effects, _function, _search, _seeds, _thrift
 
 #: The socket's number.
 _CONTROL = 3
@@ -45,8 +46,9 @@ def main(first, directory):
             # Without a project, the directory is the copy for one step, and does not last.
             os.chdir(os.path.dirname(os.path.dirname(__file__)))
         names, sources = _ahead.read(sys.argv[1])
-        modules, printed = _import_ahead(names, *sys.argv[1:])
-        obstacle = f"an import prints {printed!r}" if printed else _obstacle()
+        _renew_streams()
+        missed, obstacle = _import_ahead(names, *sys.argv[1:])
+        obstacle = obstacle or _obstacle() or ("" if sys.argv[2] else _effects.of_directory())
         # Where memory is short, this process goes first: its forks do not need it.
         importance = _child.become(_LEAST_IMPORTANT)
     except OSError as error:
@@ -54,16 +56,36 @@ def main(first, directory):
     control.sendall(f"{obstacle}\n".encode()[-500:])
     if obstacle:
         os._exit(0)
-    ahead = {name.partition(".")[0] for name in modules - first}
-    watch = _anew.Watch({name.partition(".")[0] for name in set(sys.modules) - first})
-    begin = lambda files: _child.main(files, importance, changes, ahead, watch)
+    ahead = {name for name in set(sys.modules) - first if "." not in name}
+    watch = _anew.Watch(ahead)
+    _search.Path.install(ahead, missed, watch.found_elsewhere)
+    begin = lambda files: _child.main(files, importance, changes, watch)
     _serve(control, lambda: _thrift.prepare(changes, sources), begin)
+
+
+def _renew_streams():
+    """Makes streams for pipes, as forks have them: a stream asks only once whether it can seek.
+    This comes before the imports, since packages keep the streams that they find."""
+    pipe = os.pipe()
+    for place, name in ((1, "stdout"), (2, "stderr")):
+        os.dup2(pipe[1], place)
+        old = getattr(sys, f"__{name}__")
+        file = open(place, "wb", buffering=0 if old.write_through else -1, closefd=False)
+        getattr(file, "raw", file).name = old.name
+        buffering = old.line_buffering, old.write_through
+        new = io.TextIOWrapper(file, old.encoding, old.errors, "\n", *buffering)
+        new.mode = "w"
+        if getattr(sys, name) is old:
+            setattr(sys, name, new)
+            setattr(sys, f"__{name}__", new)
+    for end in pipe:
+        os.close(end)
 
 
 def _import_ahead(names, file, project, *named):
     """Imports the modules with these names, and those that the user has named, which can be parts
-    of the project. Returns the names of the first ones with all that they need, and the first line
-    that was printed: every step would have to print it."""
+    of the project. Returns the names that these modules have not found, and an obstacle, such as
+    a printed line: every step would have to print it."""
     # Python of conda has no `memfd_create`.
     printed = os.open(f"{file}-{os.getpid()}", os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     os.unlink(f"{file}-{os.getpid()}")
@@ -72,15 +94,20 @@ def _import_ahead(names, file, project, *named):
     whole = sys.path[:]
     # Without other folders, so that nothing of the project is loaded.
     sys.path[:] = [*_ahead.folders(), whole[0]]
+    missed = _search.Missed()
+    sys.meta_path.append(missed)
     # Once `random` is imported, each fork pays for a new seed.
     with _seeds.watched() if named or "random" in names else contextlib.nullcontext():
         for name in names:
             _import(name)
-        modules = set(sys.modules)
+        # The user has asked for the effects of the named modules.
+        obstacle = _effects.of_logging()
         sys.path[:] = [project, *whole] if project else whole
         for name in named:
             _import(name)
     sys.path[:] = whole
+    sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not missed]
+    asked = {name.partition(".")[0] for name in [*names, *named]}
     sys.stdout.flush()
     sys.stderr.flush()
     with open(printed, "rb") as text, open(os.devnull, "wb") as nothing:
@@ -88,7 +115,7 @@ def _import_ahead(names, file, project, *named):
         line = text.readline(200).decode(errors="replace").strip()
         for place in (1, 2):
             os.dup2(nothing.fileno(), place)
-    return modules, line
+    return missed.names - asked, f"an import prints {line!r}" if line else obstacle
 
 
 def _import(name):
@@ -118,10 +145,8 @@ def _obstacle():
         if int(number) != _CONTROL and file not in _SHARED:
             return f"{file} is open after the imports"
     # Libraries that are ready for a fork end their threads before it.
-    child = os.fork()
-    if child == 0:
-        os._exit(0)
-    os.waitpid(child, 0)
+    if obstacle := _effects.of_exit():
+        return obstacle
     for thread in os.listdir("/proc/self/task"):
         with open(f"/proc/self/task/{thread}/comm", encoding="utf-8") as text:
             name = text.read().strip()
@@ -135,6 +160,9 @@ def _serve(control, prepare, begin):
     on its stack would be written to, and so copied, if it was given up."""
     places = _places()
     state, forks, renewals = _state(places), 0, prepare()
+    if any(map(_ahead.is_new, places)):
+        # The imports may have read what was there before.
+        state = None
     control.settimeout(_IDLE_SECONDS)
     while True:
         try:

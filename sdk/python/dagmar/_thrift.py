@@ -70,6 +70,7 @@ def _rehearse(changes):
         _child.rehearse(changes)
         _function.main()
         sys.argv, sys.path[:] = arguments, path
+    _function.has_begun = False
     gc.unfreeze()
     if watched is not None:
         os.environ["MLFLOW_DAGMAR_AUTOLOG"] = watched

@@ -23,7 +23,7 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 35] = package![
+const PACKAGE: [(&str, &str); 37] = package![
     "__init__.py",
     "_ahead.py",
     "_ancestors.py",
@@ -32,6 +32,7 @@ const PACKAGE: [(&str, &str); 35] = package![
     "_casts.py",
     "_child.py",
     "_compiled.py",
+    "_effects.py",
     "_errors.py",
     "_events.py",
     "_familiar.py",
@@ -51,6 +52,7 @@ const PACKAGE: [(&str, &str); 35] = package![
     "_records.py",
     "_reduce.py",
     "_runs.py",
+    "_search.py",
     "_seeds.py",
     "_steps.py",
     "_task.py",
