@@ -7,9 +7,9 @@ use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::compare::{Difference, PARAMETER, Side};
-use dagmar_common::record::{RunRecord, words};
+use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::blobs;
+use dagmar_coordinator::history::{blobs, mended};
 use dagmar_coordinator::services::Story;
 use dagmar_worker::virtual_environment;
 
@@ -45,15 +45,22 @@ impl Files<'_> {
         dagmar_catalog::text(self.content(blob).ok()?)
     }
 
-    /// The files that the steps of a run could read, as far as they are known.
-    fn of(&self, record: &RunRecord) -> Result<Sources, Problem> {
-        let context = record.context.to_json();
+    /// The files that a step of a run could read, as far as they are known. Without a step: those
+    /// of the last generation.
+    fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Problem> {
+        let mut context = record.context.to_json();
+        if let Some(own) = step.and_then(|step| mended::other_project(&context, step, None)) {
+            context[blobs::PROJECT] = own.to_string().into();
+        }
         // An imported run may have come without the files of its project.
         let project = blobs::project(&context, &|blob| self.content(blob));
         let mut all = project.ok().flatten().unwrap_or_default();
         let history = self.session.project.history();
+        let began = step.and_then(|step| step.attempts.last()).map(|last| last.began);
+        let had_begun = |it: &&Archive| began.is_none_or(|at| it.manifest.record.submitted <= at);
         if self.session.cluster.is_none()
-            && let Some(archive) = Archive::newest(&history, &record.run_id)?
+            && let archives = Archive::all(&history, &record.run_id)?
+            && let Some(archive) = archives.iter().find(had_begun).or(archives.first())
         {
             all.after(archive.sources()?);
         }
@@ -98,7 +105,8 @@ pub fn find(
         return Ok(());
     };
     let (files, records) = (Files::open(session)?, sides.map(|side| &side.record));
-    let [then, now] = [files.of(records[0])?, files.of(records[1])?];
+    let of = |side: &Side| files.of(&side.record, side.steps.get(first));
+    let [then, now] = [of(sides[0])?, of(sides[1])?];
     let graph = &sides[1].graph;
     let has_copies = blobs::manifest_of(&records[1].context.to_json()).is_some();
     let (mut found, values) = (Vec::new(), self::given(&records, graph));
@@ -118,7 +126,7 @@ pub fn find(
 /// get copies of that project.
 pub fn tell_changed(session: &Session, story: Story, code: Option<Digest>) -> Result<(), Problem> {
     let (graph, record, files) = (story.decode_graph()?, story.record, Files::open(session)?);
-    let (then, given) = (files.of(&record)?, given(&[&record], &graph));
+    let (then, given) = (files.of(&record, None)?, given(&[&record], &graph));
     if then.is_empty() {
         return Ok(());
     }

@@ -152,7 +152,9 @@ fn check_files(
     // A run that was mended by a retry has such files.
     let (unsure, mut changed): (BTreeSet<_>, BTreeSet<_>) =
         changed.into_iter().partition(|what| what.ends_with(WRITTEN_MEANWHILE));
-    unsure.iter().for_each(|what| session.hint(&format!("  taken as it is now: {what}")));
+    for file in unsure.iter().filter_map(|what| what.strip_suffix(WRITTEN_MEANWHILE)) {
+        session.hint(&format!("  taken as it is now: {file}, which changed after that run began"));
+    }
     let Some(file) = changed.pop_first() else { return Ok(()) };
     let message = format!("{file} is not as {} found it", again.run);
     Err(Problem::new(Code::BadProject, message)

@@ -15,10 +15,10 @@ use std::time::Duration;
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
-use dagmar_common::record::Submission;
 use dagmar_common::record::again::forget_other_projects;
+use dagmar_common::record::{StoryEntry, Submission, spread};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::blobs;
+use dagmar_coordinator::history::{blobs, mended};
 use dagmar_coordinator::services::Story;
 use dagmar_worker::container;
 use serde_json::Value as Json;
@@ -31,7 +31,7 @@ use crate::local::live::Live;
 use crate::reference::bracketed;
 use crate::render::Screen;
 
-use super::find::{find, known};
+use super::find::{Found, find, known};
 use super::follow::{Verbosity, View};
 use super::own::First;
 use super::{Session, alone, cancel, finish, images, own, reproduce, rm, run};
@@ -50,6 +50,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     };
     let Story { record, graph, entries } = images::pinned_story(&found)?;
     let (run, mut context) = (record.run_id.clone(), record.context.to_json());
+    choose_project(&found, &path, &mut context)?;
     let whole = graph::decode(&graph);
     let whole = whole.map_err(|error| Problem::new(Code::Damaged, format!("its graph {error}")))?;
     let values = alone::seen(record.clone(), entries, (&path, found.attempt))?;
@@ -65,7 +66,6 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     if let Some(cluster) = &session.cluster {
         brought::bring_for(&here.project, cluster, &context, &parameters)?;
     }
-    forget_other_projects(&mut context);
     context[run::CODE] = match arguments.in_place {
         true => Json::Null,
         false => code(&here, (&run, &path), &graph, &context)?.to_string().into(),
@@ -82,6 +82,25 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
         rm::remove(&here, &known(&here)?, &[run].into())?;
     }
     Ok(exit)
+}
+
+/// Leaves only the project that the step had in the context of a mended run.
+fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), Problem> {
+    if mended::projects(context).len() > 1 {
+        for entry in found.runs.story(&found.run)?.entries {
+            spread(entry?, &mut |entry| {
+                if let StoryEntry::Node(node) = entry
+                    && *node.path == *path
+                    && let Some(own) = mended::other_project(context, &node, found.attempt)
+                {
+                    context[run::CODE] = own.to_string().into();
+                }
+                Ok::<(), Problem>(())
+            })?;
+        }
+    }
+    forget_other_projects(context);
+    Ok(())
 }
 
 /// The files of the project that the step gets. A run in place has kept none, so these are the

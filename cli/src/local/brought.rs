@@ -18,7 +18,7 @@ use dagmar_common::record::{RunStatus, StoryEntry};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
-use dagmar_coordinator::history::{blobs, index};
+use dagmar_coordinator::history::{blobs, index, mended};
 use dagmar_coordinator::services::{Entries, Runs};
 use dagmar_worker::logs::segments::Segments;
 
@@ -84,9 +84,8 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
 /// Brings the files that the run names. Those that the cluster has removed stay away.
 fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Problem> {
     let store = Store::open(&project.catalog())?;
-    let manifest = blobs::manifest_of(&archive.manifest.record.context.to_json());
-    // The manifest says which files there are.
-    cluster.fetch_blobs(&store, &manifest.into_iter().collect::<Vec<_>>())?;
+    // The manifests say which files there are.
+    cluster.fetch_blobs(&store, &mended::projects(&archive.manifest.record.context.to_json()))?;
     let mut named = BTreeSet::new();
     blobs::each(archive.story()?, &|blob| store.content(blob), &mut |blob| _ = named.insert(blob))?;
     bring_missing(cluster, &store, &named)

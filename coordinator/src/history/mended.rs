@@ -3,7 +3,7 @@
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::again::{OF_STEPS, REPLACED};
-use dagmar_common::record::{RunRecord, StoryEntry, Submission, spread};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, StoryEntry, Submission, spread};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json, json};
 
@@ -65,6 +65,19 @@ pub fn pin(again: &mut Submission, story: Story) -> Result<bool, Problem> {
     context[OF_STEPS] = steps.into();
     again.context = Value::from_json(&context);
     Ok(true)
+}
+
+/// The manifest of the project that a step had in an attempt, or in its last one. None for the last
+/// project of the run.
+pub fn other_project(context: &Json, step: &NodeRecord, attempt: Option<u32>) -> Option<Digest> {
+    let attempt = attempt.map_or(step.attempts.last(), |number| step.attempt(number));
+    let replaced = || {
+        // Results of `--use-cached` have no attempts, and fit the first project.
+        let taken = (step.status == NodeStatus::Succeeded).then_some(0);
+        let began = attempt.map(|attempt| attempt.began.0).or(taken)?;
+        context[REPLACED].as_array()?.iter().find(|it| it[0].as_i64() >= Some(began))?.get(1)
+    };
+    Digest::from_hex(context[OF_STEPS].get(&*step.path).or_else(replaced)?.as_str()?)
 }
 
 /// The steps that have got another project than their run, each with the manifest.

@@ -25,6 +25,9 @@ use super::{blobs, mended};
 /// The key under which the context of a sent run names the files that were edited after its steps
 /// had run. The cluster has no archive of the generations before.
 pub const EDITED: &str = "edited_before_send";
+/// The key under which a sent run brings the folders that its steps keep: lists of files, by the
+/// keys that workers ask for. The coordinator takes these out of the context.
+pub const KEPT: &str = "kept_before_send";
 /// Missing results that are named.
 const NAMED_MAX: usize = 5;
 /// The times of files lag behind the clock by up to this many microseconds.
@@ -74,28 +77,28 @@ impl Projects {
         let newest = &archive.manifest.record;
         let (mut all, mut earlier) =
             (vec![read(&newest.context)?], BTreeMap::<_, BTreeSet<_>>::new());
-        let code = |record: &RunRecord| blobs::manifest_of(&record.context.to_json());
+        let last = newest.context.to_json();
+        let mut places = BTreeMap::from([(blobs::manifest_of(&last), 0)]);
+        let mut place_of = |manifest: Option<Digest>, all: &mut Vec<Sources>| {
+            *places.entry(manifest).or_insert_with(|| {
+                let own = serde_json::json!({ blobs::PROJECT: manifest.map(|it| it.to_string()) });
+                // Against a project that is gone everything has changed.
+                all.push(read(&Value::from_json(&own)).unwrap_or_default());
+                all.len() - 1
+            })
+        };
         // The time from which each project counts, newest first.
         let mut since = Vec::new();
         let older = archive.earlier()?;
         let older = older.iter().map(|older| &older.manifest.record);
         let mut records = std::iter::once(newest).chain(older).peekable();
         while let Some(record) = records.next() {
-            let place = if code(record) == code(newest) { 0 } else { all.len() };
-            if place > 0 {
-                // Against a project that is gone everything has changed.
-                all.push(read(&record.context).unwrap_or_default());
-            }
-            since.push((record.submitted, place));
             let context = record.context.to_json();
-            let mut places = BTreeMap::new();
+            let place = place_of(blobs::manifest_of(&context), &mut all);
+            since.push((record.submitted, place));
             for (path, manifest) in mended::of_steps(&context) {
-                let place = places.entry(manifest.to_string()).or_insert_with(|| {
-                    let own = serde_json::json!({ blobs::PROJECT: manifest });
-                    all.push(read(&Value::from_json(&own)).unwrap_or_default());
-                    all.len() - 1
-                });
-                earlier.entry(general(path)).or_default().insert(*place);
+                let place = place_of(manifest.as_str().and_then(Digest::from_hex), &mut all);
+                earlier.entry(general(path)).or_default().insert(place);
             }
             let before = records.peek();
             let was_sent = before.map_or(0, |before| before.generation + 1) < record.generation;
@@ -106,16 +109,20 @@ impl Projects {
                 );
             }
         }
-        if all.len() == 1 {
+        if all.len() == 1 && mended::projects(&last).len() <= 1 {
             return Ok(Projects { all, earlier });
         }
         for entry in archive.entries() {
             let read = spread(entry?, &mut |entry| {
-                if let StoryEntry::Node(node) = entry
-                    && let Some(last) = node.attempts.last()
-                {
-                    let place = since.iter().find(|(since, _)| *since <= last.began);
-                    let place = place.map_or(0, |(_, place)| *place);
+                let StoryEntry::Node(node) = entry else { return Ok(()) };
+                // A run that was fetched has no archives of its earlier generations.
+                let noted = mended::other_project(&last, &node, None);
+                let noted = noted.map(|manifest| place_of(Some(manifest), &mut all));
+                let archived = node.attempts.last().map(|attempt| {
+                    let place = since.iter().find(|(since, _)| *since <= attempt.began);
+                    place.map_or(noted.unwrap_or(0), |(_, place)| *place)
+                });
+                for place in noted.into_iter().chain(archived) {
                     earlier.entry(general(&node.path)).or_default().insert(place);
                 }
                 Ok::<(), Infallible>(())
