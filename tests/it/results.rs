@@ -251,3 +251,25 @@ steps:
     let told = room.dagmar(&["diff", "r3", "r4"]).out;
     assert!(told.contains("\nbefore any step ran\n  version of python3  "), "{told}");
 }
+
+#[test]
+fn a_plan_names_the_steps_that_are_skipped() {
+    let room = Room::with(
+        "
+parameters: {x: 1}
+steps:
+  a: {enabled: false, command: 'true'}
+  b: {needs: [a], command: 'true'}
+  c: {when: params.x > 5, command: 'true'}
+  d: {when: params.x < 5, command: 'true'}
+  e: {needs: [a], when: always(), command: 'true'}
+",
+    );
+    let expected = "a  is skipped: `enabled: false`
+b  is skipped: it needs a
+c  is skipped: `when` is false, unless an earlier step writes other values
+d  runs
+e  runs
+";
+    assert_eq!(room.dagmar(&["plan"]).out, expected);
+}

@@ -1,11 +1,12 @@
-//! The fates of steps with `cache: true`, as far as they are known before a run begins.
+//! The fates of steps with `cache: true` or a condition, as far as they are known before a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::data::{self, CACHE};
-use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
+use dagmar_common::large;
 use dagmar_common::lease::{Start, TrialName};
 use dagmar_common::problem::Problem;
 use dagmar_common::record::again::Earlier;
@@ -14,6 +15,7 @@ use dagmar_common::record::{RunSummary, StoryEntry, Submission, pipeline_of, spr
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 use dagmar_coordinator::services::{Entries, Runs};
+use dagmar_pipeline::{Bindings, Conditions};
 use dagmar_worker::stages::{Foreseen, foresee};
 
 use crate::local::Project;
@@ -32,9 +34,7 @@ pub const UNKNOWN: &str = "unless an earlier run had the same files and values (
 /// run, have a condition or hold others.
 pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates {
     let (root, mut fates) = (graph.root(), Fates::new());
-    let values = submission.parameters.iter();
-    let overlay = values.fold(View::default(), |view, (name, it)| view.with(name, 0, it.clone()));
-    let base = Some(Arc::new(Scope { overlay, base: None }));
+    let base = Some(Arc::new(initial(submission)));
     // For each step: the edges that were taken to the step, and the values that came along.
     let mut arrived = vec![(0, View::default()); root.len() as usize];
     let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
@@ -71,6 +71,58 @@ pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates 
         }
     }
     fates
+}
+
+fn initial(submission: &Submission) -> Scope {
+    let values = submission.parameters.iter();
+    let overlay = values.fold(View::default(), |view, (name, it)| view.with(name, 0, it.clone()));
+    Scope { overlay, base: None }
+}
+
+/// The steps that the pipeline and the parameters switch off, by path, each with the reason.
+pub fn skipped(submission: &Submission, graph: &Graph) -> BTreeMap<String, String> {
+    let (parameters, mut conditions) = (initial(submission), Conditions::default());
+    let mut is_false = |when: &str| {
+        // A condition on a large value stays open.
+        let whole =
+            large::whole_scope(&parameters, |it| when.contains(it), &mut |_| Err(String::new()));
+        whole.is_ok_and(|parameters| {
+            let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
+            conditions.decide(when, &bindings) == Ok(false)
+        })
+    };
+    let decides_alone = |it: &Condition| it.closing.is_some() || !it.states.is_empty();
+    let mut open = Vec::new();
+    for condition in &graph.conditions {
+        let why = match &condition.when {
+            None => "`enabled: false`",
+            Some(when) if !decides_alone(condition) && is_false(when) => {
+                "`when` is false, unless an earlier step writes other values"
+            }
+            Some(_) => continue,
+        };
+        open.push((condition.section, condition.node, why.to_owned()));
+    }
+    let mut found = BTreeMap::new();
+    while let Some((number, node, why)) = open.pop() {
+        let (section, path) = (graph.section(number), graph.path(number, node, &[]));
+        if found.insert(path, why).is_some() {
+            continue;
+        }
+        let name = section.name(node);
+        for (kind, next) in section.edges(node).iter() {
+            if kind == EdgeKind::Needs && !graph.condition(number, next).is_some_and(decides_alone)
+            {
+                open.push((number, next, format!("it needs {name}")));
+            }
+        }
+        let NodeKind::Composite(composite) = section.kind(node) else { continue };
+        for body in graph.composite(composite).sections() {
+            let inner = graph.section(body).nodes();
+            open.extend(inner.map(|inner| (body, inner, format!("it is a part of {name}"))));
+        }
+    }
+    found
 }
 
 fn trial(

@@ -19,6 +19,7 @@ use crate::render::text::escaped;
 
 use super::follow::Verbosity;
 use super::foresight::{self, Fates, UNKNOWN};
+use super::reuse::SKIPPED;
 use super::{Session, reuse, run, source, stdout};
 
 pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
@@ -33,7 +34,8 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
         Some(cluster) => places(&submission.graph, &cluster.workers()?)?,
         None => BTreeMap::new(),
     };
-    let (steps, earlier) = match (&arguments.use_cached, &session.cluster) {
+    let mut skipped = foresight::skipped(&submission, &decoded(&submission.graph)?);
+    let (mut steps, earlier) = match (&arguments.use_cached, &session.cluster) {
         (None, _) => (all(session, &submission)?, None),
         (Some(earlier), Some(cluster)) => {
             let earlier = reuse::earlier(session, "plan", earlier)?;
@@ -47,6 +49,11 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
             (plan.told(), Some(archive.manifest.record.run_id.clone()))
         }
     };
+    for step in &mut steps {
+        if let Some(why) = skipped.remove(&step.path).filter(|_| step.kept == 0) {
+            (step.again, step.reasons) = (0, vec![format!("{SKIPPED}{why}")]);
+        }
+    }
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let step = |step: &StepPlan| {
@@ -64,7 +71,8 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
         writeln!(out, "{:#}", json!({ "use_cached": earlier, "steps": steps }))?;
     } else {
         for (line, step) in reuse::lines(&steps).iter().zip(&steps) {
-            let places = places.get(&step.path).filter(|_| !step.reasons.is_empty());
+            let runs = step.reasons.first().is_some_and(|why| !why.starts_with(SKIPPED));
+            let places = places.get(&step.path).filter(|_| runs);
             let places = places.map(|places| format!("  {places}")).unwrap_or_default();
             writeln!(out, "{}", escaped(&format!("{line}{places}")))?;
         }

@@ -29,6 +29,8 @@ use super::{Session, edited, images, retry, run};
 
 /// Steps that are named after `run` and `amend`; `plan` names all.
 const NAMED_MAX: usize = 10;
+/// The beginning of the reason of a step that neither runs nor keeps a result.
+pub const SKIPPED: &str = "is skipped: ";
 
 /// The archive of a run that has ended.
 pub fn ended(session: &Session, verb: &str, text: &str) -> Result<Archive, Problem> {
@@ -192,6 +194,7 @@ fn fate(step: &StepPlan) -> String {
         (true, _) if is_one => "keeps its result".to_owned(),
         (true, kept) => format!("keeps its {kept} results"),
         (false, 0) if reasons.is_empty() => "runs".to_owned(),
+        (false, 0) if reasons.starts_with(SKIPPED) => reasons,
         (false, 0) => format!("runs: {reasons}"),
         (false, kept) => {
             let (kept, again) = (count(kept, "result"), count(step.again, "time"));
