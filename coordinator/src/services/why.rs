@@ -25,8 +25,24 @@ pub fn sentences(
     holder: &dyn Fn(&str) -> Option<String>,
 ) -> Vec<follow::Reason> {
     let path: Arc<str> = path.unwrap_or_default().into();
-    let reasons = reasons.into_iter().filter(|reason| !matches!(reason, Reason::NoSuchStep));
-    reasons.map(|reason| told(path.clone(), reason, now, pace, holder)).collect()
+    let is_paused = matches!(reasons.first(), Some(Reason::RunPaused { .. }));
+    let tell = |reason| {
+        let (path, reason) = match reason {
+            Reason::Step { path, reason } => (path, *reason),
+            reason => (path.clone(), reason),
+        };
+        match reason {
+            Reason::NoSuchStep => None,
+            // In a pause neither workers nor queues hold a ready step back.
+            Reason::Behind { .. } | Reason::BehindRuns { .. } if is_paused => None,
+            Reason::Needs { .. } if is_paused => {
+                let sentence = "it is ready, and waits for the end of the pause".to_owned();
+                Some(follow::Reason { path, sentence, details: Vec::new(), asks: false })
+            }
+            reason => Some(told(path, reason, now, pace, holder)),
+        }
+    };
+    reasons.into_iter().filter_map(tell).collect()
 }
 
 /// The line for a run on a cluster without workers; `any` of them have joined it before.
@@ -57,9 +73,6 @@ fn told(
     pace: Pace,
     holder: &dyn Fn(&str) -> Option<String>,
 ) -> follow::Reason {
-    if let Reason::Step { path, reason } = reason {
-        return told(path, *reason, now, pace, holder);
-    }
     let details = match &reason {
         Reason::Needs { workers, .. } => {
             let mut details: Vec<String> = workers
