@@ -24,6 +24,7 @@ fn pause(room: &Room, dagmar: &dyn Fn(&[&str]) -> Said) {
     });
     let why = dagmar(&["why", "r"]).out;
     assert!(why.contains("the run is paused"), "{why}");
+    assert!(why.contains("r/two  it is ready, and waits for the end of the pause"), "{why}");
     assert!(dagmar(&["ls"]).out.contains("paused"));
     assert_eq!(room.read("ran"), "one\n");
 }
@@ -107,4 +108,27 @@ fn a_run_on_a_cluster_is_paused_too() {
     assert_eq!(cluster.room.read("ran"), "one\ntwo\n");
     let refused = cluster.dagmar(&["resume", "r"]);
     assert_ne!(refused.code, Some(0), "{refused:?}");
+}
+
+#[test]
+fn a_paused_run_that_is_sent_goes_on_in_one_place() {
+    let (room, cluster) = (Room::with(STEPS), Cluster::within(Room::new()));
+    let here = format!("room={}", room.path("").display());
+    let run = room.start(&["run", "--run-id", "r", "-p", &here]);
+    pause(&room, &|arguments| room.dagmar(arguments));
+    std::fs::File::create(room.path("large")).unwrap().set_len(1 << 30).unwrap();
+    let refused = room.dagmar(&["send", "r", &cluster.address]);
+    assert!(refused.err.contains("E0155"), "{refused:?}");
+    assert!(room.dagmar(&["why", "r"]).out.contains("the run is paused"));
+    room.remove("large");
+    let sent = room.dagmar(&["send", "r", &cluster.address]);
+    assert_eq!(sent.code, Some(0), "{sent:?}");
+    run.end();
+    let place = format!("sent to {}", cluster.address);
+    assert!(room.dagmar(&["ls"]).out.contains(&place));
+    for verb in ["retry", "amend"] {
+        let refused = room.dagmar(&[verb, "r"]);
+        assert!(refused.err.contains(&place), "{refused:?}");
+    }
+    assert_eq!(room.read("ran"), "one\ntwo\n");
 }

@@ -1,7 +1,8 @@
 //! Runs that begin on a laptop, go on on a cluster, and come back.
 
 use crate::cluster::Cluster;
-use crate::room::Room;
+use crate::room::{Room, Said};
+use crate::shells::typed;
 
 /// The second step needs a file, a value and a long value of the first one.
 const STEPS: &str = r#"
@@ -97,5 +98,50 @@ fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
     let plan = room.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
     for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
         assert!(plan.contains(fate), "{plan}");
+    }
+}
+
+#[test]
+fn the_folder_that_a_step_keeps_travels_with_its_run() {
+    let steps =
+        "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
+    let (room, cluster) = (Room::with(steps), Cluster::within(Room::new()));
+    room.write(".gitignore", "ck\n");
+    for (run, more) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
+        let failed = room.dagmar(&[&["run", "--run-id", run], more].concat());
+        assert!(!failed.err.contains("not kept"), "{failed:?}");
+        let sent = room.dagmar(&["send", run, &cluster.address]);
+        room.dagmar(&["retry", run, "--on", &cluster.address]);
+        assert_eq!(cluster.dagmar(&["logs", &format!("{run}/t")]).out, "2\n3\n", "{sent:?}");
+    }
+}
+
+#[test]
+fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
+    let steps = "steps: {a: {command: sh w.sh a}, b: {needs: [a], command: sh w.sh b}}";
+    let mended = "echo v=two >>$DAGMAR_OUTPUT";
+    let mend = |room: &Room, dagmar: &dyn Fn(&[&str]) -> Said| {
+        room.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
+        assert_eq!(dagmar(&["run", "--run-id", "r"]).code, Some(1));
+        room.write("w.sh", mended);
+        assert_eq!(dagmar(&["retry", "r"]).code, Some(0));
+        assert_eq!(dagmar(&["run", "--run-id", "fresh"]).code, Some(0));
+        let diff = dagmar(&["diff", "r", "fresh"]);
+        assert!(diff.out.contains("file w.sh"), "{diff:?}");
+    };
+    let (laptop, cluster) = (Room::with(steps), Cluster::with(steps));
+    mend(&laptop, &|arguments| laptop.dagmar(arguments));
+    mend(&cluster.room, &|arguments| cluster.dagmar(arguments));
+
+    let room = Room::with(steps);
+    room.write("w.sh", mended);
+    assert_eq!(room.dagmar(&["fetch", "r", "--on", &cluster.address]).code, Some(0));
+    let plan = room.dagmar(&["plan", "--use-cached", "r"]);
+    assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
+    let again = room.dagmar(&["reproduce", "r"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {
+        let shell = typed(room.command(&["shell", step]), "cat w.sh\n");
+        assert!(shell.out.contains(script), "{step}: {shell:?}");
     }
 }

@@ -31,7 +31,7 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
         // A mistake in the changed pipeline leaves a paused run as it is.
         let submission = submission(session, arguments, found.runs.story(&found.run)?, verbosity)?;
         if !found.is_interrupted {
-            pause::cancel(session, &*found.runs, &found.run, &|| {
+            pause::cancel(session, &*found.runs, &found.run, "with a changed pipeline", &|| {
                 check(session, &*found.runs, &submission)
             })?;
         }

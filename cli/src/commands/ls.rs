@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use dagmar_common::ids::RunId;
-use dagmar_common::record::RunSummary;
 use dagmar_common::record::json::{JsonWriter, write_summary};
+use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::services::Runs;
 
@@ -13,6 +13,7 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::client::{self, Client};
 use crate::local::live::{self, Standing};
+use crate::local::sent;
 use crate::render::table::{self, RunRow};
 
 use super::find::{Known, newest};
@@ -90,6 +91,12 @@ pub fn rows(session: &Session, known: &Known) -> impl Iterator<Item = RunRow> {
                     Err(problem) => session.hint(&format!("warning: {problem}")),
                 }
             }
+        }
+        if session.cluster.is_none()
+            && summary.status != RunStatus::Succeeded
+            && let Ok(Some(on)) = sent::cluster_of(&session.project, &summary.run_id)
+        {
+            row.summary.reason = format!("sent to {on}");
         }
         row
     };

@@ -44,11 +44,13 @@ fn is_paused(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
 }
 
 /// Cancels a paused run in which no step runs any more, and waits for its end. Other runs stay as
-/// they are, and so does a run for which `check` refuses what is to follow.
+/// they are, and so does a run for which `check` refuses what is to follow. The run is to go on
+/// in the way that `how` says.
 pub fn cancel(
     session: &Session,
     runs: &dyn Runs,
     run: &RunId,
+    how: &str,
     check: &dyn Fn() -> Result<(), Problem>,
 ) -> Result<(), Problem> {
     if !is_paused(runs, run)? {
@@ -65,10 +67,9 @@ pub fn cancel(
     }
     check()?;
     let changes = runs.watch(run, Detail::Steps)?;
-    runs.leave(run, request()?, "ended in a pause, to go on with a changed pipeline")?;
+    runs.leave(run, request()?, &format!("ended in a pause, to go on {how}"))?;
     changes.iter().for_each(drop);
-    session
-        .hint(&format!("{run}  has ended in its pause; after an error, `retry` goes on with it"));
+    session.hint(&format!("{run}  has ended in its pause; if it does not go on now, use `retry`"));
     Ok(())
 }
 

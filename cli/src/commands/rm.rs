@@ -233,7 +233,8 @@ fn each_kept(
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Problem> {
     // Without its list a step begins anew.
-    for list in live::kept_lists(&session.project, run).into_iter().filter(|it| store.has(*it)) {
+    let lists = live::kept_lists(&session.project, run).into_iter().map(|(_, list)| list);
+    for list in lists.filter(|it| store.has(*it)) {
         visit(list);
         DataFile::listed(&store.content(list)?)?.iter().for_each(|file| visit(file.blob));
     }

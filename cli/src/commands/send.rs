@@ -1,24 +1,26 @@
 //! `dagmar send`: lets a run of this directory go on on a cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_catalog::Store;
+use dagmar_common::data::DataFile;
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::again::forget_other_projects;
-use dagmar_common::record::{RunRecord, RunStatus, Submission};
+use dagmar_common::record::again::{Taken, forget_other_projects};
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, StoryEntry, Submission, spread};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::{EDITED, taken};
+use dagmar_coordinator::history::retry::{EDITED, KEPT, taken};
 use dagmar_coordinator::services::Runs;
 use dagmar_coordinator_core::retry::Wanted;
+use dagmar_worker::stages::{key_of_sent, store_kept};
 
 use crate::arguments::SendArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::client::Client;
-use crate::local::git;
+use crate::local::{Project, git, live, sent};
 use crate::render::text::escaped;
 
 use super::find::find;
@@ -31,51 +33,34 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     };
     let here = &Session { cluster: None, ..session.clone() };
     here.project.check_owner()?;
+    let (on, verbosity) = (&*arguments.context, Verbosity::of(arguments.amount));
     {
         // The process of a run ends only after its last client.
         let found = find(here, &arguments.run)?;
         if !found.is_interrupted {
-            pause::cancel(session, &*found.runs, &found.run, &|| {
+            // A run stays paused until the cluster has its files. No file travels twice.
+            pause::cancel(session, &*found.runs, &found.run, &format!("on {on}"), &|| {
                 let draft = pause::draft(&here.project, &*found.runs, &found.run)?;
-                check_name(cluster, &draft, &arguments.context)?;
-                retry::planned(here, &draft, |_| Ok(Wanted::Failed)).map(drop)
+                prepare([here, session], (cluster, on), &draft, Verbosity::Quiet).map(drop)
             })?;
         }
     }
     finish::clean_up(&here.project)?;
     let archive = reuse::ended(here, "send", &arguments.run)?;
-    let record = archive.manifest.record.clone();
-    let (name, generation) = (record.run_id.clone(), record.generation + 1);
-    check_name(cluster, &archive, &arguments.context)?;
-    let plan = retry::planned(here, &archive, |_| Ok(Wanted::Failed))?;
-    let verbosity = Verbosity::of(arguments.amount);
-    let mut context = record.context.to_json();
-    if let Some(changed) = own::changed_file(here, &context) {
+    let (submission, taken, kept) = prepare([here, session], (cluster, on), &archive, verbosity)?;
+    let name = submission.run.clone();
+    if let Some(changed) = own::changed_file(here, &archive.manifest.record.context.to_json()) {
         changed.tell(session, &name);
     }
-    let (code, store) = (
-        run::copy_project(session, &archive.graph()?, verbosity)?,
-        Store::open(&here.project.catalog())?,
-    );
-    context[run::CODE] = code.to_string().into();
-    context[run::IDENTITIES] =
-        git::for_context(&archive.manifest.code, here.project.root(), ls::now());
-    let (then, now) = (reuse::projects(&archive, &store)?, causes::project(session, code)?);
-    let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
-    // Only the project of today travels.
-    forget_other_projects(&mut context);
-    context[EDITED] = edited.into_iter().collect();
-    let given = record.parameters_at_start.iter();
-    let given = given.flat_map(|(name, value)| large::blobs_of(name, value));
-    let blobs: Vec<Digest> = plan.blobs().map(|(blob, ..)| blob).chain(given).collect();
-    cluster.send_blobs(&store, blobs.into_iter())?;
-
-    let mut submission = Submission::again(record, archive.graph()?, cancel::request()?);
-    submission.context = Value::from_json(&context);
-    let taken = taken(&plan, generation)?;
-    let (_, warnings) = cluster.submit_with_warnings(submission, None, Some(&taken))?;
+    // The note comes first, since a run may begin there although no answer arrives.
+    sent::note(&here.project, &name, taken.generation, on)?;
+    let submitted = cluster.submit_with_warnings(submission, None, Some(&taken));
+    if submitted.is_err() && check_name(cluster, &archive, on).is_ok() {
+        sent::forget(&here.project, &name)?;
+    }
+    let (_, warnings) = submitted?;
     if verbosity != Verbosity::Quiet {
-        let (on, kept) = (&arguments.context, retry::keeps(plan.kept()));
+        let kept = retry::keeps(kept);
         session.hint(&format!("{name}  goes on on {on}: {kept}"));
         let here = format!("dagmar logs {name}");
         session.hint(&format!("  the output until now stays in this directory: {here}"));
@@ -88,6 +73,80 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let view = View { answer: arguments.output, ..View::of(verbosity) };
     remote::watch(session, cluster, &name, view)?;
     remote::tell_end(session, &**cluster, &name, view)
+}
+
+/// Sends all files that the run needs. Returns its next generation, the results of that, and the
+/// number of steps that keep theirs.
+fn prepare(
+    [here, session]: [&Session; 2],
+    (cluster, on): (&Client, &str),
+    archive: &Archive,
+    verbosity: Verbosity,
+) -> Result<(Submission, Taken, u64), Problem> {
+    let record = &archive.manifest.record;
+    check_name(cluster, archive, on)?;
+    sent::check_is_here(&here.project, &record.run_id)?;
+    let plan = retry::planned(here, archive, |_| Ok(Wanted::Failed))?;
+    let mut context = record.context.to_json();
+    let (code, store) = (
+        run::copy_project(session, &archive.graph()?, verbosity)?,
+        Store::open(&here.project.catalog())?,
+    );
+    context[run::CODE] = code.to_string().into();
+    context[run::IDENTITIES] =
+        git::for_context(&archive.manifest.code, here.project.root(), ls::now());
+    let (then, now) = (reuse::projects(archive, &store)?, causes::project(session, code)?);
+    let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
+    // Only the project of today travels.
+    forget_other_projects(&mut context);
+    context[EDITED] = edited.into_iter().collect();
+    let given = record.parameters_at_start.iter();
+    let given = given.flat_map(|(name, value)| large::blobs_of(name, value));
+    let mut blobs: Vec<Digest> = plan.blobs().map(|(blob, ..)| blob).chain(given).collect();
+    for (key, list) in kept_folders(&here.project, &store, archive, code)? {
+        let files = DataFile::listed(&store.content(list)?)?;
+        blobs.extend(files.iter().map(|file| file.blob).chain([list]));
+        context[KEPT][key.to_string()] = list.to_string().into();
+    }
+    cluster.send_blobs(&store, blobs.into_iter())?;
+
+    let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
+    submission.context = Value::from_json(&context);
+    Ok((submission, taken(&plan, record.generation + 1)?, plan.kept()))
+}
+
+/// The lists of the files that steps `keep` for their next attempts, each behind the key that a
+/// worker asks for. The run goes on with the project `code`.
+fn kept_folders(
+    project: &Project,
+    store: &Store,
+    archive: &Archive,
+    code: Digest,
+) -> Result<Vec<(Digest, Digest)>, Problem> {
+    let story = archive.story()?;
+    let (graph, run) = (story.decode_graph()?, &story.record.run_id);
+    if story.record.context.to_json()[run::CODE].is_string() {
+        let lists = live::kept_lists(project, run).into_iter();
+        return Ok(lists.filter(|(_, list)| store.has(*list)).collect());
+    }
+    // The folders lie in this directory, and all items of a map have the same ones.
+    let (mut lists, mut found) = (BTreeMap::new(), Vec::new());
+    for entry in story.entries {
+        spread(entry?, &mut |entry| {
+            if let StoryEntry::Node(node) = entry
+                && node.status != NodeStatus::Succeeded
+                && !node.attempts.is_empty()
+                && let Some(task) = causes::task_at(&graph, &node.path)
+                && !task.keep.is_empty()
+            {
+                let list =
+                    lists.entry(task).or_insert_with(|| store_kept(store, task, project.root()));
+                found.extend(list.clone()?.map(|list| (key_of_sent(run, &node.path, code), list)));
+            }
+            Ok::<(), Problem>(())
+        })?;
+    }
+    Ok(found)
 }
 
 /// Refuses if the cluster has another run of this name, or a later generation of this one.

@@ -10,7 +10,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator::files;
 use dagmar_coordinator::store::LocalStore;
 
-use super::{Project, check_run_id, private};
+use super::{Project, check_run_id, private, sent};
 
 /// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
 #[derive(Debug)]
@@ -69,6 +69,7 @@ impl Live {
     ) -> Result<Option<Live>, Problem> {
         let _claims = claims(project, LockMode::Exclusive)?;
         let dir = project.live().join(run.as_str());
+        sent::check_is_here(project, run)?;
         let archive = project.history().runs().join(run.as_str()).join(generation.to_string());
         let is_archived = archive.try_exists();
         let is_archived = is_archived.map_err(|it| Problem::storage("look for", &archive, &it))?;
@@ -176,13 +177,16 @@ pub fn forget_kept(project: &Project, run: &RunId) {
     let _ = fs::remove_dir_all(project.dagmar().join(KEPT).join(run.as_str()));
 }
 
-/// The lists of files that the steps of a run keep for their next attempts.
-pub fn kept_lists(project: &Project, run: &RunId) -> Vec<Digest> {
+/// The lists of files that the steps of a run keep for their next attempts, each behind its key.
+pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.dagmar().join(KEPT).join(run.as_str());
     let live = project.live().join(run.as_str()).join(KEPT);
     let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
-    let texts = files.flatten().flatten().filter_map(|file| fs::read_to_string(file.path()).ok());
-    texts.filter_map(|text| Digest::from_hex(&text)).collect()
+    let read = |file: fs::DirEntry| {
+        let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
+        Digest::from_hex(file.file_name().to_str()?).zip(list)
+    };
+    files.flatten().flatten().filter_map(read).collect()
 }
 
 /// Moves a folder if it holds anything. Without it, steps start anew.

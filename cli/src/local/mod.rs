@@ -12,6 +12,7 @@ pub mod live;
 pub mod logs;
 pub mod owner;
 mod private;
+pub mod sent;
 mod socket;
 pub mod sources;
 pub mod still;

@@ -156,7 +156,7 @@ impl Runs for AllRuns {
         Ok(planned)
     }
 
-    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Problem> {
+    fn submit_taking(&self, mut submission: Submission, taken: Taken) -> Result<RunId, Problem> {
         room::check(self.history.directory())?;
         let run = &submission.run;
         if let Some(known) = Archive::newest(self.history()?, run)?.filter(|_| taken.generation > 0)
@@ -165,6 +165,9 @@ impl Runs for AllRuns {
             let message = format!("{run} has gone on here already");
             return Err(Problem::new(Code::RunIdTaken, message)
                 .try_this(format!("dagmar show {run} --on ADDRESS")));
+        }
+        if let Some(blobs) = &self.blobs {
+            blobs.take_kept(&mut submission)?;
         }
         self.live.submit_taking(submission, taken)
     }

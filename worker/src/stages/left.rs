@@ -11,6 +11,8 @@ use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
 
+use super::put::find;
+
 /// A folder that nobody misses; nor does anybody miss hidden files.
 const CACHE: &str = "__pycache__";
 /// Files with names; the others are counted.
@@ -19,9 +21,11 @@ const NAMED_MAX: usize = 3;
 const LOOKED_AT_MAX: usize = 100_000;
 
 /// A remark for the run log: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`, the largest
-/// first. None if nothing is left behind.
-pub fn behind(directory: &Path, put: &[DataFile]) -> Option<OutputValue> {
-    let put = put.iter().map(|file| &*file.path).collect();
+/// first. None if nothing is left behind. The patterns choose what is `kept` for the next attempt.
+pub fn behind(directory: &Path, put: &[DataFile], kept: &[String]) -> Option<OutputValue> {
+    let kept = kept.iter().filter_map(|pattern| find(pattern, directory, false).ok());
+    let kept: Vec<String> = kept.flat_map(|found| found.into_keys()).collect();
+    let put = put.iter().map(|file| &*file.path).chain(kept.iter().map(String::as_str)).collect();
     let mut left = search(directory, &put);
     left.sort_unstable_by(|(a, one), (b, other)| (Reverse(a), one).cmp(&(Reverse(b), other)));
     let named = left.iter().take(NAMED_MAX);

@@ -35,6 +35,7 @@ use tracing::warn;
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
 pub use get::{choose, place};
+pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
 use site::{Site, trial_of};
 pub use site::{is_passing, lines_of, objects_of};

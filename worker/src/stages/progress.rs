@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use dagmar_catalog::{Comparison, Given, Sources, text_of};
+use dagmar_catalog::{Comparison, Given, Sources, Store, text_of};
 use dagmar_common::data::DataFile;
-use dagmar_common::graph::Catalog;
+use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::problem::{Code, Problem};
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::site::{Site, is_passing};
 use super::{directory_of, get, put};
+use crate::tenant::Tenant;
 
 /// How often the folders of running steps are looked at.
 const STORED_EVERY: Duration = Duration::from_secs(10);
@@ -51,7 +52,10 @@ impl Site {
         }
         let key = key_of(start, &self.read_by(start)?);
         let directory = directory_of(&start.task, workspace);
-        match self.place_kept(key, &directory, start.fence) {
+        match self
+            .take_sent(start, key)
+            .and_then(|()| self.place_kept(key, &directory, start.fence))
+        {
             Err(problem) if is_passing(&problem) => return Err(problem),
             Err(problem) => warn!("{} starts anew: {problem}", start.name.path),
             Ok(()) => {}
@@ -59,6 +63,16 @@ impl Site {
         let (key, patterns) = (key.to_string(), start.task.keep.clone());
         let run = start.name.run_id.to_string();
         self.note(start.fence, &Note { key, run, patterns, directory, stored: String::new() })
+    }
+
+    /// Gives the folders that came with a sent run to the first attempt on the cluster.
+    fn take_sent(&self, start: &Start, key: Digest) -> Result<(), Problem> {
+        let (Some(remote), Some(code)) = (&self.remote, start.code) else { return Ok(()) };
+        let sent = key_of_sent(&start.name.run_id, &start.name.path, code);
+        let Some(list) = remote.kept(sent)? else { return Ok(()) };
+        let trial = (start.name.run_id.as_str(), start.fence);
+        remote.keep(key, trial, Some(list))?;
+        remote.keep(sent, trial, None)
     }
 
     /// The files of its project that a trial reads, with their hashes.
@@ -114,17 +128,9 @@ impl Site {
         if state.is_empty() || state == note.stored {
             return Ok(());
         }
-        let catalog = Catalog { put: note.patterns.clone(), ..Catalog::default() };
-        let directory = &*note.directory;
-        let tenant = self.tenant.as_ref();
-        let step = put::Step {
-            directory,
-            objects: directory,
-            tenant,
-            has_succeeded: false,
-            project: None,
-        };
-        let list = self.store_list(&put::keep(self.store()?, &catalog, &step)?, links)?;
+        let files =
+            store_files(self.store()?, &note.patterns, &note.directory, self.tenant.as_ref())?;
+        let list = self.store_list(&files, links)?;
         self.point(key, (&note.run, fence), Some(list))?;
         self.note(fence, &Note { stored: state, ..note })
     }
@@ -150,13 +156,8 @@ impl Site {
         files: &[DataFile],
         links: Vec<(String, String)>,
     ) -> Result<Digest, Problem> {
-        let mut all = entries(DataFile::list(files).as_bytes())?;
-        all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
-        let (store, text) = (self.store()?, serde_json::json!(all).to_string());
-        let list = Digest::of(text.as_bytes());
-        let mut intake = store.intake()?;
-        intake.take(list, text.as_bytes(), true)?;
-        intake.keep()?;
+        let store = self.store()?;
+        let list = write_list(store, files, links)?;
         if let Some(remote) = &self.remote {
             let blobs = files.iter().map(|file| file.blob).chain([list]);
             remote.send(store, &blobs.collect::<Vec<_>>())?;
@@ -229,6 +230,51 @@ pub fn watch(site: &Arc<Site>, has_begun: &AtomicBool) -> std::io::Result<()> {
         }
     };
     std::thread::Builder::new().name("progress".to_owned()).spawn(work).map(|_| ())
+}
+
+/// Stores the folders of a task that has run in the directory of its project. Returns their list,
+/// if they have files.
+pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<Digest>, Problem> {
+    let directory = directory_of(task, project);
+    if !directory.is_dir() {
+        return Ok(None);
+    }
+    let files = store_files(store, &task.keep, &directory, None)?;
+    let links = put::links(&task.keep, &directory)?;
+    (!files.is_empty()).then(|| write_list(store, &files, links)).transpose()
+}
+
+fn store_files(
+    store: &Store,
+    patterns: &[String],
+    directory: &Path,
+    tenant: Option<&Tenant>,
+) -> Result<Vec<DataFile>, Problem> {
+    let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
+    let step =
+        put::Step { directory, objects: directory, tenant, has_succeeded: false, project: None };
+    put::keep(store, &catalog, &step)
+}
+
+fn write_list(
+    store: &Store,
+    files: &[DataFile],
+    links: Vec<(String, String)>,
+) -> Result<Digest, Problem> {
+    let mut all = entries(DataFile::list(files).as_bytes())?;
+    all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
+    let text = serde_json::json!(all).to_string();
+    let list = Digest::of(text.as_bytes());
+    let mut intake = store.intake()?;
+    intake.take(list, text.as_bytes(), true)?;
+    intake.keep()?;
+    Ok(list)
+}
+
+/// The key of folders that lay in the directory from which a run was sent with this project. The
+/// sender cannot make the usual key: a run log does not have all inputs of a step.
+pub fn key_of_sent(run: &RunId, path: &str, project: Digest) -> Digest {
+    Digest::of(format!("sent {run}\n{path}\n{project}").as_bytes())
 }
 
 /// The names in a list, each with its text.

@@ -283,8 +283,9 @@ impl Site {
             self.remove(&objects);
         }
         let added = files.and_then(|mut files| {
-            let look =
-                |_| put::as_step(self.tenant.as_ref(), || left::behind(&ended.directory, &files));
+            let kept = if has_succeeded { &[][..] } else { &ended.task.keep };
+            let behind = || left::behind(&ended.directory, &files, kept);
+            let look = |_| put::as_step(self.tenant.as_ref(), behind);
             let mut left = ended.workspace.as_ref().map(look).transpose()?.flatten();
             let mut outcome = outcome.clone();
             let texts = values::store(self.store()?, &mut outcome.outputs)?;

@@ -5,8 +5,11 @@ use std::collections::BTreeSet;
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::Submission;
+use dagmar_common::value::Value;
 
 use super::Blobs;
+use crate::history::retry::KEPT;
 use crate::services::progress;
 
 impl Blobs {
@@ -45,6 +48,25 @@ impl Blobs {
                 Err(problem) => return Err(problem),
             }
         }
+        Ok(())
+    }
+
+    /// Notes the folders that a sent run brings along. Notes of this cluster's own leases win.
+    pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Problem> {
+        let (run, mut context) = (submission.run.as_str(), submission.context.to_json());
+        let Some(kept) = context.as_object_mut().and_then(|all| all.remove(KEPT)) else {
+            return Ok(());
+        };
+        for (key, list) in kept.as_object().into_iter().flatten() {
+            let pair = Digest::from_hex(key).zip(list.as_str().and_then(Digest::from_hex));
+            let wrong = || Problem::new(Code::Usage, format!("`{KEPT}` has to hold hashes"));
+            let (key, list) = pair.ok_or_else(wrong)?;
+            // A note of anything but a list would stop each removal of files.
+            DataFile::listed(&self.read(list)?)?;
+            self.runtime.block_on(self.mark_kept(run, list))?;
+            progress::keep(&self.store, key, (run, 0), Some(list))?;
+        }
+        submission.context = Value::from_json(&context);
         Ok(())
     }
 
