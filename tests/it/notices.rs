@@ -6,6 +6,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::mpsc::{Receiver, channel};
 
+use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings};
@@ -121,6 +122,43 @@ fn a_collector_gets_the_trace_of_a_run() {
     assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
     let other = bodies.try_recv().expect("the second run was told, too");
     assert_ne!(other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"], say["traceId"]);
+}
+
+#[test]
+fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let variables = vec![("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT".to_owned(), url)];
+    let room = Room::with("steps: {a: {command: 'echo $TRACEPARENT; test $DAGMAR_ATTEMPT = 2'}}");
+    let cluster = Cluster::with_settings(room, Settings { variables, ..Settings::default() });
+    for (words, attempt) in [(&["run", "--run-id", "r"][..], "r/a:1"), (&["retry", "r"], "r/a:2")] {
+        let said = cluster.dagmar(words);
+        let spans = next_spans(&bodies);
+        assert_eq!(spans.len(), 2, "{said:?} {spans:?}");
+        let [trace, span] = ["traceId", "spanId"].map(|id| spans[0][id].as_str().unwrap_or(""));
+        assert_eq!(cluster.dagmar(&["logs", attempt]).out, format!("00-{trace}-{span}-01\n"));
+    }
+}
+
+#[test]
+fn a_lost_attempt_has_a_span_of_its_own_beside_its_repetition() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let room = Room::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
+    let owner = room.begin("r");
+    until("the step runs", || room.read("mark").pop());
+    owner.signal(Signal::KILL);
+    owner.end();
+    room.until_nothing_runs();
+    let mut resume = room.command(&["resume", "r"]);
+    resume.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url).output().expect("the program starts");
+    let spans = next_spans(&bodies);
+    assert_eq!(spans[0]["status"]["message"], "lost", "{spans:?}");
+    assert_ne!(spans[0]["spanId"], spans[1]["spanId"]);
+    assert_eq!(spans[0]["startTimeUnixNano"], spans[1]["startTimeUnixNano"]);
+}
+
+fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
+    let told = until("a trace comes", || bodies.try_recv().ok());
+    told["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().cloned().unwrap_or_default()
 }
 
 #[test]

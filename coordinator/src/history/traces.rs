@@ -7,9 +7,7 @@ use std::env;
 
 use dagmar_common::ids::RunId;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{
-    AttemptRecord, AttemptStatus, NodeRecord, RunStatus, StoryEntry, spread, words,
-};
+use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, StoryEntry, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, exported, span_id, trace_id};
 use dagmar_web::webhook;
@@ -103,7 +101,9 @@ fn unescaped(text: &str) -> String {
 fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
     let record = &archive.manifest.record;
     let run = &record.run_id;
-    let mut trace = Trace { run, spans: Vec::new(), around: BTreeMap::new() };
+    let ended = record.ended.unwrap_or(record.submitted);
+    let retried = (record.generation > 0).then_some(record.submitted);
+    let mut trace = Trace { run, retried, ended, spans: Vec::new(), around: BTreeMap::new() };
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
             if let StoryEntry::Node(node) = entry {
@@ -118,7 +118,6 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
         let (id, parent) = ids(path);
         spans.push(span((&id, Some(&parent)), path, (*began, *ended)));
     }
-    let ended = record.ended.unwrap_or(record.submitted);
     let name =
         if archive.manifest.pipeline.is_empty() { "run" } else { &archive.manifest.pipeline };
     let mut root = span((&span_id(run, "", 0), None), name, (record.submitted, ended));
@@ -139,6 +138,9 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
 
 struct Trace<'a> {
     run: &'a RunId,
+    /// The beginning of a retry. Attempts that had ended by then were sent with an earlier trace.
+    retried: Option<WallTime>,
+    ended: WallTime,
     spans: Vec<Json>,
     /// By path: when the first attempt inside began, and when the last one ended.
     around: BTreeMap<String, (WallTime, WallTime)>,
@@ -146,26 +148,32 @@ struct Trace<'a> {
 
 impl Trace<'_> {
     fn add(&mut self, node: &NodeRecord) {
-        for attempt in &node.attempts {
+        for (place, attempt) in node.attempts.iter().enumerate() {
             if self.spans.len() == ATTEMPTS_MAX {
                 return;
             }
-            let times = (attempt.began, attempt.began.plus(attempt.took));
+            // A lost attempt has no times, and stands where the next attempt begins.
+            let dated = node.attempts[place..].iter().find(|it| it.began.0 > 0);
+            let began = dated.map_or(self.ended, |dated| dated.began);
+            let times = (began, began.plus(attempt.took));
+            if self.retried.is_some_and(|retried| times.1 < retried) {
+                continue;
+            }
             for (end, _) in node.path.match_indices('.') {
                 let around = self.around.entry(node.path[..end].to_owned()).or_insert(times);
                 *around = (around.0.min(times.0), around.1.max(times.1));
             }
-            self.spans.push(self.attempt(node, attempt, times));
+            self.spans.push(self.attempt(node, place, times));
         }
     }
 
-    fn attempt(
-        &self,
-        node: &NodeRecord,
-        attempt: &AttemptRecord,
-        times: (WallTime, WallTime),
-    ) -> Json {
-        let id = span_id(self.run, &node.path, attempt.number);
+    fn attempt(&self, node: &NodeRecord, place: usize, times: (WallTime, WallTime)) -> Json {
+        let attempt = &node.attempts[place];
+        // A lost attempt has the number of its repetition, which keeps the id that steps are told.
+        let id = match node.attempts.get(place + 1).is_some_and(|it| it.number == attempt.number) {
+            true => span_id(self.run, &format!("{}.lost {place}", node.path), attempt.number),
+            false => span_id(self.run, &node.path, attempt.number),
+        };
         let parent = parent_of(self.run, &node.path);
         let mut span = span((&id, Some(&parent)), &node.path, times);
         span["attributes"] = json!([
@@ -175,6 +183,7 @@ impl Trace<'_> {
         ]);
         span["status"] = match attempt.status {
             AttemptStatus::Succeeded => json!({ "code": STATUS_OK }),
+            AttemptStatus::Lost => json!({ "code": STATUS_ERROR, "message": "lost" }),
             _ => {
                 let reason = attempt.reason.map(words::exit_reason).unwrap_or_default();
                 json!({ "code": STATUS_ERROR, "message": reason })

@@ -26,6 +26,7 @@ use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker};
 use dagmar_common::limits::GRACE;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
+use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::manager;
 use dagmar_proto::client::{Places, choose_cryptography};
@@ -362,7 +363,7 @@ fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<Tenant>, Problem> 
 
 /// Tasks get a clean environment: nothing of the daemon's but what each program expects.
 fn inherited() -> Vec<(OsString, OsString)> {
-    const INHERITED: [&str; 18] = [
+    const INHERITED: [&str; 25] = [
         "PATH",
         "HOME",
         "USER",
@@ -381,6 +382,14 @@ fn inherited() -> Vec<(OsString, OsString)> {
         "SSL_CERT_DIR",
         "REQUESTS_CA_BUNDLE",
         "PIP_CERT",
+        // The headers for the collector stay here, since they hold its password.
+        trace::ENDPOINT,
+        trace::TRACES_ENDPOINT,
+        "OTEL_EXPORTER_OTLP_PROTOCOL",
+        "OTEL_SERVICE_NAME",
+        "OTEL_RESOURCE_ATTRIBUTES",
+        "OTEL_TRACES_EXPORTER",
+        "OTEL_SDK_DISABLED",
     ];
     variables(INHERITED)
 }
