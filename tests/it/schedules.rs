@@ -191,3 +191,29 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     let wrong = cluster.room.dagmar(&["schedule", "add"]);
     assert!(wrong.err.contains("--on"), "{wrong:?}");
 }
+
+#[test]
+fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
+    let pipeline = "name: nightly\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}";
+    let (cluster, clone) = (Cluster::with(pipeline), Room::with(pipeline));
+    for folder in [".git/objects", ".git/refs"] {
+        std::fs::create_dir_all(clone.path(folder)).expect("the room can be written");
+    }
+    clone.write(".git/HEAD", "ref: refs/heads/main\n");
+    let check = |url: &str, words: &[&str], expected: &str| {
+        clone.write(".git/config", &format!("[remote \"origin\"]\nurl = {url}\n"));
+        let mut command = cluster.room.command(&["schedule"]);
+        command.args(words).args(["--on", &cluster.address]).current_dir(clone.path(""));
+        let said = crate::room::Working::start(command).end();
+        assert!(said.out.contains(expected) || said.err.contains(expected), "{said:?}");
+    };
+    let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");
+    check(ours, &["add"], "runs by itself");
+    check("git@example.org:o/a.git", &["add"], "replaces the schedule");
+    check("ssh://git@example.org:22/o/a/", &["add", "./pipeline.yaml"], "replaces the schedule");
+    check(other, &["add"], "runs another pipeline");
+    check(other, &["add", "--name", "b"], "runs by itself");
+    check(other, &["rm", "pipeline.yaml"], "b runs by itself no more");
+    check(other, &["rm", "pipeline.yaml"], "no schedule runs");
+    check(ours, &["rm", &clone.path("pipeline.yaml").to_string_lossy()], "no more");
+}

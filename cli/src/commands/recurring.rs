@@ -1,7 +1,7 @@
 //! `dagmar schedule --on`: runs that a cluster begins by itself.
 
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::{RunSummary, pipeline_of};
@@ -33,7 +33,7 @@ pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> 
             add(session, cluster, (file.as_deref(), parameters), wanted)
         }
         ScheduleAction::Ls => ls(session, cluster),
-        ScheduleAction::Remove { schedule } => remove(cluster, schedule),
+        ScheduleAction::Remove { schedule } => remove(session, cluster, schedule),
         ScheduleAction::Start { name, if_due: false }
             if matches!(named(cluster, name), Ok(Some(_))) =>
         {
@@ -54,7 +54,8 @@ fn add(
     (file, parameters): (Option<&Path>, &ParameterArguments),
     wanted: v1::Schedule,
 ) -> Done {
-    let source = source::of(session, "schedule add", file, parameters)?;
+    let file = file.map(|file| within_project(session, file));
+    let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
     let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_word(&source.file.display().to_string());
     let schedule = compiled.schedule.clone().ok_or_else(|| {
@@ -65,9 +66,8 @@ fn add(
     let name = if wanted.name.is_empty() { stem } else { wanted.name.clone() };
     let replaced = named(cluster, &name)?;
     let project = git::project_name(session.project.root());
-    // Many projects have a `pipeline.yaml`, so the name of a file counts within its project only.
-    let is_foreign =
-        |other: &str| compiled.name.is_empty() && !other.is_empty() && other != project;
+    // Many projects have a `pipeline.yaml`, so a name counts within its project only.
+    let is_foreign = |other: &str| !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
         && (other.pipeline != pipeline_of(&run::context(&source, &compiled))
@@ -95,6 +95,15 @@ fn add(
     }
     out.flush()?;
     Ok(Exit::Success)
+}
+
+/// The one spelling of a file of the project, however the file was named.
+fn within_project(session: &Session, file: &Path) -> PathBuf {
+    let inside = session.project.root().canonicalize().ok().and_then(|root| {
+        let folder = root.join(file.parent()?).canonicalize().ok()?;
+        Some(folder.strip_prefix(root).ok()?.join(file.file_name()?))
+    });
+    inside.unwrap_or_else(|| file.to_owned())
 }
 
 fn named(cluster: &Client, name: &str) -> Result<Option<v1::ScheduleSummary>, Problem> {
@@ -149,17 +158,34 @@ fn ls(session: &Session, cluster: &Client) -> Done {
     Ok(Exit::Success)
 }
 
-fn remove(cluster: &Client, schedule: &Path) -> Done {
+fn remove(session: &Session, cluster: &Client, schedule: &Path) -> Done {
     let mut name = schedule.to_string_lossy();
     let is_file = schedule.is_file() || name.ends_with(".yaml") || name.ends_with(".yml");
     if is_file && named(cluster, &name)?.is_none() {
-        name = schedule.file_stem().unwrap_or_default().to_string_lossy();
+        name = name_for(session, cluster, &within_project(session, schedule))?.into();
     }
     cluster.remove_schedule(&name)?;
     let mut out = stdout();
     writeln!(out, "{name} runs by itself no more")?;
     out.flush()?;
     Ok(Exit::Success)
+}
+
+/// The schedule that runs a file of this project; of several, the one with the name of the file.
+fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, Problem> {
+    let project = git::project_name(session.project.root());
+    let all = cluster.schedules()?;
+    let own = all.iter().filter(|it| it.project == project && Path::new(&it.file) == file);
+    let names: Vec<&str> = own.map(|it| &*it.name).collect();
+    let (stem, file) = (file.file_stem().unwrap_or_default().to_string_lossy(), file.display());
+    let (code, message) = match names[..] {
+        [] => (Code::NotFound, format!("no schedule runs {file} of {}", escaped(&project))),
+        [only] => return Ok(only.to_owned()),
+        _ if names.contains(&&*stem) => return Ok(stem.into_owned()),
+        _ => (Code::Usage, format!("several schedules run {file}: {}", names.join(", "))),
+    };
+    Err(Problem::new(code, message)
+        .try_this("dagmar schedule rm NAME    with a name from `dagmar schedule ls`"))
 }
 
 /// A moment by the clock of this machine.

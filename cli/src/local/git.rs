@@ -66,10 +66,22 @@ pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let shared = Repository::discover(&dir).ok().and_then(|repository| {
         let (url, inside) = (remote(&repository), dir.strip_prefix(repository.workdir()?).ok()?);
-        (!url.is_empty()).then(|| format!("{url}/{}", inside.display()))
+        (!url.is_empty()).then(|| format!("{}/{}", host_and_path(&url), inside.display()))
     });
     let host = rustix::system::uname();
     shared.unwrap_or_else(|| format!("{}:{}", host.nodename().to_string_lossy(), dir.display()))
+}
+
+/// The part of a remote's URL that is the same over HTTPS and SSH: `github.com/owner/name`.
+fn host_and_path(url: &str) -> String {
+    let parts = match url.split_once("://") {
+        Some((_, rest)) => rest.split_once('/'),
+        None => url.split_once(':'),
+    };
+    let (host, path) = parts.unwrap_or(("", url));
+    let host = host.rsplit_once('@').map_or(host, |(_user, host)| host);
+    let host = host.rsplit_once(':').map_or(host, |(host, _port)| host);
+    format!("{host}/{}", path.trim_matches('/').trim_end_matches(".git"))
 }
 
 /// Reads the identity of the code around `dir`. Faults are noted in it, never returned as errors.

@@ -109,6 +109,7 @@ impl Kept {
             overlaps: schedule.overlaps,
             skips_missed: schedule.skips_missed,
             project: schedule.project,
+            file: context["pipeline_file"].as_str().unwrap_or_default().to_owned(),
         })
     }
 }
