@@ -261,3 +261,31 @@ steps:
     assert_eq!(room.dagmar(&["approve", "r"]).code, Some(0));
     room.until_nothing_runs();
 }
+
+#[test]
+fn the_follower_of_an_item_waits_for_the_item_and_ends_with_it() {
+    let room = Room::with(
+        "
+parameters: {xs: [x, y, z]}
+steps:
+  each:
+    type: map
+    iterate_on: xs
+    iterate_as: file
+    max_parallel: 1
+    branch: {steps: {a: {command: 'echo $file; until [ -e $file ]; do sleep 0.05; done'}}}
+",
+    );
+    assert_eq!(room.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    let [item, attempt] =
+        ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::of(&room, &["logs", "-f", part]));
+    assert_eq!(room.dagmar(&["logs", "-f", "r/each[1].typo"]).code, Some(7));
+    room.write("x", "");
+    until("the item speaks", || item.lines().pop());
+    room.write("y", "");
+    assert_eq!(attempt.end(), ["y"]);
+    until("the follower has ended", || (Arc::strong_count(&item.lines) == 1).then_some(()));
+    assert_eq!(item.end().len(), 1);
+    room.write("z", "");
+    room.until_nothing_runs();
+}

@@ -23,8 +23,11 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
         ends_with_step: true,
         from: 0,
     };
-    if arguments.follow {
-        // Check the name first: a typo would otherwise show only when the run ends.
+    // Check the name first: a typo would otherwise show only when the run ends.
+    if arguments.follow
+        && let Some(path) = &found.path
+        && !found.runs.story(&found.run)?.decode_graph()?.may_have(path)
+    {
         show::check_is_there(&found)?;
     }
     let interrupts = if arguments.follow { signals::listen() } else { crossbeam_channel::never() };

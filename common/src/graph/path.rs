@@ -99,6 +99,23 @@ impl Graph {
         None
     }
 
+    /// Whether a run can come to have a step or a frame at `path`.
+    pub fn may_have(&self, path: &str) -> bool {
+        let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.'));
+        while let Some(name) = parts.next() {
+            let Some(node) = section.find(name) else { return false };
+            let Some(key) = parts.next() else { break };
+            let NodeKind::Composite(composite) = section.kind(node) else { return false };
+            let composite = self.composite(composite);
+            match composite.frames(key).pop() {
+                Some((_, body)) => section = self.section(body),
+                // Steps that are not written yet can have any name.
+                None => return composite.is_written(),
+            }
+        }
+        true
+    }
+
     /// All tasks with their paths, in which `*` stands for every item.
     pub fn steps(&self) -> impl Iterator<Item = (String, &Task)> {
         (0..).map(SectionNo).zip(&self.sections).flat_map(move |(number, section)| {

@@ -177,12 +177,16 @@ impl Follower {
             let changed = self.here.handle.read(move |state| {
                 let view = state.run(number)?;
                 let steps = places.iter();
-                let steps = steps.filter_map(|(section, node, at)| view.step(*section, *node, at));
+                let steps = steps.filter_map(|(section, node, at)| {
+                    Some((view.step(*section, *node, at)?, view.has_frame_ended(*section, at)))
+                });
                 Some(steps.collect::<Vec<_>>())
             });
             let changed = changed.map_err(|stopped| self.here.stopped(stopped))?;
-            for node in changed.ok_or_else(|| no_such_run(&self.run))? {
-                if self.ends_answer(&node.path, node.status) {
+            for (node, has_frame_ended) in changed.ok_or_else(|| no_such_run(&self.run))? {
+                // Frames have no events: the end of a frame shows in that of its last step.
+                let frame = node.path.rsplit_once('.').filter(|_| has_frame_ended);
+                if self.ends_answer(frame.map_or(&*node.path, |(frame, _)| frame), node.status) {
                     // Events of the steps inside may still be on their way.
                     return Ok(self.list()?);
                 }

@@ -9,6 +9,7 @@ use dagmar_common::record::{Counts, NodeRecord, RunRecord, RunStatus, words};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
+use super::records::Source;
 use super::{NodeRecords, RunningTrials};
 use crate::state::run::{RunRow, StopReason};
 use crate::state::{RunPlace, State, Summary};
@@ -130,6 +131,11 @@ impl<'a> RunView<'a> {
         indices: &Arc<[u32]>,
     ) -> Option<NodeRecord> {
         self.run.step_record(self.state, section, node, indices)
+    }
+
+    /// Whether the frame that `indices` name has ended.
+    pub fn has_frame_ended(&self, section: SectionNo, indices: &[u32]) -> bool {
+        matches!(self.run.source_of(section, indices), Some(Source::Past { .. }))
     }
 
     /// The text of the innermost map item around a frame; None if there is none, or if the list is
