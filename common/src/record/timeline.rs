@@ -172,7 +172,8 @@ impl<'a> Part<'a> {
             && let (Some(row), StoryEntry::Node(node)) = (self.rows.last_mut(), &entry)
             && inside(&path, &row.path).is_some()
         {
-            if began.is_some() {
+            let is_answered = node.attempts.is_empty() && end >= Some(self.since);
+            if began.is_some() || is_answered {
                 row.began = row.began.into_iter().chain(began).min();
                 row.ended = row.ended.max(end);
             }
@@ -252,6 +253,10 @@ impl<'a> Part<'a> {
             let unknown = row.attempts.iter_mut().map(|attempt| &mut attempt.began);
             for began in unknown.chain(&mut row.began).filter(|began| began.0 <= 0) {
                 *began = guessed;
+            }
+            // A part with nothing but approvals has no attempt to begin with.
+            if row.counts.all() > 0 && row.ended.is_some() {
+                row.began = row.began.or(row.ready);
             }
             let never_ran = row.status.has_ended() && row.began.is_none();
             // A step that waits for a person says so; others wait for the steps before them.

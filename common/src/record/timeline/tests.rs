@@ -137,3 +137,14 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
         CompositeMode::Loop { body, max_iterations: 2, break_on: None, index_as: None };
     assert_eq!(ready(&graph), [10_299, 29_299]);
 }
+
+#[test]
+fn a_part_lasts_until_the_answer_to_an_approval_inside() {
+    let (mut story, answered) = (fixture::story(), WallTime(NOON + 20_871));
+    let StoryEntry::Node(first) = &mut story[3] else { panic!("the step of frame 0") };
+    first.reason = answer::text(true, "anna", "", answered).into();
+    let question = TimelineQuestion { path: "m".into(), most: 1, ..Default::default() };
+    let entries = story.into_iter().map(Ok::<_, ()>);
+    let rows = timeline(&graph(), &fixture::record(), entries, &question).unwrap().rows;
+    assert_eq!((rows[0].began, rows[0].ended), (Some(WallTime(NOON + 10_299)), Some(answered)));
+}
