@@ -88,6 +88,29 @@ fn converted_files_lie_as_the_old_ones() {
 }
 
 #[test]
+fn imports_of_every_form_are_converted_or_reported() {
+    let room = Room::new();
+    let old = "\u{feff}from runnable import (
+    context,  # needed (sadly)
+    Stub,
+)
+from runnable import *
+import os, runnable, magnus as m; import sys
+";
+    let new = "\u{feff}from dagmar import Stub
+from runnable import context
+from dagmar import *
+import os, dagmar as runnable, dagmar as m; import sys
+";
+    let same = "m.Stub(runnable.defaults.X, 'm.é')  # m.b\nfrom extensions.nodes import Node\n";
+    room.write("p.py", &[old, same].concat());
+    let said = room.dagmar(&["convert", "-o", "new", "p.py"]).out;
+    assert_eq!(room.read("new/p.py"), [new, same].concat());
+    let left = said.lines().filter_map(|line| line.strip_prefix("  ! line ")?.split(':').next());
+    assert_eq!(left.collect::<Vec<_>>(), ["1", "7", "8"], "{said}");
+}
+
+#[test]
 fn options_for_argo_are_translated_or_explained() {
     let old = "
 executor:

@@ -7,56 +7,60 @@ use super::{Conversion, Note};
 
 const INTERFACE: &str = include_str!("../../../../sdk/python/dagmar/__init__.py");
 const OLD: [&str; 2] = ["magnus", "runnable"];
+/// The package with the plugins of runnable.
+const PLUGINS: &str = "extensions";
+const BYTE_ORDER_MARK: &str = "\u{feff}";
 
 /// Converts the imports of a Python file.
 pub fn program(text: &str) -> Conversion {
     let mut conversion = Conversion::default();
     let (mut edits, mut at, mut lines) = (Vec::new(), 0, Vec::new());
-    let strings = strings(text);
-    for (number, line) in (1..).zip(text.split_inclusive('\n')) {
+    let code = code(text);
+    // The names by which the program knows the old package.
+    let mut packages = Vec::new();
+    for (number, line) in (1..).zip(code.split_inclusive('\n')) {
         let start = at + line.len() - line.trim_start().len();
         at += line.len();
-        let mut words = line.split_whitespace();
-        let (verb, module) = (words.next(), words.next().unwrap_or_default());
-        let Some(old) = OLD.iter().find(|old| is_in(module, old)) else { continue };
-        if strings.iter().any(|string| string.contains(&start)) {
-            continue;
-        }
-        let place = text[start..].find(module).map_or(start, |place| start + place);
+        let edits_before = edits.len();
+        let mut leave = |text| conversion.left.push(Note { lines: vec![number], text });
+        let verb = first_word(line);
+        let mut place = start + verb.len();
+        let rest = code[place..at].split(';').next().unwrap_or_default();
+        let module = first_word(rest);
         match verb {
-            Some("from") => {
-                let names = Names::after(&text[place + module.len()..]);
+            "from" | "import" if is_in(module, PLUGINS) => {
+                leave(format!("if `{module}` is a part of runnable: `dagmar` has no such module"));
+            }
+            "from" if OLD.iter().any(|old| is_in(module, old)) => {
+                place += rest.len() - rest.trim_start().len();
+                let names = Names::after(&code[place + module.len()..]);
                 if !names.unknown.is_empty() {
                     let unknown: Vec<_> = names.unknown.iter().map(|it| first_word(it)).collect();
-                    let text = format!("`dagmar` has no `{}`", unknown.join("`, `"));
-                    conversion.left.push(Note { lines: vec![number], text });
+                    leave(format!("`dagmar` has no `{}`", unknown.join("`, `")));
                 }
-                if names.offered.is_empty() {
-                    continue;
+                if !names.offered.is_empty() {
+                    edits.push(names.import_from_dagmar(text, start, place, module));
                 }
-                edits.push(names.import_from_dagmar(text, start, place, module));
             }
-            Some("import") => {
-                let renames = words.next() == Some("as");
-                let new = match module.strip_prefix(old) {
-                    Some("") if renames => "dagmar".to_owned(),
-                    // The rest of the program knows the module by its old name.
-                    Some("") => format!("dagmar as {old}"),
-                    Some(".sdk") if renames => "dagmar.sdk".to_owned(),
-                    Some(".sdk") => format!("dagmar.sdk, dagmar as {old}"),
-                    _ => {
-                        let text = format!(
-                            "`{module}` is no part of the API, and `dagmar` has no such module"
-                        );
-                        conversion.left.push(Note { lines: vec![number], text });
-                        continue;
+            "from" => {}
+            "import" => {
+                for part in rest.split_inclusive(',') {
+                    match import(part.trim_end_matches(','), place, &mut packages) {
+                        Ok(edit) => edits.extend(edit),
+                        Err(text) => leave(text),
                     }
-                };
-                edits.push(Edit { range: place..place + module.len(), new });
+                    place += part.len();
+                }
             }
-            _ => continue,
+            _ => {
+                for name in unknown_attributes(line, &packages) {
+                    leave(format!("`dagmar` has no `{name}`"));
+                }
+            }
         }
-        lines.push(number);
+        if edits.len() > edits_before {
+            lines.push(number);
+        }
     }
     if !edits.is_empty() {
         let text = "the API comes from `dagmar`".to_owned();
@@ -66,13 +70,57 @@ pub fn program(text: &str) -> Conversion {
     conversion
 }
 
-/// The places of all strings, such as the documentation of a function.
-fn strings(text: &str) -> Vec<Range<usize>> {
+/// Converts one `MODULE` or `MODULE as NAME` of an `import`, and adds its name to `packages`.
+fn import<'a>(
+    part: &'a str,
+    place: usize,
+    packages: &mut Vec<&'a str>,
+) -> Result<Option<Edit>, String> {
+    let (module, name) = (first_word(part), part.split_whitespace().nth(2));
+    let Some(old) = OLD.into_iter().find(|old| is_in(module, old)) else { return Ok(None) };
+    let new = match (&module[old.len()..], name) {
+        (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
+        // The rest of the program knows the module by its old name.
+        ("", None) => format!("dagmar as {old}"),
+        (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
+        _ => {
+            return Err(format!(
+                "`{module}` is no part of the API, and `dagmar` has no such module"
+            ));
+        }
+    };
+    packages.push(name.unwrap_or(old));
+    let place = place + part.len() - part.trim_start().len();
+    Ok(Some(Edit { range: place..place + module.len(), new }))
+}
+
+/// Each `NAME` of a `PACKAGE.NAME` in a line that `dagmar` does not have.
+fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
+    let words = line.split(|one: char| !one.is_alphanumeric() && !"_.".contains(one));
+    let dotted = words.filter_map(|word| word.split_once('.'));
+    let ours = dotted.filter(|(package, _)| packages.contains(package));
+    let names = ours.filter_map(|(_, rest)| rest.split('.').find(|name| *name != "sdk"));
+    names.filter(|name| !name.starts_with("__") && !is_offered(name)).collect()
+}
+
+/// The text with blanks for strings, comments and a byte order mark. All else keeps its place.
+fn code(text: &str) -> String {
+    let mut code = text.replace(BYTE_ORDER_MARK, &" ".repeat(BYTE_ORDER_MARK.len())).into_bytes();
+    for place in strings_and_comments(text).into_iter().flatten() {
+        if code[place] != b'\n' {
+            code[place] = b' ';
+        }
+    }
+    String::from_utf8_lossy(&code).into_owned()
+}
+
+fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
     let (mut found, mut at) = (Vec::new(), 0);
     while let Some(begin) = text[at..].find(['#', '"', '\'']).map(|next| at + next) {
         let rest = &text[begin..];
         if rest.starts_with('#') {
             at = begin + rest.find('\n').unwrap_or(rest.len());
+            found.push(begin..at);
             continue;
         }
         let quote = &rest[..1];
@@ -106,22 +154,21 @@ struct Names {
 }
 
 impl Names {
-    /// `rest` begins behind the module.
+    /// `rest` is the [`code`] behind the module.
     fn after(rest: &str) -> Names {
         let names = rest.trim_start().strip_prefix("import").unwrap_or_default().trim_start();
         // Each line that goes on behind a backslash keeps its length.
-        let (names, before) = (names.replace("\\\n", "  "), rest.len() - names.len());
-        let code =
-            |line: &str| line.split(['#', ';']).next().unwrap_or_default().trim_end().to_owned();
+        let before = rest.len() - names.len();
+        let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
         let end = match names.starts_with('(') {
             true => names.find(')').map_or(names.len(), |bracket| bracket + 1),
-            false => code(names.lines().next().unwrap_or_default()).len(),
+            false => names.split(['\n', ';']).next().unwrap_or_default().trim_end().len(),
         };
-        let lines: Vec<_> = names[..end].trim_matches(['(', ')']).lines().map(code).collect();
-        let names =
-            lines.iter().flat_map(|line| line.split(',')).map(|name| name.trim().to_owned());
+        let names = names[..end].trim_matches(['(', ')']).split(',');
+        let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
         let names = names.filter(|name| !name.is_empty());
-        let (offered, unknown) = names.partition(|name| is_offered(first_word(name)));
+        let (offered, unknown) =
+            names.partition(|name| name == "*" || is_offered(first_word(name)));
         Names { offered, unknown, length: before + end }
     }
 
@@ -132,6 +179,7 @@ impl Names {
             return Edit { range: place..end, new };
         }
         let indent = &text[text[..start].rfind('\n').map_or(0, |line| line + 1)..start];
+        let indent = indent.trim_start_matches(BYTE_ORDER_MARK);
         let (offered, unknown) = (self.offered.join(", "), self.unknown.join(", "));
         let new = format!("{new} import {offered}\n{indent}from {module} import {unknown}");
         Edit { range: place..end + self.length, new }
