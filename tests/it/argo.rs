@@ -1,6 +1,7 @@
 //! Workflows for Argo: each step in a process of its own, with the same results as a local run.
 
 mod controller;
+mod limits;
 mod tutorial;
 
 use std::path::Path;

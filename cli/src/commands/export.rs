@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use dagmar_common::graph::{self, Graph, Parameter, ParameterKind};
+use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
 use dagmar_common::problem::{Code, Problem, shell_word, shown};
 use dagmar_common::record::words;
 use dagmar_common::trace;
@@ -67,7 +67,7 @@ pub fn export(
             .into());
     }
     let depot = Depot::open(&store, &session.project.catalog())?;
-    let plan = plan(session, &depot, (source, compiled))?.send(&depot)?;
+    let plan = plan(session, &depot, (source, compiled), &decoded)?.send(&depot)?;
     let name = match decoded.name.is_empty() {
         true => source.file.display().to_string(),
         false => decoded.name.clone(),
@@ -130,11 +130,13 @@ fn plan(
     session: &Session,
     depot: &Depot,
     (source, compiled): (&PipelineSource, &Compiled),
+    decoded: &Graph,
 ) -> Result<Plan, Problem> {
     session.project.prepare()?;
     code::check_modules(&session.project, &compiled.graph)?;
     let secrets = code::secrets(&session.project, &compiled.graph)?;
     let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
+    check_secrets(decoded, &snapshot)?;
     if let Some(left_out) = snapshot.left_out() {
         session.hint(&left_out);
     }
@@ -147,4 +149,21 @@ fn plan(
     let graph = depot.keep(&compiled::seal(&compiled.graph))?;
     let identity = git::begin(session.project.root(), None, ls::now()).finish();
     Ok(Plan { graph, context, code: identity })
+}
+
+/// Refuses steps that need a file of secrets which stays here. A file with an absolute path may be
+/// in the image, or on a volume.
+fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Problem> {
+    for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
+        let SecretSource::Dotenv { file } = &task.secrets.source else { continue };
+        let path = Path::new(file.trim_start_matches("./"));
+        let entries = snapshot.manifest.entries();
+        if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
+            let message = format!("steps need secrets from `{}`, which stays here", shown(file));
+            return Err(Problem::new(Code::Usage, message)
+                .try_this("secrets: {type: env}    in the file of `-c`: variables of containers")
+                .try_this("location: /etc/app.env    a file of the image, or of a volume"));
+        }
+    }
+    Ok(())
 }

@@ -203,6 +203,8 @@ impl<'a> Controller<'a> {
 
     fn scope(&self, inputs: &Values) -> Values {
         let mut scope = Values::from([("workflow.name".to_owned(), self.run.clone())]);
+        // Every time limit is over when the exit handler runs.
+        scope.insert("workflow.creationTimestamp".to_owned(), "2020-01-01T00:00:00Z".to_owned());
         let named = |kind: &str, values: &Values| {
             let one = |(name, value): (&String, &String)| {
                 (format!("{kind}.parameters.{name}"), value.clone())

@@ -127,6 +127,9 @@ impl Writer<'_> {
         args.extend(["--message", MESSAGE]);
         if has_step {
             args.extend(["--", "{{inputs.parameters.step}}"]);
+        } else if self.graph.time_limit.is_some() {
+            // Argo stops the steps at the limit. The end has to tell that from `argo stop`.
+            args.extend(["--began", "{{workflow.creationTimestamp}}"]);
         }
         args.into()
     }
