@@ -30,6 +30,7 @@
 //!   coordinator is one of several
 //! * `services/blobs.rs`: a task for each worker that fetches files
 //! * `sweeper.rs`: `sweeper`, which removes old runs every hour, and those that others have removed
+//! * `history/mod.rs`: one for a moment, which lists the folders of runs
 //! * `history/mirror.rs`: `mirror`, which exchanges archives with other coordinators
 //! * `history/output.rs`: `output`, which puts the output of ended runs into the shared store
 //! * `daemon/mod.rs`: the network threads of a daemon
