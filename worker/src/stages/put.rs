@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_catalog::{Manifest, Store, hash, stays_inside};
+use dagmar_catalog::{Intake, Manifest, Store, hash, stays_inside};
 use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_common::problem::{Code, Problem};
@@ -30,9 +30,20 @@ pub struct Step<'a> {
     pub project: Option<(&'a Path, &'a Manifest)>,
 }
 
-/// Copies the files into the store. A task that failed hands on what it has written: there, a
-/// missing file is no second error.
+/// Copies the files into the store.
 pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Problem> {
+    let mut intake = store.intake()?;
+    let files = take(&mut intake, catalog, step)?;
+    intake.keep_durably().map(|()| files)
+}
+
+/// Copies the files into an intake. A task that failed hands on what it has written: there, a
+/// missing file is no second error.
+pub fn take(
+    intake: &mut Intake<'_>,
+    catalog: &Catalog,
+    step: &Step<'_>,
+) -> Result<Vec<DataFile>, Problem> {
     let Step { directory, objects, tenant, has_succeeded, project } = *step;
     let is_needed = has_succeeded && !catalog.is_optional;
     let mut found = BTreeMap::new();
@@ -65,7 +76,6 @@ pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<Dat
         }
         found.extend(chosen);
     }
-    let mut intake = store.intake()?;
     let mut files = Vec::with_capacity(found.len());
     for (path, place) in found {
         let fault = |error| Problem::storage("read", &place, &error);
@@ -80,7 +90,6 @@ pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<Dat
         let is_stored = !is_hash_only;
         files.push(DataFile { path: path.into(), blob, size, is_program, is_stored });
     }
-    intake.keep_durably()?;
     Ok(files)
 }
 

@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 
 use dagmar_catalog::{Manifest, Store, mark_got, stays_inside};
 use dagmar_common::data::{self, DataFile, is_object};
-use dagmar_common::graph::Catalog;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
@@ -278,7 +277,11 @@ impl Site {
             has_succeeded,
             project: project.as_ref().map(|(root, manifest)| (*root, &**manifest)),
         };
-        let files = masked.and_then(|()| self.put(&catalog, &step, is_wanted));
+        let mut intake = None;
+        let files = masked.and_then(|()| match catalog.put.is_empty() {
+            true => Ok(Vec::new()),
+            false => put::take(intake.insert(self.store()?.intake()?), &catalog, &step),
+        });
         if objects.exists() {
             self.remove(&objects);
         }
@@ -287,13 +290,19 @@ impl Site {
                 |_| put::as_step(self.tenant.as_ref(), || left::behind(&ended.directory, &files));
             let mut left = ended.workspace.as_ref().map(look).transpose()?.flatten();
             let mut outcome = outcome.clone();
-            let texts = values::store(self.store()?, &mut outcome.outputs)?;
-            self.send(&texts, is_wanted)?;
+            values::take(self.store()?, &mut intake, &mut outcome.outputs)?;
             if let Some(masks) = &ended.masks {
                 files.iter_mut().for_each(|file| mask_path(masks, file));
                 left.iter_mut().for_each(|remark| mask_value(masks, remark));
             }
-            add(outcome, &files, left)
+            let outcome = add(outcome, &files, left)?;
+            // Only now: a blob that no outcome names would outlive its run.
+            if let Some(intake) = intake {
+                let blobs: Vec<Digest> = intake.whole().collect();
+                intake.keep_durably()?;
+                self.send(&blobs, is_wanted)?;
+            }
+            Ok(outcome)
         });
         match added {
             Ok(outcome) => outcome,
@@ -306,22 +315,6 @@ impl Site {
                 ..outcome
             },
         }
-    }
-
-    fn put(
-        &self,
-        catalog: &Catalog,
-        step: &put::Step<'_>,
-        is_wanted: &AtomicBool,
-    ) -> Result<Vec<DataFile>, Problem> {
-        if catalog.put.is_empty() {
-            return Ok(Vec::new());
-        }
-        let store = self.store()?;
-        let files = put::keep(store, catalog, step)?;
-        let stored = files.iter().filter(|file| file.is_stored);
-        self.send(&stored.map(|file| file.blob).collect::<Vec<_>>(), is_wanted)?;
-        Ok(files)
     }
 
     /// Brings blobs to the other store, if there is one.
