@@ -1,6 +1,7 @@
 //! A store of blobs that hosts share: a mounted directory, a bucket, or the memory of a process.
 
 mod fault;
+mod fetching;
 mod files;
 mod sending;
 mod sizes;
@@ -24,7 +25,7 @@ use object_store::{
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
-use crate::store::{Intake, Store};
+use crate::store::Store;
 
 /// Larger blobs go in parts of this size, so that a fault costs one part.
 const PART_BYTES: u64 = 8 << 20;
@@ -277,60 +278,6 @@ impl SharedStore {
             }
             parts.write(&part);
         }
-    }
-
-    /// The content of a blob, checked; None if it is large.
-    async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Problem> {
-        let mut last = None;
-        for _ in 0..ATTEMPTS {
-            if last.is_some() {
-                tokio::time::sleep(PAUSE).await;
-            }
-            let found = match self.store.get(&self.key(blob)).await {
-                Ok(found) if found.meta.size > PART_BYTES => return Ok(None),
-                Ok(found) => found.bytes().await,
-                Err(error) => Err(error),
-            };
-            match found {
-                Ok(bytes) if Digest::of(&bytes) == blob => return Ok(Some(bytes.into())),
-                Ok(_) => last = Some(self.damaged(blob)),
-                // Right after it was stored, a blob may not be visible everywhere.
-                Err(error) => last = Some(self.problem("reading", &error)),
-            }
-        }
-        Err(last.unwrap_or_else(|| self.damaged(blob)))
-    }
-
-    async fn fetch_large(&self, blob: Digest, intake: &mut Intake<'_>) -> Result<(), Problem> {
-        let mut last = None;
-        for _ in 0..ATTEMPTS {
-            match self.fetch_parts(blob, intake).await {
-                Err(problem) if problem.code == Code::Damaged => last = Some(problem),
-                done => return done,
-            }
-        }
-        last.map_or(Ok(()), Err)
-    }
-
-    async fn fetch_parts(&self, blob: Digest, intake: &mut Intake<'_>) -> Result<(), Problem> {
-        let size = self.size_of(blob, Duration::MAX).await?.ok_or_else(|| self.damaged(blob))?;
-        let (key, mut from) = (self.key(blob), 0);
-        while from < size {
-            let to = size.min(from + PART_BYTES);
-            let part = self.store.get_range(&key, from..to).await;
-            let part = part.map_err(|error| self.problem("reading", &error))?;
-            if part.len() as u64 != to - from {
-                intake.give_up(blob);
-                return Err(self.damaged(blob));
-            }
-            intake.take(blob, &part, to == size)?;
-            from = to;
-        }
-        Ok(())
-    }
-
-    fn damaged(&self, blob: Digest) -> Problem {
-        Problem::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
     }
 
     fn problem(&self, what: &str, error: &Error) -> Problem {

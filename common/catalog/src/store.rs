@@ -190,8 +190,9 @@ impl Store {
 }
 
 /// The ways to get back a blob that is lost.
-const SEND_AGAIN: &str = "the same run again    sends the files of the project again";
-const PUT_AGAIN: &str = "dagmar retry RUN --step NAME    with the step that has put the file";
+pub(crate) const SEND_AGAIN: &str = "the same run again    sends the files of the project again";
+pub(crate) const PUT_AGAIN: &str =
+    "dagmar retry RUN --step NAME    with the step that has put the file";
 
 /// Locks a directory; None if a process holds the lock.
 fn lock(directory: &Path) -> io::Result<Option<File>> {
