@@ -17,6 +17,10 @@ use crate::sweeper::Kept;
 /// The time in which the archive of an ended run is written.
 const ARCHIVED_WITHIN: Duration = Duration::from_secs(10);
 const WAIT_EVERY: Duration = Duration::from_millis(20);
+/// Looks through all runs for one removal. A run that begins meanwhile calls for another look.
+const LOOKS_MAX: u32 = 3;
+/// Blobs that are removed while new runs wait.
+const BLOBS_PER_TURN: usize = 128;
 
 /// All that some runs have left, in all of their generations.
 #[derive(Default)]
@@ -31,10 +35,11 @@ struct Left {
 }
 
 impl Kept {
-    /// Removes ended runs for good, and returns the number of files that went with them.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<u64, Problem> {
+    /// Removes ended runs for good. Returns the number of files that went with them, and the number
+    /// of files that stay because a run that goes on may need them.
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(u64, u64), Problem> {
         if runs.is_empty() {
-            return Ok(0);
+            return Ok((0, 0));
         }
         for run in runs {
             self.until_archived(run)?;
@@ -49,16 +54,46 @@ impl Kept {
                 std::thread::sleep(WAIT_EVERY);
             }
         }
-        let unnamed = self.unnamed(left.blobs.clone(), runs)?;
-        let unnamed = self.blobs.unneeded_since(left.ended, unnamed);
-        self.blobs.remove(&unnamed)?;
+        let (gone, spared) = self.remove_files(left.blobs.clone(), runs)?;
         if let Some(mirror) = &self.mirror {
             mirror.remove(runs)?;
         }
-        let files = unnamed.len();
-        self.remove_here(runs, left, unnamed)?;
-        tracing::info!(runs = runs.len(), files, "runs are removed on request");
-        Ok(files as u64)
+        let files = gone.len();
+        self.remove_here(runs, left, gone)?;
+        tracing::info!(runs = runs.len(), files, spared, "runs are removed on request");
+        Ok((files as u64, spared as u64))
+    }
+
+    /// Removes those of the blobs that no other run names or is about to name. Returns the removed
+    /// blobs, and the number of blobs that stay without a name.
+    fn remove_files(
+        &self,
+        mut left: HashSet<Digest>,
+        runs: &BTreeSet<RunId>,
+    ) -> Result<(Vec<Digest>, usize), Problem> {
+        let mut gone = Vec::new();
+        'look: for _ in 0..LOOKS_MAX {
+            let (now, begun) = (clock::wall(), self.blobs.turn_to_remove().1);
+            // Before the names are read: a run that has ended by now has named all of its files.
+            let all = self.runs.list()?;
+            let live = all.iter().filter(|run| run.ended.is_none()).map(|run| run.submitted).min();
+            left = self.unnamed(left, runs)?;
+            // A worker that finds a blob in a shared store relies on the blob, and tells nobody.
+            if live.is_some() && self.blobs.is_shared() {
+                break;
+            }
+            for some in left.iter().copied().collect::<Vec<_>>().chunks(BLOBS_PER_TURN) {
+                let (_turn, begun_by_now) = self.blobs.turn_to_remove();
+                if begun_by_now != begun {
+                    continue 'look;
+                }
+                let some = self.blobs.unneeded_since(live.unwrap_or(now), some.iter().copied());
+                self.blobs.remove(&some)?;
+                gone.extend(some.into_iter().filter(|blob| left.remove(blob)));
+            }
+            break;
+        }
+        Ok((gone, left.len()))
     }
 
     /// The number of the first runs that need at most so many bytes with output and files.

@@ -41,7 +41,7 @@ pub struct Kept {
     pub(crate) output: Arc<WorkerLogs>,
     pub(crate) driver: Handle,
     /// All runs, live and ended.
-    runs: Arc<dyn Runs>,
+    pub(crate) runs: Arc<dyn Runs>,
     pub(crate) blobs: Blobs,
 }
 

@@ -23,6 +23,7 @@ mod graphs;
 mod hosts;
 mod kills;
 mod local_runs;
+mod losses;
 mod mending;
 mod mistakes;
 mod mutexes;

@@ -81,6 +81,8 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
             assert_eq!(dagmar(&["run", "--run-id", run]).code, Some(0));
         }
         assert_eq!(dagmar(&["rm", "--keep-size", "1MB", "--dry-run"]).out, "");
+        let refused = dagmar(&["rm", "--keep-size", "50kB"]);
+        assert!(refused.code == Some(2) && refused.err.contains("--keep 1"), "{refused:?}");
         assert_eq!(dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
         assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
     };
@@ -237,6 +239,21 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     assert_eq!(removed.code, Some(0), "{removed:?}");
     assert!(!has("c/blobs", "kept by one") && has("c/blobs", "kept by two"));
     until("the worker has followed", || (!has("w", "kept by one")).then_some(()));
+}
+
+#[test]
+fn neither_a_later_use_nor_a_refused_put_leaves_files_behind() {
+    let cluster = Cluster::with(
+        "steps: {a: {command: 'seq -f PERSON%g $n | split -l 1 - x', catalog: {put: ['x*']}}}",
+    );
+    for (run, files, code) in [("one", "n=1", 0), ("two", "n=1", 0), ("many", "n=700", 1)] {
+        assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(code));
+    }
+    assert!(!holds(&cluster.room.path("w/blobs"), b"PERSON700"));
+    for run in ["many", "two", "one"] {
+        assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
+    }
+    assert_eq!(cluster.room.names("c/blobs"), Vec::<String>::new());
 }
 
 #[test]

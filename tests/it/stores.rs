@@ -1,6 +1,6 @@
 //! Files of steps in a shared store: a directory, the coordinator's memory, a bucket with faults.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
@@ -44,6 +44,10 @@ struct Proxy {
     has_expired: AtomicBool,
     /// The requests that pass before the server gets only half of one blob; 0: all pass.
     halves_after: AtomicU32,
+    /// Blobs that begin with `held` wait for this lock.
+    gate: Mutex<()>,
+    /// The contents of all such blobs so far.
+    held: Mutex<BTreeSet<Vec<u8>>>,
     passed: AtomicU32,
     expired: AtomicU32,
 }
@@ -119,7 +123,16 @@ impl Bucket {
         variables.map(|(name, value)| (name.to_owned(), value))
     }
 
-    fn settings(&self) -> Settings {
+    /// Begins an upload, and does work while a new blob that begins with `held` is on its way.
+    pub fn holding<A, B>(&self, begin: impl Fn() -> A, work: impl Fn() -> B) -> (A, B) {
+        let _closed = self.proxy.gate.lock().expect("no test broke it");
+        let held = || self.proxy.held.lock().expect("no test broke it").len();
+        let (before, upload) = (held(), begin());
+        until("the blob is on its way", || (held() > before).then_some(()));
+        (upload, work())
+    }
+
+    pub fn settings(&self) -> Settings {
         let store = Some("s3://files/team".to_owned());
         Settings { store, variables: self.variables().into(), ..Settings::default() }
     }
@@ -172,6 +185,10 @@ fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<
             return Ok(());
         }
         Some(Fault::Cut) | None => {}
+    }
+    if body.starts_with(b"held") {
+        proxy.held.lock().expect("no test broke it").insert(body.clone());
+        drop(proxy.gate.lock());
     }
     let head = proxy.halve(head, &mut body);
     let mut server = TcpStream::connect(behind)?;

@@ -12,9 +12,11 @@ use dagmar_catalog::{Intake, Store};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
+use dagmar_common::record::words;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
 use dagmar_coordinator::history::archive::Archive;
+use dagmar_coordinator::history::retry::lost_results;
 use dagmar_coordinator::history::{blobs, index};
 use tar::{Builder, EntryType, Header};
 
@@ -23,6 +25,7 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::{Project, check_run_id, live};
 use crate::reference::Reference;
+use crate::render::text::escaped;
 
 use super::find::choose;
 use super::follow::Verbosity;
@@ -86,7 +89,7 @@ fn write(
     let mut named = BTreeSet::new();
     let store = session.project.catalog().is_dir().then(|| Store::open(&session.project.catalog()));
     let store = store.transpose()?.filter(|_| has_files);
-    for archive in newest.earlier()?.into_iter().chain([newest]) {
+    for archive in newest.earlier()?.iter().chain([&newest]) {
         let generation = archive.manifest.record.generation.to_string();
         let place = Path::new(RUNS).join(run.as_str()).join(&generation);
         for name in names(&home.join(&generation))? {
@@ -109,14 +112,19 @@ fn write(
             blobs::each(archive.story()?, &read, &mut |blob| _ = named.insert(blob))?;
         }
     }
-    for blob in named {
-        let Some(store) = &store else { break };
-        let mut file = match store.read(blob) {
-            // A step may have handed on the hash alone.
-            Err(problem) if problem.code == Code::NotFound => continue,
-            file => file?,
-        };
-        tar.append_file(Path::new(BLOBS).join(blob.to_string()), &mut file).map_err(fault)?;
+    if let Some(store) = &store {
+        let (here, lost): (Vec<_>, Vec<_>) = named.into_iter().partition(|blob| store.has(*blob));
+        for blob in here {
+            let name = Path::new(BLOBS).join(blob.to_string());
+            tar.append_file(name, &mut store.read(blob)?).map_err(fault)?;
+        }
+        if !lost.is_empty() {
+            let files = words::format_count(lost.len() as u64, "file");
+            session.hint(&format!("warning: the export lacks {files} of {run}"));
+            for line in lost_results(&newest, &|blob| !store.has(blob)) {
+                session.hint(&format!("  {}", escaped(&line)));
+            }
+        }
     }
     let file = tar.into_inner().map_err(fault)?.into_inner();
     file.map_err(|error| fault(error.into_error()))?.sync_all().map_err(fault)

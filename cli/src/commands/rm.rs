@@ -39,7 +39,11 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
         return Ok(Exit::Success);
     }
     let files = match &session.cluster {
-        Some(cluster) => cluster.remove(&chosen)?,
+        Some(cluster) => {
+            let (files, spared) = cluster.remove(&chosen)?;
+            tell_spared(session, spared);
+            files
+        }
         None => remove(session, &known, &chosen)?,
     };
     match arguments.quiet {
@@ -104,7 +108,17 @@ fn chosen(
         |run: &&RunSummary| run.status != RunStatus::Running && arguments.filter.wants(run, false);
     let newest_first: Vec<&RunSummary> = known.runs.iter().rev().filter(fits).collect();
     let fit = |most| how_many_fit(session, known, &newest_first, most);
-    let kept = arguments.keep_size.map(fit).transpose()?.max(arguments.keep).unwrap_or(0);
+    let fitting = arguments.keep_size.map(fit).transpose()?;
+    if let (Some(0), None, Some(newest)) = (fitting, arguments.keep, newest_first.first()) {
+        let run = &newest.run_id;
+        let message =
+            format!("nothing is removed: the newest run, {run}, is larger than --keep-size");
+        return Err(Problem::new(Code::Usage, message)
+            .because("all runs would go")
+            .try_this(format!("dagmar rm {run}    removes only that run"))
+            .try_this("add --keep 1    keeps the newest run, whatever its size"));
+    }
+    let kept = fitting.max(arguments.keep).unwrap_or(0);
     let chosen = newest_first.into_iter().skip(kept).filter(|run| is_old(run));
     Ok(chosen.map(|run| run.run_id.clone()).collect())
 }
@@ -197,14 +211,19 @@ impl Left {
         blobs.retain(|blob| self.blobs.contains(blob));
         store.remove(&blobs)?;
         let young = self.blobs.iter().filter(|blob| store.has(**blob)).count();
-        if young > 0 {
-            let files = words::format_count(young as u64, "file");
-            session.hint(&format!(
-                "{files} stay for now, since a run that goes on may need them; after its end, \
-                 `dagmar catalog gc --older-than 0s` removes them"
-            ));
-        }
+        tell_spared(session, young as u64);
         Ok(blobs.len() as u64)
+    }
+}
+
+fn tell_spared(session: &Session, files: u64) {
+    if files > 0 {
+        let verb = if files == 1 { "stays" } else { "stay" };
+        let files = words::format_count(files, "file");
+        session.hint(&format!(
+            "{files} {verb} for now, since a run that goes on may need the same; when no run goes \
+             on, `dagmar catalog gc --older-than 0s` removes such files"
+        ));
     }
 }
 

@@ -18,6 +18,7 @@ use dagmar_common::record::{RunStatus, StoryEntry};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
+use dagmar_coordinator::history::retry::lost_results;
 use dagmar_coordinator::history::{blobs, index};
 use dagmar_coordinator::services::{Entries, Runs};
 use dagmar_worker::logs::segments::Segments;
@@ -74,7 +75,11 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
         let message = format!("there is another run {run} here, or it has gone on here");
         return Err(Problem::new(Code::RunIdTaken, message).try_this(format!("dagmar show {run}")));
     }
-    bring_files(project, cluster, &archive)?;
+    bring_files(project, cluster, &archive).map_err(|problem| {
+        // A store knows only the hash of a file.
+        let lost = lost_results(&archive, &|blob| problem.message.contains(&blob.to_string()));
+        lost.into_iter().fold(problem, Problem::because)
+    })?;
     if is_new {
         index::append(&history, &archive.summary())?;
     }

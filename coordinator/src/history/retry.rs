@@ -220,6 +220,15 @@ fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>
     Ok(gone)
 }
 
+/// Names the first results of a run whose blobs are lost, a line for each step.
+pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<String> {
+    let sizes =
+        |all: &[Digest]| Ok(all.iter().filter(|it| !is_lost(**it)).map(|it| (*it, 0)).collect());
+    // The lines only explain another message.
+    let gone = gone(archive, &sizes).unwrap_or_default();
+    gone.iter().take(NAMED_MAX).map(|(step, why)| format!("step {step}: {why}")).collect()
+}
+
 /// The parameters that are not the same for two runs, with the edits of those that are lists.
 fn changed_parameters(given: [&[(Arc<str>, Value)]; 2]) -> BTreeMap<Arc<str>, Option<ListEdit>> {
     let [then, now] = given.map(|all| all.iter().cloned().collect::<BTreeMap<_, _>>());
@@ -318,7 +327,16 @@ fn finish(archive: &Archive, mut planner: Planner<'_>) -> Result<Result<Plan, No
 /// Refuses to continue with results whose files are not in the store, as after an import without
 /// them.
 pub fn check_files(run: &RunId, plan: &Plan, store: &Store) -> Result<(), Problem> {
-    let missing = plan.blobs().filter(|(blob, ..)| !store.has(*blob));
+    refuse_lost(run, plan, &|blob| !store.has(blob))
+}
+
+/// The same for any kind of store.
+pub fn refuse_lost(
+    run: &RunId,
+    plan: &Plan,
+    is_lost: &dyn Fn(Digest) -> bool,
+) -> Result<(), Problem> {
+    let missing = plan.blobs().filter(|(blob, ..)| is_lost(*blob));
     let mut missing: Vec<_> = missing.map(|(_, step, name)| (step, name)).collect();
     missing.sort_unstable();
     if missing.is_empty() {

@@ -18,6 +18,7 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::Wanted;
 
+use super::blobs::Beginning;
 use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
 use crate::history::archive::Archive;
 use crate::history::images::Images;
@@ -28,6 +29,8 @@ use crate::room;
 /// How often, and for how long, the archive of an ended run is waited for.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const LOOKS_MAX: u32 = 500;
+/// Files that a retry looks for while its client waits. Steps notice the loss of any other file.
+const CHECKED_MAX: usize = 1_000;
 
 /// Live and ended runs.
 #[derive(Clone)]
@@ -59,6 +62,11 @@ impl AllRuns {
         let Some(blobs) = &self.blobs else { return Ok(Sources::default()) };
         let sources = blobs::project(&context.to_json(), &|blob| blobs.read(blob))?;
         Ok(sources.unwrap_or_default())
+    }
+
+    /// Keeps removals of files away until a run is in the state.
+    fn turn_of(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Problem> {
+        self.blobs.as_ref().map(|blobs| blobs.turn_to_begin(&submission.context)).transpose()
     }
 
     /// Asks the state, and the archive if the run is not in the state. A run leaves the state only
@@ -103,6 +111,7 @@ impl AllRuns {
 impl Runs for AllRuns {
     fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
         room::check(self.history.directory())?;
+        let _turn = self.turn_of(&submission)?;
         self.live.submit(submission)
     }
 
@@ -110,6 +119,7 @@ impl Runs for AllRuns {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
+        let _turn = self.turn_of(&submission)?;
         let archive = match earlier.goes_on && earlier.only_plan {
             // A paused run is ended only for a plan that is accepted.
             true => Some(Archive::draft(self.history()?, self.story(run)?, Sources::default())?),
@@ -166,6 +176,7 @@ impl Runs for AllRuns {
             return Err(Problem::new(Code::RunIdTaken, message)
                 .try_this(format!("dagmar show {run} --on ADDRESS")));
         }
+        let _turn = self.turn_of(&submission)?;
         self.live.submit_taking(submission, taken)
     }
 
@@ -276,6 +287,13 @@ impl Runs for AllRuns {
         let story = archive.story()?;
         let planned = retry::plan(&archive, &story.decode_graph()?, wanted)?;
         let plan = planned.map_err(|why| retry::refusal(&record, why))?;
+        if let Some(blobs) = &self.blobs {
+            let named: Vec<Digest> =
+                plan.blobs().map(|(blob, ..)| blob).take(CHECKED_MAX).collect();
+            let mut lost: HashSet<Digest> = named.iter().copied().collect();
+            blobs.sizes(&named)?.iter().for_each(|(blob, _)| _ = lost.remove(blob));
+            retry::refuse_lost(run, &plan, &|blob| lost.contains(&blob))?;
+        }
         let generation = record.generation + 1;
         let mut submission = Submission::again(record, story.graph, request);
         if let Some(code) = code {
@@ -286,6 +304,7 @@ impl Runs for AllRuns {
         }
         mended::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;
+        let _turn = self.turn_of(&submission)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.
             Err(problem) if problem.code == Code::RunIdTaken => {

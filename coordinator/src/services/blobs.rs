@@ -4,11 +4,12 @@
 //! a cache for hosts that cannot use the store themselves.
 
 mod kept;
+mod turns;
 
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use dagmar_catalog::{Notes, OLD_AFTER, SharedStore, Store, can_be_note};
 use dagmar_common::ids::{Digest, RunId};
@@ -26,6 +27,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+pub(super) use self::turns::Beginning;
 use super::progress;
 use super::worker::blocking;
 use crate::clock;
@@ -54,6 +56,7 @@ pub struct Blobs {
     shared: Option<Shared>,
     /// For callers on other threads.
     runtime: Handle,
+    turns: Arc<turns::Turns>,
 }
 
 impl Blobs {
@@ -69,7 +72,12 @@ impl Blobs {
             }
             None => Store::open(directory)?,
         };
-        Ok(Blobs { store: Arc::new(store), shared, runtime: runtime.clone() })
+        Ok(Blobs {
+            store: Arc::new(store),
+            shared,
+            runtime: runtime.clone(),
+            turns: Arc::default(),
+        })
     }
 
     pub fn server(self) -> BlobServiceServer<Blobs> {
@@ -129,6 +137,7 @@ impl Blobs {
 
     /// Removes blobs for good. For threads outside of the runtime.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Problem> {
+        self.removed_of_late().push((Instant::now(), blobs.to_vec()));
         if let Some(shared) = &self.shared {
             self.runtime.block_on(shared.store.remove(blobs))?;
         }
@@ -273,7 +282,8 @@ impl BlobService for Blobs {
             let sent = store.while_it_answers(store.send(&self.store, &came)).await;
             sent.map_err(of_this_host)?;
         }
-        Ok(Response::new(v1::PutBlobsResponse {}))
+        let has_removed = !self.removed_of_late().is_empty();
+        Ok(Response::new(v1::PutBlobsResponse { has_removed }))
     }
 
     async fn get_blobs(

@@ -225,11 +225,17 @@ impl RunService for RunDoor {
         let bound = bound.map(|it| named(&it.run_ids).map(|runs| (runs, it.bytes))).transpose()?;
         let kept = self.kept.clone();
         let remove = move |_: &dyn Runs| match kept {
-            Some(kept) => Ok(v1::RemoveRunsResponse {
-                files: kept.remove(&runs)?,
-                swept: sweep.map(|sweep| kept.sweep_files(sweep)).transpose()?,
-                fitting: bound.map(|(runs, most)| kept.how_many_fit(&runs, most)).transpose()?,
-            }),
+            Some(kept) => {
+                let (files, spared_files) = kept.remove(&runs)?;
+                Ok(v1::RemoveRunsResponse {
+                    files,
+                    spared_files,
+                    swept: sweep.map(|sweep| kept.sweep_files(sweep)).transpose()?,
+                    fitting: bound
+                        .map(|(runs, most)| kept.how_many_fit(&runs, most))
+                        .transpose()?,
+                })
+            }
             None => Err(Problem::new(Code::Usage, "this process does not keep ended runs")),
         };
         Ok(Response::new(self.ask(remove).await?))

@@ -15,10 +15,11 @@ use super::Client;
 const REMOVED_WITHIN: Duration = Duration::from_secs(3_600);
 
 impl Client {
-    /// Removes ended runs, and returns the number of files that went with them.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<u64, Problem> {
+    /// Removes ended runs, and returns the numbers of their files that went and that stay for now.
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(u64, u64), Problem> {
         let run_ids = runs.iter().map(|run| run.as_str().to_owned()).collect();
-        Ok(self.removal(RemoveRunsRequest { run_ids, ..Default::default() })?.files)
+        let answer = self.removal(RemoveRunsRequest { run_ids, ..Default::default() })?;
+        Ok((answer.files, answer.spared_files))
     }
 
     /// Removes old files that no run names.

@@ -24,6 +24,8 @@ const PIECES_MAX: usize = 4;
 const FOUND_WITHIN: Duration = Duration::from_secs(120);
 /// Time limit of all files together. A connection that breaks is noticed much earlier.
 const SENT_WITHIN: Duration = Duration::from_secs(3_600);
+/// Uploads for one set of files, if `rm` removes some of the files meanwhile.
+const ROUNDS_MAX: u32 = 3;
 
 /// Files that changed and are named in a message.
 const NAMED_MAX: usize = 5;
@@ -88,6 +90,20 @@ impl Client {
 
     /// Sends the files that the coordinator does not have, and perhaps a manifest.
     fn send_files(&self, files: &Files, manifest: Option<(Digest, &[u8])>) -> Result<(), Problem> {
+        for _ in 0..ROUNDS_MAX {
+            if !self.send_missing(files, manifest)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the coordinator may have removed some of the other files meanwhile.
+    fn send_missing(
+        &self,
+        files: &Files,
+        manifest: Option<(Digest, &[u8])>,
+    ) -> Result<bool, Problem> {
         let mut service = BlobServiceClient::new(self.connection());
         let all = files.keys().copied().chain(manifest.map(|(code, _)| code));
         let request = v1::FindMissingBlobsRequest { digests: digest_bytes(all) };
@@ -96,7 +112,7 @@ impl Client {
         let answer = self.ask_within(FOUND_WITHIN, find)?;
         let missing = digests(&answer.digests).map_err(malformed)?;
         if missing.is_empty() {
-            return Ok(());
+            return Ok(false);
         }
         let manifest = manifest.map_or(&[][..], |(_, bytes)| bytes);
         let (sender, pieces) = mpsc::channel(PIECES_MAX);
@@ -107,7 +123,7 @@ impl Client {
             let answer = self.ask_within(SENT_WITHIN, put);
             match reader.join() {
                 // A file that cannot be read explains the answer, whatever it is.
-                Ok(read) => read.and(answer.map(|_| ())),
+                Ok(read) => read.and(answer.map(|answer| answer.has_removed)),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         })
