@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_catalog::SharedStore;
@@ -47,15 +48,15 @@ pub struct Backups {
     pub store: SharedStore,
     pub driver: Handle,
     pub runtime: Runtime,
-    /// Local files on their way to the store.
-    pub scratch: PathBuf,
+    /// Local files on their way to the store. One backup at a time has the directory.
+    pub scratch: Mutex<PathBuf>,
     /// Whether this coordinator leads.
-    pub leads: Box<dyn Fn() -> bool + Send>,
+    pub leads: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl Backups {
     /// Stores a backup whenever something has changed, for as long as the driver lives.
-    pub fn start(self) -> io::Result<()> {
+    pub fn start(self: Arc<Self>) -> io::Result<()> {
         let work = move || {
             let (mut last, mut pause, mut was_well) = (LogIndex(0), EVERY, true);
             loop {
@@ -65,7 +66,7 @@ impl Backups {
                 }
                 let Ok(now) = self.driver.read(|state| state.last_applied()) else { return };
                 let began = Instant::now();
-                let stored = if now == last { Ok(now) } else { self.store_one() };
+                let stored = if now == last { Ok(now) } else { self.store_one(KEPT) };
                 match stored {
                     Ok(index) => (last, was_well) = (index, true),
                     Err(problem) => {
@@ -81,21 +82,31 @@ impl Backups {
         std::thread::Builder::new().name("backup".to_owned()).spawn(work).map(|_| ())
     }
 
-    fn store_one(&self) -> Result<LogIndex, Problem> {
-        let (index, path) = take(&self.driver, &self.scratch)?;
+    /// Stores a backup in place of all earlier ones, which may hold runs that are to be removed.
+    pub fn replace_all(&self) -> Result<(), Problem> {
+        if !(self.leads)() {
+            return Err(Problem::new(Code::Busy, "another coordinator has become the leader")
+                .try_this("the same again"));
+        }
+        self.store_one(1).map(drop)
+    }
+
+    fn store_one(&self, kept: usize) -> Result<LogIndex, Problem> {
+        let scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner);
+        let (index, path) = take(&self.driver, &scratch)?;
         let now = clock::now().wall;
         let stored = self.runtime.block_on(async {
             let last = self.store.names_after(BACKUPS, "").await?.pop();
             let name = format!("{BACKUPS}/{}", name(last.as_deref(), index, now));
             self.store.put_files(&[(name, path)]).await?;
             let names = self.store.names_after(BACKUPS, "").await?;
-            for old in names.iter().take(names.len().saturating_sub(KEPT)) {
+            for old in names.iter().take(names.len().saturating_sub(kept)) {
                 self.store.remove_file(&format!("{BACKUPS}/{old}")).await?;
             }
             Ok(index)
         });
         // The next backup would write over it; until then it only takes room.
-        let _ = fs::remove_dir_all(&self.scratch);
+        let _ = fs::remove_dir_all(&*scratch);
         stored
     }
 }

@@ -54,6 +54,9 @@ impl Kept {
                 std::thread::sleep(WAIT_EVERY);
             }
         }
+        if let Some(backups) = &self.backups {
+            backups.replace_all()?;
+        }
         let (gone, spared) = self.remove_files(left.blobs.clone(), runs)?;
         if let Some(mirror) = &self.mirror {
             mirror.remove(runs)?;

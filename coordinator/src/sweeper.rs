@@ -12,6 +12,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
 
+use crate::backup::Backups;
 use crate::clock;
 use crate::handle::Handle;
 use crate::history::archive::Archive;
@@ -38,6 +39,7 @@ pub struct Kept {
     pub(crate) history: History,
     /// Shares the archives with other coordinators.
     pub(crate) mirror: Option<Arc<Mirror>>,
+    pub(crate) backups: Option<Arc<Backups>>,
     pub(crate) output: Arc<WorkerLogs>,
     pub(crate) driver: Handle,
     /// All runs, live and ended.
@@ -47,14 +49,14 @@ pub struct Kept {
 
 impl Kept {
     pub fn of(
-        (history, mirror): (History, Option<Arc<Mirror>>),
+        (history, mirror, backups): (History, Option<Arc<Mirror>>, Option<Arc<Backups>>),
         output: &Arc<WorkerLogs>,
         driver: &Handle,
         runs: &Arc<dyn Runs>,
         blobs: &Blobs,
     ) -> Kept {
         let (output, driver) = (output.clone(), driver.clone());
-        Kept { history, mirror, output, driver, runs: runs.clone(), blobs: blobs.clone() }
+        Kept { history, mirror, backups, output, driver, runs: runs.clone(), blobs: blobs.clone() }
     }
 
     /// Those of these blobs that no schedule names, and no run but the `gone` ones.

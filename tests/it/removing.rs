@@ -215,6 +215,9 @@ steps:
     let gc = |grace| three.dagmar(&["catalog", "gc", "--older-than", grace], &on).out;
     assert_eq!(gc("1h"), "removed 0 files, 0 bytes\n", "a client may just have asked for it");
     assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
+    // A real backup has this short run only by chance.
+    fs::create_dir_all(three.room.path("d/store/backups")).expect("the room is ours");
+    three.room.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
     let removed = three.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
     let all = three.room.path("d");

@@ -115,21 +115,22 @@ impl Members {
         history: &History,
         output: &Arc<WorkerLogs>,
         driver: &Handle,
-    ) -> Result<Arc<Mirror>, Problem> {
+    ) -> Result<(Arc<Mirror>, Arc<Backups>), Problem> {
         let (runtime, roster) = (self.network.runtime().clone(), self.roster.clone());
         runtime.spawn(watch_store(store.clone(), roster.clone()));
-        let backups = Backups {
+        let backups = Arc::new(Backups {
             store: store.clone(),
             driver: driver.clone(),
             runtime: runtime.clone(),
-            scratch: self.log.with_file_name("backup"),
+            scratch: self.log.with_file_name("backup").into(),
             leads: Box::new(move || roster.leader() == Leader::Here),
-        };
+        });
         let around = (runtime, self.roster.clone());
         let mirror = backups
+            .clone()
             .start()
             .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
-        mirror.map_err(|error| no_thread(&error))
+        Ok((mirror.map_err(|error| no_thread(&error))?, backups))
     }
 
     /// Adds the methods for other members, and forwards calls that are for the leader.

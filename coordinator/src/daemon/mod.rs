@@ -120,7 +120,7 @@ fn work(
     let (history, output) = (History::at(data), Arc::new(WorkerLogs::open(&data.join("output"))?));
     let several = shared.as_ref().zip(members.as_ref());
     let mirror = several.map(|(it, members)| members.share(&it.store, &history, &output, &handle));
-    let mirror = mirror.transpose()?;
+    let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
     let config = CoordinatorConfig {
@@ -139,7 +139,7 @@ fn work(
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
     let runs = coordinator.all_runs(history.clone(), mirror.clone(), output.clone());
     let runs: Arc<dyn Runs> = Arc::new(runs.reading(blobs.clone()));
-    let kept = Arc::new(Kept::of((history, mirror), &output, &driver, &runs, &blobs));
+    let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &runs, &blobs));
     let roster = members.as_ref().map(|members| members.roster.clone());
     let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), arguments)?;
     let expelled = Expelled::open(driver.clone(), authority.latest.clone(), members.is_none())?;
