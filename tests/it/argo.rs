@@ -394,15 +394,19 @@ steps: {a: {command: 'true'}}
 
 #[test]
 fn a_pod_that_is_stopped_leaves_its_output_and_closing_steps_get_their_secrets() {
-    let room = room(
-        "
+    // Argo signals the first process of a pod, or all of them.
+    ["", "$PPID 0"].into_iter().for_each(check_stop);
+}
+
+fn check_stop(others: &str) {
+    let pipeline = "
 steps:
   a:
     idempotent: false
-    command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60
+    command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS; sleep 60
   tell: {command: 'echo ${#KEY}', secrets: [KEY], container: mail, when: always()}
-",
-    );
+";
+    let room = room(&pipeline.replace("OTHERS", others));
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
     room.write("argo.yaml", &room.read("argo.yaml").replace("image", &format!("{secret}, image")));
     export(&room);

@@ -32,6 +32,8 @@ use super::{Session, cancel, finish, ls, own, signals, source};
 
 /// How long the last output of a step is waited for.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
+/// How long a signal that has ended a step may take to reach this process.
+const SIGNAL_WITHIN: Duration = Duration::from_millis(500);
 /// Why steps did not run that no process has begun.
 const STOPPED: &str = "its workflow was stopped, or a pod could not start";
 /// The time limit with which a run is replayed whose own limit is over.
@@ -238,7 +240,10 @@ impl Exported<'_> {
                 recv(part.changes) -> change => match change {
                     Ok(Change::Step(step)) if *step.path == *path && step.status.has_ended() => {
                         let mut record = self.record(part, path)?;
-                        if is_stopped && record.node.status == NodeStatus::Cancelled {
+                        // Argo may signal all processes of a pod, and the step may end first.
+                        if matches!(step.status, NodeStatus::Cancelled | NodeStatus::Failed)
+                            && (is_stopped || stops.recv_timeout(SIGNAL_WITHIN).is_ok())
+                        {
                             record.node.status = NodeStatus::Waiting;
                         }
                         let has_output = |attempt: &&AttemptRecord| attempt.log.is_some();
@@ -262,7 +267,10 @@ impl Exported<'_> {
                     }
                 },
                 recv(stops) -> signal => {
-                    is_stopped |= signal.is_ok() && stop()?;
+                    if signal.is_ok() {
+                        stop()?;
+                        is_stopped = true;
+                    }
                     stops = never();
                 },
                 recv(late) -> _ => is_stopped |= stop()?,
