@@ -192,8 +192,15 @@ pub fn can_be_path(path: &str) -> bool {
 #[derive(Clone, Debug)]
 pub struct Pattern {
     text: String,
-    /// None for a plain name.
-    matcher: Option<GlobSet>,
+    matcher: Matcher,
+}
+
+#[derive(Clone, Debug)]
+enum Matcher {
+    Name,
+    /// `FOLDER/**`. Every function gets objects by such a pattern, and a glob takes long to build.
+    Folder,
+    Glob(GlobSet),
 }
 
 impl Pattern {
@@ -208,20 +215,22 @@ impl Pattern {
 
     pub fn new(text: &str) -> Result<Pattern, String> {
         let text = normal(text)?;
-        let matcher = match text.contains(WILDCARDS) {
-            true => {
+        let matcher = match text.strip_suffix("/**") {
+            Some(folder) if !folder.contains(WILDCARDS) => Matcher::Folder,
+            _ if !text.contains(WILDCARDS) => Matcher::Name,
+            _ => {
                 let built = GlobSetBuilder::new().add(glob(&text)?).build();
-                Some(built.map_err(|error| error.kind().to_string())?)
+                Matcher::Glob(built.map_err(|error| error.kind().to_string())?)
             }
-            false => None,
         };
         Ok(Pattern { text, matcher })
     }
 
     pub fn matches(&self, path: &str) -> bool {
         match &self.matcher {
-            Some(matcher) => matcher.is_match(path),
-            None => path.strip_prefix(&*self.text).is_some_and(|rest| {
+            Matcher::Glob(glob) => glob.is_match(path),
+            Matcher::Folder => path.starts_with(self.text.trim_end_matches('*')),
+            Matcher::Name => path.strip_prefix(&*self.text).is_some_and(|rest| {
                 // A folder stands for all files in it.
                 rest.is_empty() || rest.starts_with('/')
             }),
