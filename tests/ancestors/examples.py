@@ -52,7 +52,7 @@ def main(clone: Path, parts: "list[str]") -> int:
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder, clone.name)
         shutil.copytree(clone / "examples", copy / "examples")
-        for program in programs(copy, clone.name):
+        for program in programs(copy) or sys.exit(f"{clone} has no examples in Python"):
             name = str(program.relative_to(copy / "examples"))
             if parts and not any(part in name for part in parts):
                 continue
@@ -65,12 +65,12 @@ def main(clone: Path, parts: "list[str]") -> int:
     return 1 if wrong else 0
 
 
-def programs(copy: Path, ancestor: str) -> "list[Path]":
+def programs(copy: Path) -> "list[Path]":
     """The examples that run a pipeline, once they import Dagmar instead of its ancestor."""
     found = []
     for path in sorted((copy / "examples").rglob("*.py")):
         text = path.read_text()
-        new = re.sub(rf"\b(from|import) {ancestor}\b", r"\1 dagmar", text)
+        new = re.sub(r"\b(from|import) (magnus|runnable)\b", r"\1 dagmar", text)
         path.write_text(new)
         if new != text and "__main__" in new:
             found.append(path)

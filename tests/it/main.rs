@@ -52,6 +52,7 @@ mod room;
 mod scale;
 mod schedules;
 mod sdk;
+mod sdk_cluster;
 mod sdk_links;
 mod sdk_pages;
 mod sdk_rust;

@@ -48,6 +48,12 @@ pub enum CatalogAction {
         /// A file of this directory, RUN:FILE, or the beginning of a SHA-256
         file: String,
     },
+    /// Print where files of runs are kept on this machine; those of a cluster are brought first
+    Path {
+        /// RUN:FILE, or a whole SHA-256
+        #[arg(required = true)]
+        files: Vec<String>,
+    },
     /// Remove files that no run names any more
     Gc {
         /// The grace period: younger files stay

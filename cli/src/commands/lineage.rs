@@ -1,11 +1,11 @@
-//! `dagmar catalog lineage`: who made a file from what, and who used it.
+//! `dagmar catalog lineage` and `path`: who made a file from what, who used it, and where it is.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 
-use dagmar_catalog::hash;
+use dagmar_catalog::{Store, hash};
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
@@ -14,6 +14,7 @@ use dagmar_common::value::Value;
 
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::local::brought::bring_missing;
 use crate::reference::bracketed;
 use crate::render::text::escaped;
 
@@ -58,6 +59,30 @@ pub fn perform(session: &Session, file: &str) -> Done {
     Ok(Exit::Success)
 }
 
+/// Prints the paths of files in the catalog of this directory.
+pub fn paths(session: &Session, files: &[String]) -> Done {
+    let blobs = files.iter().map(|text| match text.split_once(':') {
+        Some((run, name)) => handed_on(session, run, name),
+        None => Digest::from_hex(text).ok_or_else(|| {
+            Problem::new(Code::Usage, format!("{text} names no run, and is no SHA-256"))
+                .try_this("dagmar catalog path RUN:FILE")
+        }),
+    });
+    let blobs = blobs.collect::<Result<Vec<Digest>, Problem>>()?;
+    session.project.prepare()?;
+    let store = Store::open(&session.project.catalog())?;
+    if let Some(cluster) = &session.cluster {
+        bring_missing(cluster, &store, &blobs.iter().copied().collect())?;
+    }
+    let mut out = stdout();
+    for blob in blobs {
+        store.read(blob)?;
+        writeln!(out, "{}", store.path(blob).display())?;
+    }
+    out.flush()?;
+    Ok(Exit::Success)
+}
+
 /// `raw.csv 88ab12cd`
 fn named(file: &DataFile) -> String {
     format!("{} {:.8}", file.path, file.blob)
@@ -80,16 +105,7 @@ impl Wanted {
 fn wanted(session: &Session, text: &str) -> Result<Wanted, Problem> {
     let exact = |blob: Digest| Wanted(blob.to_string());
     if let Some((run, name)) = text.split_once(':') {
-        let run = find(session, run)?.run;
-        let mut blob = None;
-        each_step(session, &run, &mut |node| {
-            let own = files(&node.outputs).into_iter().find(|file| *file.path == *name);
-            blob = own.map(|file| file.blob).or(blob);
-        })?;
-        return blob.map(exact).ok_or_else(|| {
-            Problem::new(Code::NotFound, format!("no step of {run} has handed on {name}"))
-                .try_this(format!("dagmar show {run}    names the files of its steps"))
-        });
+        return handed_on(session, run, name).map(exact);
     }
     let path = session.project.root().join(text);
     if path.is_file() {
@@ -102,6 +118,22 @@ fn wanted(session: &Session, text: &str) -> Result<Wanted, Problem> {
     }
     Err(Problem::new(Code::NotFound, format!("{text} is no file here, and no hash"))
         .try_this("dagmar catalog lineage RUN:FILE"))
+}
+
+/// The file with this name that a run has handed on last.
+fn handed_on(session: &Session, run: &str, name: &str) -> Result<Digest, Problem> {
+    let run = find(session, run)?.run;
+    let mut last = None;
+    each_step(session, &run, &mut |node| {
+        let own = files(&node.outputs).into_iter().find(|file| *file.path == *name);
+        if let Some(file) = own.filter(|_| last.is_none_or(|(before, _)| before <= node.ended)) {
+            last = Some((node.ended, file.blob));
+        }
+    })?;
+    last.map(|(_, blob)| blob).ok_or_else(|| {
+        Problem::new(Code::NotFound, format!("no step of {run} has handed on {name}"))
+            .try_this(format!("dagmar show {run}    names the files of its steps"))
+    })
 }
 
 fn each_step(

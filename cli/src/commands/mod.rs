@@ -208,6 +208,7 @@ fn of_history(session: &Session, command: &HistoryCommand) -> Done {
         HistoryCommand::Reproduce(arguments) => reproduce::perform(session, arguments),
         HistoryCommand::Catalog(arguments) => match &arguments.action {
             CatalogAction::Lineage { file } => lineage::perform(session, file),
+            CatalogAction::Path { files } => lineage::paths(session, files),
             CatalogAction::Gc { older_than, dry_run } => {
                 gc::perform(session, *older_than, *dry_run)
             }

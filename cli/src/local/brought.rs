@@ -114,7 +114,12 @@ pub fn bring_for(
     bring_missing(cluster, &store, &named)
 }
 
-fn bring_missing(cluster: &Client, store: &Store, named: &BTreeSet<Digest>) -> Result<(), Problem> {
+/// Brings those of the files that the store does not have.
+pub fn bring_missing(
+    cluster: &Client,
+    store: &Store,
+    named: &BTreeSet<Digest>,
+) -> Result<(), Problem> {
     let missing: Vec<Digest> = named.iter().copied().filter(|blob| !store.has(*blob)).collect();
     missing.chunks(FILES_MAX).try_for_each(|some| cluster.fetch_blobs(store, some))
 }

@@ -131,6 +131,12 @@ class _Connecting:
     def follow_list(self, steps: list[Step]) -> None:
         """Runs steps one after another."""
         line = [step for step in steps if self._is_in_line(step)]
+        for step, count in Counter(line).items():
+            if count > 1 and step.kind not in _ENDS:
+                raise PipelineError(
+                    f"the step `{step.name}` at {step.line} stands in the list {count} times, and"
+                    " can run once; make further steps with other names"
+                )
         for one, following in zip(line, line[1:]):
             self.next.setdefault(one.name, following.name)
 

@@ -22,6 +22,15 @@ if TYPE_CHECKING:
 #: The name of a file in the catalog.
 _HASH = re.compile("[0-9a-f]{64}$")
 
+#: The beginning of the names of files that hold objects.
+_OBJECTS = ".dagmar/objects/"
+
+#: The most files that one command line names.
+_BROUGHT_MAX = 1000
+
+#: Characters that JSON takes as they are, and YAML does not.
+_CONTROLS = re.compile(r"[\x7f-\x9f\u2028\u2029\ufeff\ufffe\uffff]")
+
 
 class RunOptions(TypedDict, total=False):
     """Options of a run. They are those of `dagmar run`."""
@@ -91,16 +100,30 @@ class Run:
         return {name: self._whole(value) for name, value in found.items()}
 
     @property
-    def files(self) -> dict[str, Path]:
-        """The files that steps have handed on: by name, where each is kept."""
-        folder = _catalog()
-        steps = _leaves(self.log["steps"])
-        entries = [one for step in steps for one in step["data_catalog"] if one["stage"] == "put"]
-        return {one["name"]: folder / one["data_hash"] for one in entries}
+    def files(self) -> Mapping[str, Path]:
+        """The files that steps have handed on: by name, where each is kept. A file of a cluster is
+        brought to this machine when it is first asked for."""
+        hashes = self._hashes().items()
+        return _Files(self, {name: one for name, one in hashes if not name.startswith(_OBJECTS)})
 
     def __getitem__(self, name: str) -> Any:
         """The parameter `name`; an object that a step returned is loaded."""
-        return self._loaded(self._whole(self.log["parameters"][name]))
+        value, hashes = self._whole(self.log["parameters"][name]), self._hashes()
+        objects = {text: hashes[file] for text, file in _objects(value) if file in hashes}
+        return _loaded(value, dict(zip(objects, self._paths(list(objects.values())))))
+
+    def _hashes(self) -> dict[str, str]:
+        steps = _leaves(self.log["steps"])
+        entries = [one for step in steps for one in step["data_catalog"] if one["stage"] == "put"]
+        return {one["name"]: one["data_hash"] for one in entries}
+
+    def _paths(self, hashes: list[str]) -> list[Path]:
+        """The paths of files in the catalog of this directory, which gets those that it lacks."""
+        folder = Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog").absolute()
+        missing = [one for one in hashes if not (folder / one).exists()]
+        for first in range(0, len(missing), _BROUGHT_MAX):
+            self._ask("catalog", "path", *missing[first : first + _BROUGHT_MAX])
+        return [folder / one for one in hashes]
 
     def _whole(self, value: Any) -> Any:
         """The value with its large parts, for which the run log has only hashes."""
@@ -110,27 +133,7 @@ class Run:
             return value
         if set(value) != {"dagmar_value", "bytes"} or not _HASH.match(str(value["dagmar_value"])):
             return {name: self._whole(one) for name, one in value.items()}
-        path = _catalog() / value["dagmar_value"]
-        if not path.exists():
-            raise Error(
-                f"a value of {value['bytes']} bytes is not on this machine: `dagmar export "
-                f"{self.id} -o FILE` and `dagmar import FILE` bring it"
-            )
-        return json.loads(path.read_bytes())
-
-    def _loaded(self, value: Any) -> Any:
-        if isinstance(value, list):
-            return [self._loaded(one) for one in value]
-        kept = value.partition(" in ")[2] if isinstance(value, str) else ""
-        path = self.files.get(f".dagmar/objects/{kept}")
-        if path is None or not value.startswith("object of type "):
-            return value
-        if not path.exists():
-            raise Error(f"the object {kept} of {self.id} is not kept on this machine")
-        # Steps know the classes of this program under the name of its file.
-        main = sys.modules["__main__"]
-        sys.modules.setdefault(Path(_places.program()).stem, main)
-        return pickle.loads(path.read_bytes())
+        return json.loads(self._paths([value["dagmar_value"]])[0].read_bytes())
 
     def output(self, step: str = "") -> str:
         """What the steps wrote, or one of them."""
@@ -196,8 +199,43 @@ class Written(Run):
         return f"<Written {str(self.file)!r}>"
 
 
-def _catalog() -> Path:
-    return Path(os.environ.get("DAGMAR_DIR", ".dagmar"), "catalog")
+class _Files(Mapping[str, Path]):
+    def __init__(self, run: Run, hashes: dict[str, str]) -> None:
+        self._run, self._hashes = run, hashes
+
+    def __getitem__(self, name: str) -> Path:
+        return self._run._paths([self._hashes[name]])[0]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._hashes
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._hashes)
+
+    def __len__(self) -> int:
+        return len(self._hashes)
+
+    def __repr__(self) -> str:
+        return f"<files {list(self)}>"
+
+
+def _objects(value: Any) -> Iterator[tuple[str, str]]:
+    """The texts that stand for objects in a value, each with the name of its file."""
+    if isinstance(value, list):
+        for one in value:
+            yield from _objects(one)
+    elif isinstance(value, str) and value.startswith("object of type "):
+        yield value, _OBJECTS + value.partition(" in ")[2]
+
+
+def _loaded(value: Any, paths: dict[str, Path]) -> Any:
+    if isinstance(value, list):
+        return [_loaded(one, paths) for one in value]
+    if not isinstance(value, str) or value not in paths:
+        return value
+    # Steps know the classes of this program under the name of its file.
+    sys.modules.setdefault(Path(_places.program()).stem, sys.modules["__main__"])
+    return pickle.loads(paths[value].read_bytes())
 
 
 def _leaves(steps: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
@@ -248,7 +286,8 @@ def stream(
     from dagmar import _events
 
     words = [_program.path(), *_words(options), "--logs"]
-    return _events.stream(words, _sent(pipeline, options), ended, with_source)
+    end = lambda code, log: ended(code, log, options.get("on", ""))
+    return _events.stream(words, _sent(pipeline, options), end, with_source)
 
 
 def text_of(pipeline: Pipeline) -> str:
@@ -259,11 +298,12 @@ def text_of(pipeline: Pipeline) -> str:
 
 def _json(value: Any, indent: int | None = None) -> str:
     try:
-        return json.dumps(
+        text = json.dumps(
             value, indent=indent, ensure_ascii=False, allow_nan=False, default=_refuse
         )
     except (TypeError, ValueError) as error:
         raise PipelineError(str(error)) from None
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _refuse(value: Any) -> Any:
