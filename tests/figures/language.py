@@ -134,15 +134,34 @@ def program():
     """A thousand functions from a Python program, beside a thousand bare forks of their parent."""
     package = os.path.join(os.path.dirname(__file__), "../../sdk/python")
     known = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
-    for name, (at_import, pipeline) in PROGRAMS.items():
-        with open("program.py", "w") as file:
-            file.write(PROGRAM.replace("AT_IMPORT", at_import).replace("PIPELINE", pipeline))
-        _, _, said = measured([PYTHON, "program.py"], env=known, stderr=subprocess.DEVNULL)
+    for name in PROGRAMS:
+        rounds(name, "here", known)
+    known["PATH"] = os.pathsep.join([os.path.dirname(PYTHON), known["PATH"]])
+    dev = lambda word: measured([DAGMAR, "dev", word], env=known, stderr=subprocess.DEVNULL)[2]
+    dev("--detach")
+    try:
+        cluster = dict(word.split("=") for word in dev("env").split() if "=" in word)
+        for name in list(PROGRAMS)[:2]:
+            rounds(name, "on `dagmar dev`", {**known, **cluster})
+    finally:
+        dev("stop")
+
+
+def rounds(name, place, variables):
+    """Runs one of the programs five times, and prints the median and the range."""
+    at_import, pipeline = PROGRAMS[name]
+    with open("program.py", "w") as file:
+        file.write(PROGRAM.replace("AT_IMPORT", at_import).replace("PIPELINE", pipeline))
+    times = []
+    for _ in range(5):
+        _, _, said = measured([PYTHON, "program.py"], env=variables, stderr=subprocess.DEVNULL)
         took, bare = map(float, said.split())
-        print(f"{name}: {took:.2f} s; forks of the parent {bare:.2f}, beyond {took - bare:.2f}")
-    forks = [PYTHON, "-c", FORKS.replace("import pandas", ""), "1000", "1", "bare"]
-    forked = float(measured(forks)[2])
-    print(f"1,000 forks of a Python without modules: {forked:.2f} s")
+        times.append((took - bare, took, bare))
+    best, _, (beyond, took, bare), _, worst = sorted(times)
+    print(
+        f"{name}, {place}: {took:.2f} s; forks of the parent {bare:.2f},"
+        f" beyond {beyond:.2f} ({best[0]:.2f} to {worst[0]:.2f})"
+    )
 
 
 def cold():

@@ -34,9 +34,7 @@ def is_installed(file):
 
 def note(file):
     """Writes the names of all modules from these folders and of Dagmar's, and the texts of the
-    others, to a file, unless it is there."""
-    if not file or os.access(file, os.F_OK):
-        return
+    others, to a file."""
     inside = tuple(folder + os.sep for folder in [*folders(), os.path.dirname(__file__)])
     # An import of `package.__main__` would run a program.
     modules = list(sys.modules.items())

@@ -1,26 +1,32 @@
 """A forked step: what it does before the code of its user, and how it ends."""
 
 import _signal
-import atexit
 import gc
 import os
-import posix
 import stat
 import sys
 import time
 
 # The class of all files, also of those written in C, and without the cost of an abstract class.
 from _io import _IOBase
+from atexit import _run_exitfuncs
+from os import _exit
 
 from dagmar import _function, _parameters
 
 #: Stands in the first environment of the parent, in place of a step's fence. The supervisor finds
 #: the processes of a step by what the system shows as their first environment.
-_FENCE = b"DAGMAR_FENCE="
+_FENCE = b"DAGMAR_FENCE"
 _DIGITS = 20
 
-#: The largest part of a message that is read at once.
-_PIECE = 1 << 16
+#: The file that says how early the system kills this process.
+_IMPORTANCE = b"/proc/self/oom_score_adj"
+
+#: Most messages are shorter, and take one read.
+_FIRST_BYTES = 4 << 10
+
+#: The arguments with which `bytes.decode` does the work of `os.fsdecode`.
+_CODEC = sys.getfilesystemencoding(), sys.getfilesystemencodeerrors()
 
 #: The descriptors that the step was given.
 _GIVEN = [0, 1, 2]
@@ -32,121 +38,112 @@ _PROGRAMS = {"_main.py": _function.main, "_reduce.py": _function.main_of_reducer
 
 
 def receive(socket):
-    """Reads texts that end in NUL, behind their length. Nothing else follows them."""
-    message = _piece(socket)
+    """Reads texts that end in NUL, behind their length. Nothing else follows them. If the other
+    side is gone, this process ends."""
+    message = os.read(socket, _FIRST_BYTES)
     length = 4 + int.from_bytes(message[:4], sys.byteorder)
     while len(message) < length:
-        message += _piece(socket)
-    return message[4:].split(b"\0")[:-1]
-
-
-def _piece(socket):
-    """Reads what is there. Without anything this process ends: the other side is gone."""
-    return os.read(socket, _PIECE) or os._exit(1)
-
-
-def entries(texts):
-    """Environment variables by name."""
-    found = {}
-    for text in texts:
-        name, equals, value = text.partition(b"=")
-        if name and equals:
-            found[name] = value
-    return found
+        message += os.read(socket, length) or _exit(1)
+    return message[4:-1].split(b"\0")
 
 
 class Changes:
-    """What a program that started Python, such as a shim, has changed in its environment."""
+    """The differences between this process and one that was started for a step."""
 
-    def __init__(self, given, directory):
-        now = dict(os.environb)
-        self._removed = [name for name in given if name not in now]
-        self._set = {name: value for name, value in now.items() if given.get(name) != value}
-        self.directory = directory
+    def __init__(self, entries, directory):
+        given, now = dict(entry.partition(b"=")[::2] for entry in entries), dict(os.environb)
+        # A program that started Python, such as a shim, has the last word on these variables.
+        self._fixed = {name for name in {*given, *now} if given.get(name) != now.get(name)}
+        self._directory = here = os.fsencode(directory)
+        self._places = [name for name in self._fixed if now.get(name) == here]
+        entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        self._paths = {_join(directory, one): one for one in entries if not os.path.isabs(one)}
         self._address = _address_of_fence()
         self.show(b"")
+        with open(_IMPORTANCE, "rb") as file:
+            self.importance = file.read()
 
-    def apply(self, environment, directory):
+    def apply(self, entries, directory):
         """Sets what Python would have found if it had been started in this directory, with these
         variables beside those that this process has."""
-        for name, value in environment.items():
-            if name not in self._set and name not in self._removed:
-                # As `os.environb[name] = value`, without four calls of functions in Python.
-                posix.putenv(name, value)
-                _parameters.ENVIRONMENT[name] = value
-        if b"TZ" in environment:
-            time.tzset()
-        if directory != self.directory:
-            self._move(directory)
-
-    def _move(self, directory):
-        here = os.fsencode(self.directory)
-        for name, value in self._set.items():
-            if value == here:
-                os.environb[name] = os.fsencode(directory)
-        here = self.directory + os.sep
-        sys.path[:] = [
-            os.path.join(directory, path[len(here) :]) if path.startswith(here) else path
-            for path in sys.path
-        ]
+        os.chdir(directory)
+        for entry in entries:
+            name, _, value = entry.partition(b"=")
+            if name and name not in self._fixed:
+                _parameters.give(name, value)
+                if name == b"TZ":
+                    time.tzset()
+        self.show(_parameters.ENVIRONMENT[_FENCE])
+        if directory != self._directory:
+            for name in self._places:
+                _parameters.give(name, directory)
+            for path, inner in self._paths.items():
+                if path in sys.path:
+                    sys.path[sys.path.index(path)] = _join(os.fsdecode(directory), inner)
 
     def show(self, fence):
         """Writes the fence to where the system shows it."""
-        memory = os.open("/proc/self/mem", os.O_RDWR)
+        memory = os.open(b"/proc/self/mem", os.O_RDWR)
         os.pwrite(memory, fence.rjust(_DIGITS, b"0"), self._address)
         os.close(memory)
 
 
+def _join(directory, path):
+    return os.path.normpath(os.path.join(directory, path))
+
+
 def _address_of_fence():
     with open("/proc/self/environ", "rb") as file:
-        place = file.read().index(_FENCE + b"0" * _DIGITS) + len(_FENCE)
+        place = file.read().index(_FENCE + b"=" + b"0" * _DIGITS) + len(_FENCE) + 1
     with open("/proc/self/stat", "rb") as file:
         # Field 50 of the line. The second one ends with the last bracket, and may hold blanks.
         return int(file.read().rpartition(b")")[2].split()[47]) + place
 
 
 def become(importance):
-    """Sets which processes the system kills first, and returns the value before."""
-    file = os.open("/proc/self/oom_score_adj", os.O_RDWR)
-    before = os.read(file, 16)
-    os.pwrite(file, importance, 0)
+    """Sets which processes the system kills first."""
+    file = os.open(_IMPORTANCE, os.O_RDWR)
+    os.write(file, importance)
     os.close(file)
-    return before
 
 
-def main(files, importance, changes, watch):
-    """Runs the step that these files belong to: its two streams, a socket with its orders, and the
-    lock that it holds."""
+def main(files, changes, watch, last):
+    """Runs the step that these files belong to, and ends this process. `last` is the name of the
+    parent's last module."""
+    code = run(files, changes, watch)
+    # Without other threads there is nothing to wait for.
+    if has_threads():
+        sys.modules["threading"]._shutdown()
     try:
-        become(importance)
+        _run_exitfuncs()
+    except BaseException:
+        # Before Python 3.10 the last error is raised as well as printed.
+        pass
+    # Python's own end would also destroy what the parent has made, which takes long.
+    if not clean_up(last) and code >= 0:
+        _finish_fully(code)
+    if code < 0:
+        _signal.signal(-code, _signal.SIG_DFL)
+        os.kill(os.getpid(), -code)
+    _exit(code)
+
+
+def run(files, changes, watch):
+    """Runs a step, and returns its exit code. The files are its two streams, a socket with its
+    orders, and the lock that it holds."""
+    try:
         _, words = watch.start = _begin(files, changes)
     except BaseException:
         # Nobody has heard of this process. The step starts by itself, and tells what is wrong.
-        os._exit(1)
-    last = next(reversed(sys.modules))
-    _, *sys.argv = map(os.fsdecode, words)
-    _finish(_run(_PROGRAMS[sys.argv[0].rpartition("/")[2]]), last)
-
-
-def rehearse(changes):
-    """Runs the parts of `main` that leave no trace."""
-    reading, writing = os.pipe()
-    text = b"DAGMAR_REHEARSAL=1\0"
-    os.write(writing, len(text).to_bytes(4, sys.byteorder) + text)
-    environment = entries(receive(reading))
-    os.close(reading)
-    os.close(writing)
-    changes.show(b"")
-    changes.apply(environment, changes.directory)
-    _parameters.note(environment)
-    del os.environ["DAGMAR_REHEARSAL"]
-    _clean_up(next(reversed(sys.modules)))
-    _has_loose_ends()
+        _exit(1)
+    _, *sys.argv = b"\0".join(words).decode(*_CODEC).split("\0")
+    return _run(_PROGRAMS[sys.argv[0].rpartition("/")[2]])
 
 
 def _begin(files, changes):
     """Takes the place of a process that was started for the step. Returns its directory and its
     command line."""
+    become(changes.importance)
     os.setpgid(0, 0)
     stdout, stderr, orders, *lock = files
     os.dup2(stdout, 1)
@@ -154,14 +151,12 @@ def _begin(files, changes):
     if lock:
         _GIVEN.append(os.dup2(*lock, 3))
     count, directory, *texts = receive(orders)
-    words, environment = texts[: int(count)], entries(texts[int(count) :])
-    changes.show(environment[_FENCE[:-1]])
-    os.chdir(directory)
-    changes.apply(environment, os.fsdecode(directory))
-    _parameters.note(environment)
+    words = texts[: int(count)]
+    changes.apply(texts[len(words) :], directory)
     os.write(orders, os.getpid().to_bytes(4, sys.byteorder))
     # The supervisor answers once it looks after this process. Without it, nothing begins.
-    _piece(orders)
+    if not os.read(orders, 1):
+        _exit(1)
     for file in files:
         os.close(file)
     return directory, words
@@ -182,27 +177,9 @@ def _run(program):
     return 0
 
 
-def _finish(code, last):
-    """Ends as Python does, but if possible spares what the parent has made: that takes long."""
-    # Without other threads there is nothing to wait for.
-    if has_threads():
-        sys.modules["threading"]._shutdown()
-    try:
-        atexit._run_exitfuncs()
-    except BaseException:
-        # Before Python 3.10 the last error is raised as well as printed.
-        pass
-    _clean_up(last)
-    if code >= 0 and _has_loose_ends():
-        _finish_fully(code)
-    if code < 0:
-        _signal.signal(-code, _signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
-    os._exit(code)
-
-
-def _clean_up(last):
-    """Destroys the modules behind the `last` one of the parent, and flushes all files."""
+def clean_up(last):
+    """Destroys the modules behind the `last` one of the parent, and flushes all files. Returns
+    whether nothing else is left to do."""
     files = [one for one in gc.get_objects() if issubclass(type(one), _IOBase)]
     _flush(files)
     # Without their modules, objects of the user are destroyed, and may still write.
@@ -212,6 +189,7 @@ def _clean_up(last):
     # Only now files are closed, and none of them before another one that writes to it.
     files.clear()
     _flush([sys.__stdout__, sys.__stderr__, sys.stdout, sys.stderr])
+    return not _has_loose_ends()
 
 
 def _has_loose_ends():

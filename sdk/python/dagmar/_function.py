@@ -11,7 +11,10 @@ from dagmar._parameters import ENVIRONMENT
 
 _HERE = os.path.dirname(os.path.abspath(__file__))
 _LIBRARY = os.path.dirname(_HERE)
-_REDUCE = os.path.join(_HERE, "_reduce.py")
+_BESIDE = _places.VARIABLE.encode()
+
+#: The files that call code of the user.
+_CALLERS = (__file__, os.path.join(_HERE, "_reduce.py"), os.path.join(_HERE, "_compiled.py"))
 
 #: Types of values that nothing has to be waited for.
 _PLAIN = (type(None), bool, int, float, str, list, dict, tuple)
@@ -24,6 +27,9 @@ _REQUIRED = object()
 
 #: The modules of the user that are being imported.
 IMPORTING = []
+
+#: Imports the module of a step. A parent gives its forks a shorter way.
+import_module = importlib.import_module
 
 #: Whether code of the user may have run.
 has_begun = False
@@ -111,11 +117,12 @@ def _run(work):
         try:
             work()
         finally:
-            _ahead.note(ahead and os.fsdecode(ahead))
+            if ahead and not os.access(ahead, os.F_OK):
+                _ahead.note(os.fsdecode(ahead))
             # Also after `sys.exit(0)`: the worker reads outputs only if the step succeeded.
             _metrics.track_variables()
-            texts = _parameters.changed()
-            _records.append([_records.record("variable", *one) for one in texts.items()])
+            if texts := _parameters.changed():
+                _records.append([_records.record("variable", *one) for one in texts.items()])
     except Refusal as refusal:
         sys.stdout.flush()
         print(f"dagmar: {refusal}", file=sys.stderr)
@@ -133,14 +140,14 @@ def _run(work):
 def _use_project():
     """Makes modules beside the pipeline importable, before all others, as `python file.py` does."""
     # Python has made all paths absolute.
-    others = [path for path in sys.path if path not in ("", _LIBRARY)]
-    beside = ENVIRONMENT.get(_places.VARIABLE.encode())
+    others = filter(_LIBRARY.__ne__, filter(None, sys.path))
+    beside = ENVIRONMENT.get(_BESIDE)
     beside = [os.path.abspath(os.fsdecode(beside))] if beside else []
     # Ours comes last, so that none of its names hides one of the user's.
     sys.path[:] = [os.getcwd(), *beside, *others, _LIBRARY]
     # A shell does the same for its commands.
     if ENVIRONMENT.get(b"PWD") != os.getcwdb():
-        os.environ["PWD"] = sys.path[0]
+        _parameters.give(b"PWD", os.getcwdb())
 
 
 def _users_part(trace):
@@ -148,7 +155,7 @@ def _users_part(trace):
     frames = []
     while trace is not None:
         file = trace.tb_frame.f_code.co_filename
-        frames = [] if file in (__file__, _REDUCE) else [*frames, (trace, file)]
+        frames = [] if file in _CALLERS else [*frames, (trace, file)]
         trace = trace.tb_next
     is_import = lambda file: file == importlib.__file__ or file.startswith("<frozen importlib")
     while frames and is_import(frames[0][1]):
@@ -198,7 +205,7 @@ def load(name):
     """Imports a module, up to where it runs a pipeline."""
     IMPORTING.append(name)
     try:
-        return importlib.import_module(name)
+        return import_module(name)
     except Defined as end:
         return sys.modules.setdefault(name, end.args[0])
     finally:
@@ -381,7 +388,7 @@ def _told(item):
 def results(value, returns, target):
     """Records of what the function returned: by the declared names, else the fields of a model."""
     if not returns:
-        return _undeclared(value, target)
+        return [] if value is None else _undeclared(value, target)
     if isinstance(value, Yielded):
         value = value.returned([name for name, _ in returns])
     values = value if isinstance(value, tuple) else (value,)

@@ -5,6 +5,7 @@ import atexit
 from dagmar import _parameters, _records
 
 _PREFIXES = ("MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_")
+_ENCODED = tuple(map(str.encode, _PREFIXES))
 _STEP = "_STEP_"
 
 #: Longer series are thinned out: a run log is read by people.
@@ -25,7 +26,7 @@ def track(step, values):
 
 def track_variables():
     """Notes the metrics that code has set as environment variables, as in Magnus."""
-    for variable, text in _parameters.variables(_PREFIXES).items():
+    for variable, text in _parameters.variables(_ENCODED, {}).items():
         for prefix in _PREFIXES:
             if variable.startswith(prefix):
                 name, found, step = variable[len(prefix) :].rpartition(_STEP)

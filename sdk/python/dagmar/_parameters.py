@@ -3,6 +3,7 @@
 import json
 import os
 import re
+from os import putenv
 
 #: From weakest to strongest. Behind the first two, new names count in small letters.
 PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
@@ -58,24 +59,28 @@ class Parameters:
 GIVEN = Parameters()
 
 
-def variables(prefixes=PREFIXES):
-    """The environment variables with these prefixes; usually those that hold parameters."""
-    wanted = tuple(map(str.encode, prefixes))
-    # As bytes, since most variables are of no interest, and decoding all of them takes longer.
-    names = [os.fsdecode(name) for name in ENVIRONMENT if name.startswith(wanted)]
-    return {name: os.environ[name] for name in names}
+def variables(prefixes, known):
+    """The variables with these prefixes, unless they have the known values. The arguments hold
+    bytes: most variables are of no interest, and are not decoded."""
+    found = {}
+    for name in ENVIRONMENT:
+        if name.startswith(prefixes) and known.get(name) != ENVIRONMENT[name]:
+            found[os.fsdecode(name)] = os.fsdecode(ENVIRONMENT[name])
+    return found
 
 
 #: The variables that this process was given, or has set through `remember`.
-_KNOWN = variables()
+_KNOWN = {name: value for name, value in ENVIRONMENT.items() if name.startswith(_PREFIXES)}
 _WRITTEN = {}
 
 
-def note(environment):
-    """Notes the variables of a step that was forked from a process without parameters."""
-    for name, value in environment.items():
-        if name.startswith(_PREFIXES):
-            _KNOWN[os.fsdecode(name)] = os.fsdecode(value)
+def give(name, value):
+    """Sets a variable as if the process had been started with it. `os.environb` would call four
+    functions in Python for that."""
+    putenv(name, value)
+    ENVIRONMENT[name] = value
+    if name.startswith(_PREFIXES):
+        _KNOWN[name] = value
 
 
 def remember(values):
@@ -86,7 +91,7 @@ def remember(values):
         if GIVEN.has(name) and name in os.environ:
             os.environ[name] = value if isinstance(value, str) else text
         for prefix in PREFIXES:
-            os.environ[prefix + name] = _KNOWN[prefix + name] = text
+            give(os.fsencode(prefix + name), os.fsencode(text))
 
 
 def forget():
@@ -94,17 +99,17 @@ def forget():
     GIVEN.__init__()
     for variable in [prefix + name for name in _WRITTEN for prefix in PREFIXES]:
         os.environ.pop(variable, None)
-        _KNOWN.pop(variable, None)
+        _KNOWN.pop(os.fsencode(variable), None)
     _WRITTEN.clear()
 
 
 def changed():
     """The texts of parameters whose variables this process has set; the strongest prefix counts."""
     found = {}
-    now = variables()
+    now = variables(_PREFIXES, _KNOWN)
     for prefix in PREFIXES:
         for variable, text in now.items():
-            if variable.startswith(prefix) and _KNOWN.get(variable) != text:
+            if variable.startswith(prefix):
                 name = variable[len(prefix) :]
                 if prefix != PREFIXES[-1] and not GIVEN.has(name):
                     name = name.lower()

@@ -1,9 +1,10 @@
 """The parent of forked steps: its imports, its doubts, and its loop over requests.
 
 The other end of its socket is the supervisor. The parent is told the environment that it was
-started with, answers with a line, which is empty unless something keeps it from forking, and then
-takes requests of four bytes. One that comes with files asks for a fork. Any other is the pid of a
-fork that has ended.
+started with, and answers with NUL once it needs its first directory no more. After the imports
+follows a line, which is empty unless something keeps the parent from forking. Then it takes
+requests of four bytes. One that comes with files asks for a fork. Any other is the pid of a fork
+that has ended.
 
 The parent never sees parameters or secrets: each fork gets them over a socket of its own.
 """
@@ -41,16 +42,17 @@ def main(first, directory):
     """Imports ahead and serves. In each fork it goes on as the step, and never returns."""
     control = socket.socket(fileno=_CONTROL)
     try:
-        changes = _child.Changes(_child.entries(_child.receive(_CONTROL)), directory)
+        changes = _child.Changes(_child.receive(_CONTROL), directory)
         if not sys.argv[2]:
             # Without a project, the directory is the copy for one step, and does not last.
             os.chdir(os.path.dirname(os.path.dirname(__file__)))
+        control.sendall(b"\0")
         names, sources = _ahead.read(sys.argv[1])
         _renew_streams()
         missed, obstacle = _import_ahead(names, *sys.argv[1:])
         obstacle = obstacle or _obstacle() or ("" if sys.argv[2] else _effects.of_directory())
-        # Where memory is short, this process goes first: its forks do not need it.
-        importance = _child.become(_LEAST_IMPORTANT)
+        # Each fork has to write this file.
+        _child.become(changes.importance)
     except OSError as error:
         obstacle = f"the process that imports modules for them cannot begin: {error}"
     control.sendall(f"{obstacle}\n".encode()[-500:])
@@ -59,8 +61,7 @@ def main(first, directory):
     ahead = {name for name in set(sys.modules) - first if "." not in name}
     watch = _anew.Watch(ahead)
     _search.Path.install(ahead, missed, watch.found_elsewhere)
-    begin = lambda files: _child.main(files, importance, changes, watch)
-    _serve(control, lambda: _thrift.prepare(changes, sources), begin)
+    _serve(control, changes, watch, sources)
 
 
 def _renew_streams():
@@ -155,11 +156,14 @@ def _obstacle():
     return ""
 
 
-def _serve(control, prepare, begin):
-    """Answers requests. In each fork it calls `begin`, which never returns: what this process has
-    on its stack would be written to, and so copied, if it was given up."""
+def _serve(control, changes, watch, sources):
+    """Answers requests. No fork returns from here: what this process has on its stack would be
+    written to, and so copied, if it was given up."""
     places = _places()
-    state, forks, renewals = _state(places), 0, prepare()
+    state, forks, renewals = _state(places), 0, _thrift.prepare(changes, sources)
+    last = next(reversed(sys.modules))
+    # Where memory is short, this process goes first: its forks do not need it.
+    _child.become(_LEAST_IMPORTANT)
     if any(map(_ahead.is_new, places)):
         # The imports may have read what was there before.
         state = None
@@ -185,7 +189,7 @@ def _serve(control, prepare, begin):
         try:
             if os.fork() == 0:
                 os.close(control.detach())
-                begin(files)
+                _child.main(files, changes, watch, last)
             forks += 1
         except OSError:
             # The step's socket closes, and it starts by itself.

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from importlib.machinery import PathFinder
+from importlib.machinery import PathFinder, all_suffixes
 
 from dagmar import _ahead
 
@@ -24,7 +24,7 @@ class Path(list):
     No finder could notice these: Python asks none for a module that is loaded.
     """
 
-    __slots__ = ("_files", "_seen", "_tell")
+    __slots__ = ("_files", "_entries", "_seen", "_tell")
 
     @classmethod
     def install(cls, ahead, missed, tell):
@@ -32,7 +32,9 @@ class Path(list):
         loaded = ahead.difference(sys.builtin_module_names)
         path._files = {name: _ahead.file_of(sys.modules.get(name)) for name in loaded}
         path._files.update(dict.fromkeys(missed))
-        path._seen, path._tell = {*_ahead.folders(), path[0]}, tell
+        path._entries = {name + suffix for name in path._files for suffix in ["", *all_suffixes()]}
+        archives = [one for one in path if one.endswith(".zip")]
+        path._seen, path._tell = {*_ahead.folders(), *archives, path[0]}, tell
 
     def insert(self, index, folder):
         list.insert(self, index, folder)
@@ -55,9 +57,9 @@ class Path(list):
                     entries = os.listdir(folder or ".")
                 except (OSError, ValueError):
                     continue
-                for entry in entries:
+                for entry in self._entries.intersection(entries):
                     name = entry.partition(".")[0]
-                    if name in self._files and self._differs(name, f"{folder}/{entry}"):
+                    if self._differs(name, f"{folder}/{entry}"):
                         self._tell(name)
 
     def _differs(self, name, place):

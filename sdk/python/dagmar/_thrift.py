@@ -5,13 +5,15 @@ page, which takes some 4 µs. So a fork that does little costs as much as the pa
 to: Python writes to each object that it uses, and to what it notes of code that runs.
 """
 
+import _socket
 import gc
 import os
 import sys
 from importlib.machinery import PathFinder
+from types import SimpleNamespace
 
 import dagmar
-from dagmar import _ahead, _child, _compiled, _function, _seeds
+from dagmar import _ahead, _child, _compiled, _function, _parameters, _seeds
 
 try:
     import ctypes
@@ -20,21 +22,24 @@ except ImportError:
     ctypes = None
 
 #: Python has adapted a function to its work after as many calls.
-_REHEARSALS = 20
+_REHEARSALS = 10
 
-
-def nothing():
-    """The function of the rehearsal."""
+#: The module of the rehearsal, which lies in no folder of the search path, and its orders.
+_MODULE = "_rehearsal"
+_HERE = os.path.dirname(__file__)
+_ORDERS = ["5", _HERE, "", "_main.py", f"{_MODULE}:double", "", "twice=json", "DAGMAR_FENCE=0"]
 
 
 def prepare(changes, sources):
     """Prepares this process, and returns the functions to call before each fork."""
-    # The rehearsal imports this module as forks import those of the project.
-    _compiled.offer({**sources, **_ahead.sources({__name__: __file__})})
-    _renew_finders()
+    _compiled.offer({**sources, **_ahead.sources({_MODULE: f"{_HERE}/{_MODULE}.py"})})
     _resolve_names()
+    # Most steps import further modules in the usual way.
     _rehearse(changes)
-    renewals = [_reseeding(), *_seeds.renewals()]
+    _function.import_module = _compiled.Shortcut().import_module
+    _rehearse(changes)
+    _renew_finders()
+    renewals = [*_reseeding(), *_seeds.renewals()]
     gc.collect()
     _make_room()
     return renewals
@@ -59,29 +64,38 @@ def _resolve_names():
 
 
 def _rehearse(changes):
-    """Runs a function that does nothing, as a fork will run one."""
-    arguments, path = sys.argv, sys.path[:]
+    """Runs a function without effects, as a fork will run one."""
+    arguments, path, directory = sys.argv, sys.path[:], os.getcwd()
+    environment = dict(os.environb)
     gc.freeze()
-    # This one would import MLflow, and have it watch this process.
-    watched = os.environ.pop("MLFLOW_DAGMAR_AUTOLOG", None)
+    # The first would import MLflow. The others can be those of a step around this whole run.
+    for name in ("MLFLOW_DAGMAR_AUTOLOG", "DAGMAR_OUTPUT", "DAGMAR_PARAMETERS", "DAGMAR_LISTS"):
+        os.environ.pop(name, None)
+    orders = os.fsencode("\0".join([*_ORDERS, ""]))
     for _ in range(_REHEARSALS):
-        sys.modules.pop(__name__)
-        sys.argv = ["", f"{__name__}:nothing", ""]
-        _child.rehearse(changes)
-        _function.main()
+        ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        ours.send(len(orders).to_bytes(4, sys.byteorder) + orders)
+        ours.send(b"1")
+        last = next(reversed(sys.modules))
+        _child.run([os.dup(1), os.dup(2), theirs.detach()], changes, SimpleNamespace())
+        ours.close()
+        _child.has_threads()
+        _child.clean_up(last)
+        _parameters.forget()
         sys.argv, sys.path[:] = arguments, path
     _function.has_begun = False
     gc.unfreeze()
-    if watched is not None:
-        os.environ["MLFLOW_DAGMAR_AUTOLOG"] = watched
+    os.chdir(directory)
+    os.environb.pop(b"PWD")
+    os.environb.update(environment.items() - os.environb.items())
 
 
 def _reseeding():
-    """A function that gives the next fork other random numbers from numpy. Those of `random` have
+    """Functions that give the next fork other random numbers from numpy. Those of `random` have
     another state in each fork by themselves."""
     module = sys.modules.get("numpy.random")
     if module is None:
-        return lambda: None
+        return []
     module.seed()
     try:
         generator = module.mtrand._rand._bit_generator
@@ -89,27 +103,22 @@ def _reseeding():
         address = generator.ctypes.state_address
         if ctypes.string_at(address, len(key)) == key:
             # As random as `seed`, which writes to eighty pages.
-            return lambda: ctypes.memmove(address, os.urandom(len(key)), len(key))
+            return [lambda: ctypes.memmove(address, os.urandom(len(key)), len(key))]
     except Exception:
         # Another generator, another version of numpy, or no `ctypes`.
         pass
-    return module.seed
+    return [module.seed]
 
 
 def _make_room():
-    """Takes the free memory between all that the imports have left, and lets the table of variables
-    grow. Forks then find their memory in one place."""
-    names = [f"DAGMAR_ROOM_{number}" for number in range(100)]
-    for name in names:
-        os.putenv(name, "")
-    for name in names:
-        os.unsetenv(name)
+    """Takes the free memory between all that the imports have left. Forks then find their memory
+    in one place."""
     if ctypes is None:
         return
     allocate = ctypes.CDLL(None).malloc
     allocate.argtypes, allocate.restype = [ctypes.c_size_t], ctypes.c_void_p
     highest = 0
-    for size in [1 << power for power in range(16, 9, -1)] + list(range(504, 8, -16)):
+    for size in [1 << power for power in range(16, 9, -1)] + list(range(1016, 8, -16)):
         # A piece above all others comes from the end of the heap.
         while (piece := allocate(size) or sys.maxsize) < highest:
             pass

@@ -23,7 +23,7 @@ macro_rules! package {
     };
 }
 
-const PACKAGE: [(&str, &str); 37] = package![
+const PACKAGE: [(&str, &str); 38] = package![
     "__init__.py",
     "_ahead.py",
     "_ancestors.py",
@@ -51,6 +51,7 @@ const PACKAGE: [(&str, &str); 37] = package![
     "_program.py",
     "_records.py",
     "_reduce.py",
+    "_rehearsal.py",
     "_runs.py",
     "_search.py",
     "_seeds.py",

@@ -102,3 +102,9 @@ pub const NEVER: u64 = u64::MAX;
 
 /// Longest sleep of the loop.
 pub const TURN_EVERY_US: u64 = 3_600_000_000;
+
+/// How long tasks wait for the imports of a parent. Then they start by themselves.
+pub const IMPORTS_AWAITED_US: u64 = 100_000;
+
+/// After this time without a task of a kind that cannot be forked, a parent is tried again.
+pub const COLD_FOR_US: u64 = 60_000_000;

@@ -21,7 +21,10 @@ use rustix::net::{
 };
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 
-use crate::bounds::{KINDS_MAX, PARENT_ANSWERS_WITHIN_US, PARENTS_MAX};
+use crate::bounds::{
+    COLD_FOR_US, IMPORTS_AWAITED_US, KINDS_MAX, PARENT_ANSWERS_WITHIN_US, PARENTS_MAX,
+};
+use crate::clock;
 use crate::environment::{Environment, FENCE_NAME};
 use crate::packed::Packed;
 use crate::protocol::Exit;
@@ -30,6 +33,13 @@ use crate::task;
 
 /// The fence in the first environment of a parent. Each fork replaces it by its own.
 const NO_FENCE: &[u8] = b"00000000000000000000";
+
+/// What a parent says when it needs its first directory no more, and when it can fork.
+const BEGUN: u8 = 0;
+const READY: u8 = b'\n';
+
+/// The pause of a task that waits for a parent.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
 /// Properties of a parent: tasks with equal ones share it.
 #[derive(Clone, Debug)]
@@ -41,6 +51,13 @@ pub struct Kind {
     /// The interpreter, its program, the file with the names of modules to import, and more such
     /// names. The file is written by the first task of this kind.
     pub words: Packed,
+}
+
+impl Kind {
+    /// The file with the names of the modules to import.
+    fn names(&self) -> Option<&CStr> {
+        self.words.view().iter().nth(2)
+    }
 }
 
 impl PartialEq for Kind {
@@ -62,10 +79,11 @@ pub struct Parents {
 type Forks = Arc<Mutex<BTreeSet<u32>>>;
 
 enum State {
-    Importing(Parent),
+    /// Tasks wait for the parent up to this time, and then start by themselves.
+    Importing(Arc<Parent>, u64),
     Ready(Arc<Parent>),
-    /// Tasks of this kind cannot be forked.
-    Cold,
+    /// Tasks of this kind cannot be forked. The last of them came at this time.
+    Cold(u64),
 }
 
 /// A running parent.
@@ -88,36 +106,68 @@ pub struct Fork {
 
 impl Parents {
     /// The parent for tasks of this kind, if it is ready. Calls `start` if there is none.
+    ///
+    /// A task that `may_wait` keeps its directory in being while a parent starts there: shims such
+    /// as that of pyenv read the directory, and the copy of a project ends with its task.
     pub fn find(
         &self,
         kind: &Kind,
+        may_wait: bool,
         start: impl FnOnce() -> Result<Parent, i32>,
     ) -> Option<Arc<Parent>> {
-        let mut all = lock(&self.all);
-        if let Some((_, state)) = all.iter_mut().find(|(known, _)| known == kind) {
-            return state.parent();
+        self.provide(kind, start);
+        loop {
+            let mut all = lock(&self.all);
+            let (_, state) = all.iter_mut().find(|(known, _)| known == kind)?;
+            let now = clock::boot_us();
+            state.advance(now);
+            match state {
+                State::Ready(parent) => return Some(parent.clone()),
+                State::Importing(_, until) if may_wait && now < *until => drop(all),
+                _ => return None,
+            }
+            std::thread::sleep(LOOK_AGAIN_AFTER);
         }
-        let running = all.iter().filter(|(_, state)| !matches!(state, State::Cold)).count();
-        if running < PARENTS_MAX && has_names(kind) {
+    }
+
+    /// Starts a parent for this kind, if there is none and there can be one.
+    fn provide(&self, kind: &Kind, start: impl FnOnce() -> Result<Parent, i32>) {
+        let (mut all, now) = (lock(&self.all), clock::boot_us());
+        all.retain(|(known, state)| {
+            let is_old = matches!(state, State::Cold(last) if now > last + COLD_FOR_US);
+            if is_old {
+                // Later pipelines can have other packages, which their first task notes.
+                let _ = known.names().map(rustix::fs::unlink);
+            }
+            !is_old
+        });
+        if all.iter().any(|(known, _)| known == kind) {
+            return;
+        }
+        let running = all.iter().filter(|(_, state)| !matches!(state, State::Cold(_))).count();
+        let has_names = kind.names().is_some_and(|file| rustix::fs::stat(file).is_ok());
+        if running < PARENTS_MAX && has_names {
             if all.len() >= KINDS_MAX {
-                all.retain(|(_, state)| !matches!(state, State::Cold));
+                all.retain(|(_, state)| !matches!(state, State::Cold(_)));
             }
             // Why it cannot start, the task itself will tell.
-            all.extend(start().ok().map(|parent| (kind.clone(), State::Importing(parent))));
+            if let Ok(parent) = start() {
+                let until = now + PARENT_ANSWERS_WITHIN_US;
+                all.push((kind.clone(), State::Importing(parent.into(), until)));
+            }
         }
-        None
     }
 
     /// Forgets parents that have ended. Returns the reasons why some of them could not fork.
     pub fn forget_ended(&self) -> Vec<String> {
         let mut obstacles = Vec::new();
         lock(&self.all).retain_mut(|(_, state)| match state {
-            State::Importing(parent) if parent.has_ended() => {
+            State::Importing(parent, _) if parent.has_ended() => {
                 let obstacle = parent.obstacle();
                 let is_cold = !obstacle.is_empty();
                 if is_cold {
                     obstacles.push(obstacle);
-                    *state = State::Cold;
+                    *state = State::Cold(clock::boot_us());
                 }
                 is_cold
             }
@@ -135,9 +185,8 @@ impl Parents {
     pub fn pids(&self) -> Vec<u32> {
         let all = lock(&self.all);
         let parents = all.iter().filter_map(|(_, state)| match state {
-            State::Importing(parent) => Some(parent.pid),
-            State::Ready(parent) => Some(parent.pid),
-            State::Cold => None,
+            State::Importing(parent, _) | State::Ready(parent) => Some(parent.pid),
+            State::Cold(_) => None,
         });
         parents.chain(lock(&self.forks).iter().copied()).collect()
     }
@@ -177,15 +226,19 @@ impl Parents {
 }
 
 impl State {
-    /// The parent, if it can fork.
-    fn parent(&mut self) -> Option<Arc<Parent>> {
-        match std::mem::replace(self, State::Cold) {
-            State::Importing(parent) if parent.is_ready() => *self = State::Ready(parent.into()),
-            other => *self = other,
-        }
+    /// Takes the news of a parent, when a task asks for one.
+    fn advance(&mut self, now: u64) {
         match self {
-            State::Ready(parent) => Some(parent.clone()),
-            _ => None,
+            State::Importing(parent, until) => {
+                if parent.has_said(BEGUN) {
+                    *until = now + IMPORTS_AWAITED_US;
+                }
+                if parent.has_said(READY) {
+                    *self = State::Ready(parent.clone());
+                }
+            }
+            State::Ready(_) => {}
+            State::Cold(last) => *last = now,
         }
     }
 }
@@ -207,17 +260,18 @@ impl Parent {
         &self.pidfd
     }
 
-    /// Whether its imports are over and nothing keeps it from forking.
-    fn is_ready(&self) -> bool {
-        let mut first = [0; 1];
+    /// Takes the next byte of the process, if it is this one.
+    fn has_said(&self, byte: u8) -> bool {
+        let mut next = [0; 1];
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
-        let is_ready = recv(&self.control, &mut first, flags).is_ok() && first == *b"\n";
+        let is_it = matches!(recv(&self.control, &mut next, flags), Ok((1, _))) && next == [byte];
         // A reason stays in the socket until the process has ended.
-        is_ready && recv(&self.control, &mut first, RecvFlags::DONTWAIT).is_ok()
+        is_it && recv(&self.control, &mut next, RecvFlags::DONTWAIT).is_ok()
     }
 
     /// The reason why a parent that has ended could not fork. Empty if it could.
     fn obstacle(&self) -> String {
+        self.has_said(BEGUN);
         let mut line = [0; 512];
         match recv(&self.control, &mut line, RecvFlags::DONTWAIT) {
             Ok((length @ 1.., _)) => String::from_utf8_lossy(&line[..length]).trim_end().to_owned(),
@@ -315,12 +369,6 @@ pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<Exit> {
 
 fn number(pid: Pid) -> u32 {
     pid.as_raw_nonzero().get().unsigned_abs()
-}
-
-/// Whether a first task has written which modules to import.
-fn has_names(kind: &Kind) -> bool {
-    let file = kind.words.view().iter().nth(2);
-    file.is_some_and(|file| rustix::fs::stat(file).is_ok())
 }
 
 /// The variables that a parent is started with.

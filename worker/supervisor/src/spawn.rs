@@ -95,6 +95,7 @@ impl Spawning {
         let Some(directory) = job.directory.view().iter().next() else {
             return Err(NotStarted { step: StartStep::Directory, errno: libc::ENOENT });
         };
+        let parent = self.parent(job, directory);
         let (stdout, stdout_end) = pipe().map_err(no_files)?;
         let (stderr, stderr_end) = pipe().map_err(no_files)?;
         self.files.make_room(&stderr_end);
@@ -102,7 +103,7 @@ impl Spawning {
         files.extend(job.lock.as_ref().map(|lock| lock.as_fd()));
         let guard = self.guard(job)?;
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
-        let fork = self.fork(job, directory, &files);
+        let fork = parent.and_then(|parent| self.parents.fork(job, directory, &files, parent));
         let started = match &fork {
             Some(fork) => Ok(fork.pid),
             None => self.exec(job, directory, &files),
@@ -136,11 +137,11 @@ impl Spawning {
         guard.map(Some).map_err(|errno| NotStarted { step: StartStep::Guard, errno })
     }
 
-    /// Starts the task as a fork, if there is a parent for it.
-    fn fork(&self, job: &Job, directory: &CStr, files: &[BorrowedFd<'_>]) -> Option<Fork> {
+    /// The parent from which the task can be forked.
+    fn parent(&self, job: &Job, directory: &CStr) -> Option<Arc<Parent>> {
         let kind = job.kind.as_ref()?;
-        let parent = self.parents.find(kind, || self.start_parent(job, kind, directory))?;
-        self.parents.fork(job, directory, files, parent)
+        // An exclusive task must begin before its deadline.
+        self.parents.find(kind, job.guarded.is_none(), || self.start_parent(job, kind, directory))
     }
 
     fn start_parent(&self, job: &Job, kind: &Kind, directory: &CStr) -> Result<Parent, i32> {
