@@ -121,8 +121,13 @@ executor:
     overrides:
       slow:
         parallelism: 1
+        nodeSelector: {disk: fast}
     parallelism: 0
+    custom_volumes:
+    - mount_path: /d
+      persistent_volume_claim: {claimName: mine}
     defaults:
+      retryStrategy: {limit: 3}
       image: ours
     argoWorkflow:
       metadata: {generateName: x-, namespace: team, labels: {a: b}}
@@ -135,12 +140,15 @@ executor:
         said.out.contains("write `retry`") && said.out.contains("DAGMAR_VAR_store"),
         "{said:?}"
     );
-    let end = "\"ours\"\n    name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
+    assert!(said.out.contains("line 16: `retryStrategy` is no option here"), "{said:?}");
+    let end = "\"ours\"\n    # defaults:\n    #   retryStrategy: {limit: 3}\n    \
+               name: \"x-\"\n    namespace: \"team\"\n    labels: {\"a\": \"b\"}\n";
     assert!(room.read("new/c.yaml").ends_with(end), "{}", room.read("new/c.yaml"));
     let mut compile = room.command(&["compile", "--to", "argo", "-c", "new/c.yaml", "-o", "w"]);
     let compiled = compile.env("DAGMAR_VAR_store", "memory:").output().expect("the program starts");
     let workflow = room.read("w");
     assert!(workflow.contains("image: ours"), "{compiled:?}");
+    assert!(workflow.contains("disk: fast") && workflow.contains("claimName: mine"), "{workflow}");
     assert!(!workflow.contains("parallelism") && !workflow.contains("x--"), "{workflow}");
 }
 

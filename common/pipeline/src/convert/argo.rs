@@ -1,14 +1,20 @@
 //! The options that Magnus and runnable have for workflows of Argo, and that Dagmar has elsewhere.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::files::{find, map_of, maps_in, text_of, walk, with_root};
+use super::files::{find, map_of, maps_in, mistakes, text_of, walk, with_root};
 use super::{Conversion, Note};
 use crate::diagnostic::Report;
-use crate::source::Source;
-use crate::yaml::{Map, Yaml, to_value};
+use crate::source::{Source, Spanned};
+use crate::spec::keys;
+use crate::yaml::{Map, View, Yaml, to_value};
+
+const VOLUMES: &str = "custom_volumes";
+/// Mappings in which runnable has options, and which Dagmar does not have.
+const GROUPS: [&str; 5] = ["defaults", "argoWorkflow", "metadata", "spec", "templateDefaults"];
 
 /// Options of runnable, and their names here.
-const MOVED: [(&str, &str); 12] = [
+const MOVED: [(&str, &str); 13] = [
+    (VOLUMES, "persistent_volumes"),
     ("defaults.image", "image"),
     ("defaults.imagePullPolicy", "image_pull_policy"),
     ("defaults.resources", "resources"),
@@ -24,7 +30,13 @@ const MOVED: [(&str, &str); 12] = [
 ];
 
 /// Options that a person has to replace, and how.
-const REPLACED: [(&str, &str); 6] = [
+const REPLACED: [(&str, &str); 12] = [
+    ("env", "write `env` in the steps"),
+    ("active_deadline_seconds", "write `timeout` in the steps"),
+    ("timeout", "write `timeout` in the steps"),
+    ("fail_fast", "the pipeline says what follows a failure"),
+    ("secret_from_k8s", "name each key of the Secret under `secrets_from_k8s`"),
+    (VOLUMES, "`persistent_volumes` mounts claims, and lets steps write to them"),
     ("pvc_for_runnable", "steps share a store; `persistent_volumes` mounts a volume of your own"),
     ("configmap_cache_name", "the results of steps lie in the store"),
     ("cron_schedule", "write `schedule: {cron: …, time_zone: …}` in the pipeline"),
@@ -35,7 +47,8 @@ const REPLACED: [(&str, &str); 6] = [
 
 /// Gives the options of runnable their names and places.
 pub fn translate(conversion: &mut Conversion) {
-    set_aside(conversion);
+    let original = conversion.text.clone();
+    respell_overrides(conversion);
     for (old, new) in MOVED {
         let (text, mut edits) = (&conversion.text, None);
         with_root(text, |root| edits = options(root).and_then(|it| moved(text, it, old, new)));
@@ -45,33 +58,101 @@ pub fn translate(conversion: &mut Conversion) {
             conversion.translated.push(Note { lines: Vec::new(), text });
         }
     }
+    set_aside(conversion, &original);
 }
 
-/// Makes comments of the options that a person has to replace, and says what does the same here.
-fn set_aside(conversion: &mut Conversion) {
+/// Writes `node_selector` for `nodeSelector`, and so on.
+fn respell_overrides(conversion: &mut Conversion) {
     let (old, mut edits) = (&conversion.text, Vec::new());
     with_root(old, |root| {
-        let Some(options) = options(root) else { return };
-        let overrides = find(options, "overrides").and_then(|(_, all)| map_of(all));
-        // The whole workflow can have a `parallelism`.
-        let shared = options.iter().filter(|(key, _)| key.value != "parallelism");
-        let mut entries: Vec<_> = shared.collect();
+        let overrides = options(root).and_then(|options| map_of(find(options, "overrides")?.1));
         for own in overrides.map_or_else(Vec::new, maps_in) {
-            entries.extend(own.iter());
-        }
-        for (key, _) in entries {
-            let Some((option, how)) = REPLACED.iter().find(|it| it.0 == key.value) else {
-                continue;
-            };
-            let edit = comment_out(old, key.span.start as usize);
-            let done = if edit.is_some() { ", and is a comment now" } else { "" };
-            let lines = vec![Source::new("", old).place(key.span.start).0];
-            let text = format!("`{option}` is no option here{done}: {how}");
-            conversion.left.push(Note { lines, text });
-            edits.extend(edit);
+            for new in keys::ARGO_OVERRIDE.known.iter().filter(|new| find(own, new).is_none()) {
+                let Some((key, _)) = option(own, new) else { continue };
+                let range = key.span.start as usize..key.span.end as usize;
+                edits.push(Edit { range, new: (*new).to_owned() });
+                let lines = vec![Source::new("", old).place(key.span.start).0];
+                let text = format!("`{}` is called `{new}`", key.value);
+                conversion.translated.push(Note { lines, text });
+            }
         }
     });
     conversion.text = apply(old, edits);
+}
+
+/// Makes comments of the options that a person has to replace, and says what does the same here.
+fn set_aside(conversion: &mut Conversion, original: &str) {
+    let (old, before) = (&conversion.text, strays(original));
+    let left = strays(old);
+    let mut edits: Vec<_> = left.iter().filter_map(|it| comment_out(old, it.entry)).collect();
+    // An alias can lead into a group, which becomes a comment as a whole.
+    edits.sort_by_key(|edit| edit.range.start);
+    edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
+    let new = apply(old, edits);
+    // An alias may need an anchor in these lines.
+    let is_readable = mistakes("", &new).is_none();
+    for stray in left {
+        let name = stray.path.rsplit('.').next().unwrap_or_default();
+        let replaced = REPLACED.iter().find(|it| is_same(it.0, name));
+        let how = replaced.map_or("docs/argo.md lists the settings", |it| it.1);
+        let is_comment = is_readable && comment_out(old, stray.entry).is_some();
+        let done = if is_comment { ", and is a comment now" } else { "" };
+        let places = before.iter().filter(|it| it.path == stray.path);
+        let lines = places.map(|it| Source::new("", original).place(it.key).0).collect();
+        let text = format!("`{name}` is no option here{done}: {how}");
+        conversion.left.push(Note { lines, text });
+    }
+    if is_readable {
+        conversion.text = new;
+    }
+}
+
+/// An option that means nothing here, at least in its place.
+struct Stray {
+    path: String,
+    /// The offset of its key.
+    key: u32,
+    /// The offset of the entry that has to go: the option, or its outermost group.
+    entry: usize,
+}
+
+fn strays(text: &str) -> Vec<Stray> {
+    let mut found = Vec::new();
+    with_root(text, |root| {
+        let Some(options) = options(root) else { return };
+        strays_in(options, "", None, &mut found);
+        // The whole workflow can have a `parallelism`.
+        found.retain(|stray| stray.path != ".parallelism");
+        let overrides = find(options, "overrides").and_then(|(_, all)| map_of(all));
+        for (name, own) in overrides.into_iter().flat_map(Map::iter) {
+            let Some(own) = map_of(own) else { continue };
+            strays_in(own, name.value, None, &mut found);
+        }
+    });
+    found
+}
+
+fn strays_in(map: Map<'_>, path: &str, group: Option<usize>, found: &mut Vec<Stray>) {
+    for (key, value) in map.iter() {
+        let path = format!("{path}.{}", key.value);
+        let entry = group.unwrap_or(key.span.start as usize);
+        let is_group = GROUPS.iter().any(|name| is_same(name, key.value));
+        if let Some(inner) = map_of(value).filter(|_| is_group) {
+            strays_in(inner, &path, Some(entry), found);
+        } else if group.is_some() || REPLACED.iter().any(|it| is_same(it.0, key.value)) {
+            found.push(Stray { path, key: key.span.start, entry });
+        }
+    }
+}
+
+/// Whether runnable takes both names for one option, as `nodeSelector` and `node_selector`.
+fn is_same(one: &str, other: &str) -> bool {
+    one.replace('_', "").eq_ignore_ascii_case(&other.replace('_', ""))
+}
+
+/// An option in any of its spellings.
+fn option<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> {
+    map.iter().find(|(key, _)| is_same(key.value, name))
 }
 
 /// Asks for the store that all steps share. A variable stands for it, as for the image in the old
@@ -109,11 +190,11 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
 /// The edits that move one option up, and remove the mappings that held nothing else.
 fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
     let mut names = old.split('.');
-    let top = find(options, names.next()?).filter(|_| find(options, new).is_none())?;
+    let top = option(options, names.next()?).filter(|_| find(options, new).is_none())?;
     let (mut gone, mut last) = (top, top);
     for name in names {
         let holder = map_of(last.1)?;
-        let entry = find(holder, name)?;
+        let entry = option(holder, name)?;
         // An alias leads to an earlier place, which others may need.
         if entry.0.span.start < last.0.span.start {
             return None;
@@ -121,9 +202,31 @@ fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>
         last = entry;
         gone = if holder.iter().count() > 1 { entry } else { gone };
     }
-    let value = to_value(last.1, &mut Report::new(&Source::new("", text)))?;
+    let value = if old == VOLUMES { volumes(text, last.1) } else { spelled(text, last.1) }?;
     let at = top.0.span.start as usize;
     // Before the old entry, so that the two edits never overlap.
-    let added = add_before(text, at, &format!("{new}: {}", value.spelled()))?;
+    let added = add_before(text, at, &format!("{new}: {value}"))?;
     Some(vec![remove(text, gone.0.span.start as usize, gone.1.span().end as usize), added])
+}
+
+/// The volumes of runnable as `persistent_volumes`. None if a claim is only for reading.
+fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
+    let View::List(list) = list.view() else { return None };
+    let mut all = Vec::new();
+    for volume in list.iter() {
+        let volume = map_of(volume)?;
+        let claim = map_of(option(volume, "persistent_volume_claim")?.1)?;
+        if option(claim, "read_only").is_some_and(|(_, it)| !is_same(text_of(it), "false")) {
+            return None;
+        }
+        let name = spelled(text, option(claim, "claim_name")?.1)?;
+        let path = spelled(text, option(volume, "mount_path")?.1)?;
+        all.push(format!("{{name: {name}, mount_path: {path}}}"));
+    }
+    Some(format!("[{}]", all.join(", ")))
+}
+
+/// A value on one line.
+fn spelled(text: &str, value: Yaml<'_>) -> Option<String> {
+    Some(to_value(value, &mut Report::new(&Source::new("", text)))?.spelled().to_owned())
 }

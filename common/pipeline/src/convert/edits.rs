@@ -47,7 +47,7 @@ pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
     Some(Edit { range, new: format!("{indent}# {rest}") })
 }
 
-/// The lines of an entry: that of its key, and those below that stand deeper.
+/// The lines of an entry: that of its key, and those below that stand deeper or are its list.
 fn block(text: &str, key: usize) -> Range<usize> {
     let first = line(text, key);
     let indent = key - first.start;
@@ -56,10 +56,12 @@ fn block(text: &str, key: usize) -> Range<usize> {
     while at < text.len() {
         let next = line(text, at);
         at = (next.end + 1).min(text.len());
-        match text[next].find(|symbol| symbol != ' ') {
+        let own = &text[next];
+        match own.find(|symbol| symbol != ' ') {
             // An empty line belongs to the entry if more of it follows.
             None => {}
             Some(depth) if depth > indent => end = at,
+            Some(depth) if depth == indent && own[depth..].starts_with("- ") => end = at,
             Some(_) => break,
         }
     }
