@@ -79,9 +79,12 @@ impl WorkerListService for WorkerList {
 
     async fn get_queue(
         &self,
-        _request: Request<v1::GetQueueRequest>,
+        request: Request<v1::GetQueueRequest>,
     ) -> Result<Response<v1::GetQueueResponse>, Status> {
-        let list = |state: &State, _| state.demand().into_iter().map(waiting).collect();
+        let v1::GetQueueRequest { by_time_limit } = request.into_inner();
+        let list = move |state: &State, _| {
+            state.demand_by(by_time_limit).into_iter().map(waiting).collect()
+        };
         let waiting = self.ask(move |here| here.look_at_workers(list)).await?;
         Ok(Response::new(v1::GetQueueResponse { waiting }))
     }
@@ -133,6 +136,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     };
     let amount =
         |(name, amount): (&String, &u64)| v1::NamedAmount { name: name.clone(), amount: *amount };
+    let end = worker.resources.iter().find(|(name, _)| name == STAY);
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),
         name: worker.name.to_string(),
@@ -152,6 +156,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
             .map(|(key, value)| v1::Label { key, value })
             .collect(),
         leases: worker.leases,
+        ends_in: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
         program_version: worker.program.to_owned(),
     }
 }

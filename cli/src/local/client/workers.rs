@@ -16,8 +16,13 @@ impl Client {
 
     /// The steps that wait for a worker, by what they ask for.
     pub fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Problem> {
+        self.queue_by(false)
+    }
+
+    /// The same; with `by_time_limit`, steps with different time limits are counted apart.
+    pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::WaitingSteps>, Problem> {
         let mut service = WorkerListServiceClient::new(self.connection());
-        let request = v1::GetQueueRequest {};
+        let request = v1::GetQueueRequest { by_time_limit };
         self.ask(|_| async move { service.get_queue(request).await }).map(|it| it.waiting)
     }
 

@@ -42,7 +42,12 @@ pub struct Passed {
 impl State {
     /// The steps that wait for workers, by requirement; the kind with the most steps comes first.
     pub fn demand(&self) -> Vec<Demand> {
-        let mut kinds: BTreeMap<(u32, Placement), Demand> = BTreeMap::new();
+        self.demand_by(false)
+    }
+
+    /// The same; with `by_time_limit`, steps with different time limits are counted apart.
+    pub fn demand_by(&self, by_time_limit: bool) -> Vec<Demand> {
+        let mut kinds: BTreeMap<(u32, Placement, Option<Span>), Demand> = BTreeMap::new();
         for ((slot, place), steps) in self.waiting() {
             let run = self.runs.get(slot);
             let number = run.queues[place].class;
@@ -50,7 +55,8 @@ impl State {
             let time_limit = time_limit(run, place);
             let placement = class.placement.clone().with_stay(None);
             let placement = Placement { priority: 0, ..placement };
-            let kind = kinds.entry((class.need(), placement)).or_insert_with_key(|key| Demand {
+            let key = (class.need(), placement, time_limit.filter(|_| by_time_limit));
+            let kind = kinds.entry(key).or_insert_with_key(|key| Demand {
                 cpu_millis: key.0,
                 placement: key.1.clone(),
                 steps: 0,
