@@ -3,7 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::Cluster;
 use crate::room::{Room, Working, until};
@@ -89,4 +89,62 @@ fn workers_come_for_what_waits_and_go_when_it_is_done() {
     });
     scaler.signal(Signal::TERM);
     assert_eq!(scaler.end().code, Some(0));
+}
+
+/// A scheduler that refuses long jobs, and gives the others less time than they ask for.
+const BRIEF: &str = r#"#!/bin/sh
+[ "$1" = submit ] || exec ./dagmar-here "$@"
+[ "$DAGMAR_JOB_SECONDS" -lt 9000 ] || exit 1
+sed 's/--ends-in [0-9]*s/--ends-in 900s/' | ./dagmar-here "$@"
+"#;
+
+const LONG_AND_SHORT: &str = "
+steps:
+  one: {command: 'true', timeout: 9h}
+  two: {command: 'true', timeout: 9h, needs: []}
+  short: {command: 'true', timeout: 1h, needs: []}
+";
+
+#[test]
+fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
+    let room = Room::with(LONG_AND_SHORT);
+    program(&room, "dagmar-here", HERE);
+    program(&room, "dagmar-brief", BRIEF);
+    let mut cluster = Cluster::within(room);
+    Cluster::kill(&mut cluster.worker);
+    until("the worker is missed", || {
+        (!cluster.dagmar(&["worker", "ls"]).out.contains("ready")).then_some(())
+    });
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    names_of_secrets_reach_the_jobs(&cluster);
+    // The program of the worker notes its process, so that the test can end it.
+    let dagmar = cluster.room.command(&[]).get_program().to_string_lossy().into_owned();
+    program(&cluster.room, "noted", &format!("#!/bin/sh\necho $$ >pid\nexec '{dagmar}' \"$@\"\n"));
+    let once = ["--with", "exec:brief", "--once", "--max-workers", "2", "--program", "./noted"];
+    let said = scale(&cluster, &once).end();
+    assert!(said.err.contains("a job with 1 cpu for 10h02m is refused"), "{said:?}");
+    assert_ne!(said.code, Some(0));
+    until("the scaler tells what the worker lacks", || {
+        let said = scale(&cluster, &once).end();
+        said.err.contains("cannot take its steps: the job ends in").then_some(())
+    });
+    let worker = cluster.room.read("pid").trim().parse().ok().and_then(Pid::from_raw);
+    kill_process(worker.expect("the worker has begun"), Signal::TERM).expect("the worker is ours");
+    assert_eq!(cluster.room.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
+    until("the worker has gone", || cluster.room.names("jobs").is_empty().then_some(()));
+}
+
+fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {
+    for (with, secret, expected) in [
+        ("slurm", "KEY", "USER,KEY"),
+        ("k8s", "KEY", r#""key": "KEY""#),
+        ("slurm", "KEY=hush", "without a value"),
+    ] {
+        let mut command = cluster.room.command(&["scale", "--on", &cluster.address, "--dry-run"]);
+        command.args(["--with", with, "--secret", secret, "--image", "i", "--worker-token", "t"]);
+        command.env("KEY", "hush");
+        let said = Working::start(command).end();
+        let all = said.out + &said.err;
+        assert!(all.contains(expected) && !all.contains("hush"), "{all}");
+    }
 }

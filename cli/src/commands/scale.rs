@@ -19,7 +19,9 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::client::Client;
 use crate::render::queue::placement;
-use crate::scale::{Call, Decision, Job, Jobs, Look, Manager, Pool, Scaler, Waiting, Worker};
+use crate::scale::{
+    Call, Job, Jobs, Joined, Look, Manager, Pool, Scaler, Waiting, Worker, is_of_pool,
+};
 
 use super::{Session, nearest, signals, stdout};
 
@@ -45,11 +47,14 @@ pub fn perform(
     }
     let signals = signals::listen();
     loop {
-        match scale.look() {
-            Err(problem) if arguments.once => return Err(problem.into()),
-            // The coordinator or the other scheduler may be back at the next look.
-            Err(problem) => session.hint(&problem.report()),
-            Ok(()) => {}
+        let mut problems = scale.look().unwrap_or_else(|problem| vec![problem]);
+        // Without `--once`, the coordinator or the other scheduler may be back at the next look.
+        let last = if arguments.once { problems.pop() } else { None };
+        for problem in problems {
+            session.hint(&problem.report());
+        }
+        if let Some(problem) = last {
+            return Err(problem.into());
         }
         if arguments.once
             || signals.recv_timeout(arguments.every.as_std()) != Err(RecvTimeoutError::Timeout)
@@ -70,35 +75,33 @@ struct Scale<'a> {
 }
 
 impl Scale<'_> {
-    /// Submits jobs for what waits now.
-    fn look(&mut self) -> Result<(), Problem> {
+    /// Submits jobs for what waits now. Returns the problems of single jobs, which stop no others.
+    fn look(&mut self) -> Result<Vec<Problem>, Problem> {
         let pool = &self.arguments.pool;
         // Jobs come first: a worker that has joined without a job in this list has lost it.
         let jobs = self.manager().jobs(pool, &self.arguments.more)?;
         let workers = self.client.workers()?;
         self.clean(&jobs, &workers)?;
-        let seen = Look {
-            waiting: self.waiting()?,
-            jobs,
-            workers: workers.into_iter().map(|worker| worker.name).collect(),
-        };
-        let decision = self.decide(&seen)?;
-        for job in &decision.failed {
-            self.session
-                .hint(&format!("{job} has ended, and its worker never joined; see its log"));
-        }
-        for (job, why) in &decision.hopeless {
-            self.give_back(job, why.as_deref())?;
-        }
-        for job in &decision.jobs {
-            let submitted = self.manager().submit(job, &self.worker, &self.arguments.more);
-            if let Err(problem) = submitted {
-                self.scaler.refused(&job.name);
-                return Err(problem);
+        let workers = workers.into_iter().map(joined).collect();
+        let mut seen = Look { waiting: self.waiting()?, jobs, workers };
+        let mut problems = Vec::new();
+        for (job, why) in self.review(&seen) {
+            match self.give_back(&job, why.as_deref()) {
+                Ok(()) => drop(seen.jobs.remove(&job)),
+                Err(problem) => problems.push(problem),
             }
-            self.session.hint(&format!("{} is submitted: {}", job.name, told(job)));
         }
-        Ok(())
+        let ScaleArguments { with, more, .. } = self.arguments;
+        self.scaler.start(clock::boot(), &seen, random()?, &mut |job| {
+            let Err(mut problem) = with.submit(job, &self.worker, more) else {
+                self.session.hint(&format!("{} is submitted: {}", job.name, told(job)));
+                return true;
+            };
+            problem.message = format!("a job with {} is refused: {}", told(job), problem.message);
+            problems.push(problem.try_this("dagmar queue    lists what waits"));
+            false
+        });
+        Ok(problems)
     }
 
     /// Ends a job that does not begin, so that others have its place.
@@ -117,9 +120,8 @@ impl Scale<'_> {
 
     /// Removes workers whose jobs have ended, so that steps that died with them run again at once.
     fn clean(&self, jobs: &Jobs, workers: &[v1::WorkerSummary]) -> Result<(), Problem> {
-        let prefix = format!("{}-", self.arguments.pool);
         let gone = workers.iter().filter(|worker| {
-            worker.name.starts_with(&prefix)
+            is_of_pool(&self.arguments.pool, &worker.name)
                 && !jobs.contains_key(&worker.name)
                 && worker.status() != WorkerStatus::Ready
         });
@@ -130,7 +132,13 @@ impl Scale<'_> {
     fn print(&mut self) -> Done {
         let seen = Look { waiting: self.waiting()?, ..Look::default() };
         let mut out = stdout();
-        for job in self.decide(&seen)?.jobs {
+        let mut jobs = Vec::new();
+        self.review(&seen);
+        self.scaler.start(clock::boot(), &seen, random()?, &mut |job| {
+            jobs.push(job.clone());
+            true
+        });
+        for job in jobs {
             let Call { words, variables, input } =
                 self.manager().submission(&job, &self.worker, &self.arguments.more);
             let variables = variables.iter().map(|(name, value)| format!("{name}={value}"));
@@ -141,19 +149,17 @@ impl Scale<'_> {
         Ok(Exit::Success)
     }
 
-    fn decide(&mut self, seen: &Look) -> Result<Decision, Problem> {
-        let mut failure = None;
-        let mut random = || {
-            let mut bytes = [0; 4];
-            failure = failure.take().or(getrandom::fill(&mut bytes).err());
-            format!("{:08x}", u32::from_be_bytes(bytes))
-        };
-        let decision = self.scaler.decide(clock::boot(), seen, &mut random);
-        if let Some(error) = failure {
-            let message = format!("the system gives no random bytes: {error}");
-            return Err(Problem::new(Code::Internal, message));
+    /// Tells the troubles of the pool, and returns the jobs to give back.
+    fn review(&mut self, seen: &Look) -> Vec<(String, Option<String>)> {
+        let review = self.scaler.review(clock::boot(), seen);
+        for job in &review.failed {
+            self.session
+                .hint(&format!("{job} has ended, and its worker never joined; see its log"));
         }
-        for needs in &decision.unfit {
+        for (job, why) in &review.useless {
+            self.session.hint(&format!("{job} has joined, and cannot take its steps: {why}"));
+        }
+        for needs in &review.unfit {
             if self.told.insert(needs.clone()) {
                 self.session.hint(&format!(
                     "no worker is started for steps that need {needs}; say what these workers \
@@ -161,11 +167,11 @@ impl Scale<'_> {
                 ));
             }
         }
-        Ok(decision)
+        review.hopeless
     }
 
     fn waiting(&self) -> Result<Vec<Waiting>, Problem> {
-        let kinds = self.client.queue()?;
+        let kinds = self.client.queue_by(true)?;
         let kinds = kinds.iter().map(|kind| Waiting {
             steps: kind.steps,
             cpu_millis: kind.cpu_millis,
@@ -178,6 +184,20 @@ impl Scale<'_> {
     fn manager(&self) -> &Manager {
         &self.arguments.with
     }
+}
+
+fn joined(worker: v1::WorkerSummary) -> (String, Joined) {
+    let labels = worker.labels.into_iter().map(|label| (label.key, label.value)).collect();
+    let ends_in = worker.ends_in.as_ref().map(span);
+    (worker.name, Joined { labels, ends_in, is_idle: worker.leases == 0 })
+}
+
+fn random() -> Result<u32, Problem> {
+    let mut bytes = [0; 4];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Problem::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+    })?;
+    Ok(u32::from_be_bytes(bytes))
 }
 
 /// `2 cpus and 1 gpu for 1h5m`
@@ -212,6 +232,11 @@ fn worker(
     arguments: &ScaleArguments,
     coordinator: &Address,
 ) -> Result<Worker, Problem> {
+    // Not left to the parser of arguments, whose message would repeat a value.
+    if arguments.secret.iter().any(|name| name.contains(['=', ','])) {
+        let message = "`--secret` takes the name of one secret, without a value";
+        return Err(Problem::new(Code::Usage, message));
+    }
     let join = arguments.join.clone().unwrap_or_else(|| coordinator.to_string());
     if Address::parse(&join).is_ok_and(|address| address.is_loopback()) {
         session

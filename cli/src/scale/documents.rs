@@ -51,7 +51,7 @@ pub fn nomad_names(listed: &Json) -> BTreeSet<String> {
     jobs.filter_map(|job| job["ID"].as_str().map(str::to_owned)).collect()
 }
 
-/// A Job of Kubernetes with one pod. Its worker finds the token in a Secret.
+/// A Job of Kubernetes with one pod. Its worker finds the token and its variables in a Secret.
 pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     let token_file = worker.token_file.as_ref().map(|_| format!("{SECRET_FOLDER}/token"));
     let mut arguments = Worker { token_file, ..worker.clone() }.arguments(job);
@@ -72,7 +72,15 @@ pub fn kubernetes(job: &Job, worker: &Worker) -> Json {
     let mut mounts = vec![json!({"name": "data", "mountPath": "/data"})];
     let mut volumes = vec![json!({"name": "data", "emptyDir": {}})];
     if let Some(secret) = &worker.token_file {
-        volumes.push(json!({"name": "token", "secret": {"secretName": secret}}));
+        // Optional, since a pod would wait for ever for a missing key, and nobody would say why.
+        let variable = |name: &String| {
+            let key = json!({"name": secret, "key": name, "optional": true});
+            json!({"name": name, "valueFrom": {"secretKeyRef": key}})
+        };
+        container["env"] = worker.secrets.iter().map(variable).collect();
+        // Each step could read the other keys as files.
+        let items = json!([{"key": "token", "path": "token"}]);
+        volumes.push(json!({"name": "token", "secret": {"secretName": secret, "items": items}}));
         mounts.push(json!({"name": "token", "mountPath": SECRET_FOLDER, "readOnly": true}));
     }
     container["volumeMounts"] = mounts.into();

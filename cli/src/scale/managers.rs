@@ -120,7 +120,7 @@ impl Manager {
         let (words, input) = match self {
             Manager::Slurm => {
                 let unlimited = Job { time_limit: None, ..job.clone() };
-                (slurm(job), script(&unlimited, worker, SLURM_LEFT))
+                (slurm(job, &worker.secrets), script(&unlimited, worker, SLURM_LEFT))
             }
             Manager::Nomad => (
                 words(&["nomad", "job", "run", "-detach", "-json"]),
@@ -188,7 +188,10 @@ fn run(call: &Call) -> Result<String, Problem> {
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-fn slurm(job: &Job) -> Vec<String> {
+fn slurm(job: &Job, secrets: &[String]) -> Vec<String> {
+    // Names alone: `sbatch` reads the values from its environment, and `ALL` would be all of them.
+    let mut exported = words(&["HOME", "LANG", "PATH", "USER"]);
+    exported.extend(secrets.iter().filter(|name| !name.eq_ignore_ascii_case("ALL")).cloned());
     let mut words = vec![
         "sbatch".to_owned(),
         format!("--job-name={}", job.name),
@@ -197,8 +200,8 @@ fn slurm(job: &Job) -> Vec<String> {
         format!("--cpus-per-task={}", job.cpus),
         // A second start under the same name would be taken for the first one.
         "--no-requeue".to_owned(),
-        // Secrets of this terminal are none of the job's business.
-        "--export=HOME,LANG,PATH,USER".to_owned(),
+        // Other secrets of this terminal are none of the job's business.
+        format!("--export={}", exported.join(",")),
     ];
     if job.memory_mib > 0 {
         words.push(format!("--mem={}M", job.memory_mib));
@@ -270,8 +273,8 @@ mod tests {
     fn sbatch_gets_the_requirements_and_a_script_without_a_secret() {
         let call = Manager::Slurm.submission(&job(), &worker(), &["--partition=gpu".to_owned()]);
         let expected = "sbatch --job-name=p-1-2 --nodes=1 --ntasks=1 --cpus-per-task=4 \
-                        --no-requeue --export=HOME,LANG,PATH,USER --mem=512M --gres=gpu:1 \
-                        --time=61 --partition=gpu";
+                        --no-requeue --export=HOME,LANG,PATH,USER,API_TOKEN --mem=512M \
+                        --gres=gpu:1 --time=61 --partition=gpu";
         assert_eq!(call.words.join(" "), expected);
         let command = "'/opt/my tools/dagmar' worker --join c1:7420 --name p-1-2 --cpus 4 \
                        --resource memory=512MiB --resource gpus=1 --exit-when-idle 300s \

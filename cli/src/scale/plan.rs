@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretPlace, amount_of};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::words::format_needs;
+use dagmar_common::record::words::{format_needs, format_span_short};
 use dagmar_common::time::{BootTime, Span};
 
 use super::{Job, Jobs};
 
 /// The time for the start and the end of a worker, beside that of its steps.
 const MARGIN: Span = Span::from_secs(120);
-/// The wait after a job whose worker never joined; it doubles with each further one.
+/// The wait after a job that brought no worker for its steps; it doubles with each further one.
 const REST: Span = Span::from_secs(10);
 const REST_DOUBLED_MAX: u32 = 6;
 
@@ -31,7 +31,7 @@ pub struct Pool {
     pub start_within: Option<Span>,
 }
 
-/// Steps with equal requirements that wait for a worker.
+/// Steps with equal requirements and an equal time limit that wait for a worker.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting {
     pub steps: u64,
@@ -46,8 +46,16 @@ pub struct Look {
     pub waiting: Vec<Waiting>,
     /// The pool's jobs that wait or run.
     pub jobs: Jobs,
-    /// Names of all workers that have joined.
-    pub workers: BTreeSet<String>,
+    /// All workers that have joined, by name.
+    pub workers: BTreeMap<String, Joined>,
+}
+
+/// A worker as the coordinator knows it, which may differ from what its job asked for.
+#[derive(Clone, Debug, Default)]
+pub struct Joined {
+    pub labels: Vec<(String, String)>,
+    pub ends_in: Option<Span>,
+    pub is_idle: bool,
 }
 
 /// The memory of a scaler between two looks.
@@ -57,22 +65,23 @@ pub struct Scaler {
     before: Option<BTreeMap<String, u64>>,
     /// Jobs whose workers have not joined yet, and since when they are known.
     starting: BTreeMap<String, BootTime>,
-    /// Kinds of requirements whose last job never had a worker.
+    /// Kinds of requirements whose last job brought no worker for their steps.
     rests: BTreeMap<String, Rest>,
 }
 
 /// The wait before the next job of a kind.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
-    /// Jobs in a row without a worker.
+    /// Jobs in a row without such a worker.
     failures: u32,
     until: BootTime,
 }
 
-/// The result of one look.
+/// The troubles that one look finds.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Decision {
-    pub jobs: Vec<Job>,
+pub struct Review {
+    /// Workers that cannot take the steps for which they were started, each with the reason.
+    pub useless: Vec<(String, String)>,
     /// Jobs that have ended though their worker never joined.
     pub failed: Vec<String>,
     /// Jobs to end before they begin, each with the reason of the other scheduler; None if they
@@ -87,52 +96,52 @@ impl Scaler {
         Scaler { pool, before: None, starting: BTreeMap::new(), rests: BTreeMap::new() }
     }
 
-    /// Decides which jobs to start now. `random` gives each of them a name of its own.
-    pub fn decide(
+    /// Finds out what has become of earlier jobs. Each look begins with this.
+    pub fn review(&mut self, now: BootTime, seen: &Look) -> Review {
+        if self.before.is_none() {
+            // An earlier scaler has submitted them.
+            let is_unproven = |job: &&String| seen.workers.get(*job).is_none_or(|it| it.is_idle);
+            let jobs = seen.jobs.keys().filter(is_unproven);
+            self.starting.extend(jobs.map(|job| (job.clone(), now)));
+        }
+        let unfit = seen.waiting.iter().filter(|waiting| !self.pool.serves(&waiting.placement));
+        let unfit = unfit.map(|it| format_needs(it.cpu_millis, &it.placement)).collect();
+        // First, so that only jobs without a worker are left for the other two.
+        let useless = self.useless(now, seen);
+        Review {
+            useless,
+            failed: self.missed(now, seen),
+            hopeless: self.hopeless(now, seen),
+            unfit,
+        }
+    }
+
+    /// Decides which jobs to start now. `submit` says whether the other scheduler took a job; the
+    /// place of a refused job goes to other steps. Names of jobs count up from `random`.
+    pub fn start(
         &mut self,
         now: BootTime,
         seen: &Look,
-        random: &mut dyn FnMut() -> String,
-    ) -> Decision {
-        let (failed, hopeless) = (self.missed(now, seen), self.hopeless(now, seen));
-        let ends = |job: &String| hopeless.iter().any(|(name, _)| name == job);
-        let jobs: Vec<&String> = seen.jobs.keys().filter(|job| !ends(job)).collect();
-        let mut decision = Decision { failed, ..Decision::default() };
+        mut random: u32,
+        submit: &mut dyn FnMut(&Job) -> bool,
+    ) {
         let mut kinds = BTreeMap::new();
-        let mut room = u64::from(self.pool.max_workers).saturating_sub(jobs.len() as u64);
+        let mut room = u64::from(self.pool.max_workers).saturating_sub(seen.jobs.len() as u64);
         for waiting in &seen.waiting {
-            if !self.pool.serves(&waiting.placement) {
-                decision.unfit.push(format_needs(waiting.cpu_millis, &waiting.placement));
-                continue;
-            }
-            let prefix = format!("{}-{}-", self.pool.name, kind(waiting));
-            // A step that waits for a moment between two others needs no worker of its own.
-            let before = self.before.as_ref().map(|kinds| kinds.get(&prefix).copied().unwrap_or(0));
-            let steps = before.unwrap_or(u64::MAX).min(waiting.steps);
-            kinds.insert(prefix.clone(), waiting.steps);
-            let job = self.pool.job(waiting);
-            let is_coming =
-                |job: &&&String| job.starts_with(&prefix) && !seen.workers.contains(**job);
-            let coming = jobs.iter().filter(is_coming).count() as u64;
-            let wanted = steps.div_ceil(self.pool.steps_on(&job, waiting)).saturating_sub(coming);
-            if self.rests.get(&prefix).is_some_and(|rest| now < rest.until) {
-                continue;
-            }
-            for _ in 0..wanted.min(room) {
-                let name = format!("{prefix}{}", random());
-                self.starting.insert(name.clone(), now);
-                decision.jobs.push(Job { name, ..job.clone() });
+            let prefix = self.pool.prefix(waiting);
+            for _ in 0..self.wanted(now, seen, waiting).min(room) {
+                random = random.wrapping_add(1);
+                let job = Job { name: format!("{prefix}{random:08x}"), ..self.pool.job(waiting) };
+                if !submit(&job) {
+                    self.forget(now, std::iter::once(&job.name));
+                    break;
+                }
+                self.starting.insert(job.name, now);
                 room -= 1;
             }
+            kinds.insert(prefix, waiting.steps);
         }
         self.before = Some(kinds);
-        decision.hopeless = hopeless;
-        decision
-    }
-
-    /// Notes that a job could not be submitted.
-    pub fn refused(&mut self, job: &str) {
-        self.starting.remove(job);
     }
 
     /// Notes that a job could not be ended, and still has its place.
@@ -140,20 +149,47 @@ impl Scaler {
         self.starting.insert(job.to_owned(), now);
     }
 
-    /// The jobs that ended before their worker joined. After such a job, the next one has to wait.
-    fn missed(&mut self, now: BootTime, seen: &Look) -> Vec<String> {
-        if self.before.is_none() {
-            // An earlier scaler has submitted them.
-            let jobs = seen.jobs.keys().filter(|job| !seen.workers.contains(*job));
-            self.starting.extend(jobs.map(|job| (job.clone(), now)));
-        }
-        self.starting.retain(|job, _| {
-            let has_joined = seen.workers.contains(job);
-            if has_joined {
+    /// The number of further jobs for these steps.
+    fn wanted(&self, now: BootTime, seen: &Look, waiting: &Waiting) -> u64 {
+        let prefix = self.pool.prefix(waiting);
+        let most = match self.rests.get(&prefix) {
+            _ if !self.pool.serves(&waiting.placement) => 0,
+            Some(rest) if now < rest.until => 0,
+            // One job finds out whether the trouble is over, and leaves room for other steps.
+            Some(_) => 1,
+            None => u64::MAX,
+        };
+        // A step that waits for a moment between two others needs no worker of its own.
+        let before = self.before.as_ref().map(|kinds| kinds.get(&prefix).copied().unwrap_or(0));
+        let steps = before.unwrap_or(u64::MAX).min(waiting.steps);
+        let needed = steps.div_ceil(self.pool.steps_on(&self.pool.job(waiting), waiting));
+        // Beside a worker that cannot take the steps, an equal one would stand idle as well.
+        let is_stuck = |worker: &Joined| worker.is_idle && worker.lack(waiting).is_some();
+        let jobs = seen.jobs.keys().filter(|job| job.starts_with(&prefix));
+        let unused = jobs.filter(|job| seen.workers.get(*job).is_none_or(is_stuck));
+        needed.min(most).saturating_sub(unused.count() as u64)
+    }
+
+    /// The new workers that cannot take their steps. Each other one ends the rest of its kind.
+    fn useless(&mut self, now: BootTime, seen: &Look) -> Vec<(String, String)> {
+        let mut useless = Vec::new();
+        for (job, worker) in &seen.workers {
+            if self.starting.remove(job).is_none() {
+                continue;
+            }
+            let waiting = seen.waiting.iter().find(|it| self.pool.prefix(it) == kind_of(job));
+            if let Some(lack) = waiting.and_then(|waiting| worker.lack(waiting)) {
+                useless.push((job.clone(), lack));
+            } else {
                 self.rests.remove(kind_of(job));
             }
-            !has_joined
-        });
+        }
+        self.forget(now, useless.iter().map(|(job, _)| job));
+        useless
+    }
+
+    /// The jobs that ended before their worker joined. After such a job, the next one has to wait.
+    fn missed(&mut self, now: BootTime, seen: &Look) -> Vec<String> {
         let is_gone = |job: &&String| !seen.jobs.contains_key(*job);
         let failed: Vec<String> = self.starting.keys().filter(is_gone).cloned().collect();
         self.forget(now, failed.iter());
@@ -188,7 +224,32 @@ impl Scaler {
     }
 }
 
+impl Joined {
+    /// The reason why this worker cannot take these steps. Only secrets and time are in doubt: all
+    /// else stands on the command line of the worker.
+    fn lack(&self, waiting: &Waiting) -> Option<String> {
+        let mut missing = waiting.placement.requires.iter().filter(|it| !self.labels.contains(it));
+        if let Some((place, name)) = missing.find_map(|(key, _)| SecretPlace::of_label(key)) {
+            return Some(match place {
+                SecretPlace::Variable => format!("the job has no variable `{name}`"),
+                SecretPlace::File => format!("the host has no file for the secret `{name}`"),
+            });
+        }
+        let (left, limit) = self.ends_in.zip(waiting.time_limit).filter(|(left, it)| left < it)?;
+        let (left, limit) = (format_span_short(left), format_span_short(limit));
+        Some(format!("the job ends in {left}, and the steps have a `timeout` of {limit}"))
+    }
+}
+
 impl Pool {
+    /// The beginning of the names of all jobs for this kind of steps. It is the same in each
+    /// process, so that a new scaler knows the jobs of an earlier one.
+    fn prefix(&self, waiting: &Waiting) -> String {
+        let mut needs = format_needs(waiting.cpu_millis, &waiting.placement);
+        needs.extend(waiting.time_limit.map(|limit| format!(" for {}", limit.0)));
+        format!("{}-{}-", self.name, &Digest::of(needs.as_bytes()).to_string()[..6])
+    }
+
     /// Whether workers of this pool have the labels and the named resources that a step asks for.
     /// Cpus, memory and gpus are those of the job.
     fn serves(&self, placement: &Placement) -> bool {
@@ -224,11 +285,11 @@ impl Pool {
     }
 }
 
-/// A short name for a kind of requirement, the same in each process: jobs carry it, so that a new
-/// scaler knows those of an earlier one.
-fn kind(waiting: &Waiting) -> String {
-    let needs = format_needs(waiting.cpu_millis, &waiting.placement);
-    Digest::of(needs.as_bytes()).to_string()[..6].to_owned()
+/// Whether a scaler gave this name. A host may well be called `dagmar-worker-1`.
+pub fn is_of_pool(pool: &str, name: &str) -> bool {
+    let is_hex = |part: &str, length| part.len() == length && u32::from_str_radix(part, 16).is_ok();
+    let parts = name.strip_prefix(pool).and_then(|rest| rest.strip_prefix('-')?.split_once('-'));
+    parts.is_some_and(|(kind, own)| is_hex(kind, 6) && is_hex(own, 8))
 }
 
 /// The part of a job's name that all jobs of its kind have.
@@ -237,139 +298,4 @@ fn kind_of(job: &str) -> &str {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn pool() -> Pool {
-        let lifetime = Span::from_secs(3_600);
-        Pool { name: "p".to_owned(), max_workers: 5, steps_each: 1, lifetime, ..Pool::default() }
-    }
-
-    fn waits(steps: u64, cpu_millis: u32) -> Waiting {
-        Waiting { steps, cpu_millis, ..Waiting::default() }
-    }
-
-    struct World {
-        scaler: Scaler,
-        seen: Look,
-        names: u32,
-        now: BootTime,
-    }
-
-    impl World {
-        fn new(pool: Pool) -> Self {
-            let (scaler, now) = (Scaler::new(pool), BootTime(0));
-            World { scaler, seen: Look::default(), names: 0, now }
-        }
-
-        /// The cpus of the jobs that one look starts; they are then known to the other scheduler.
-        fn look(&mut self, waiting: &[Waiting]) -> Vec<u32> {
-            self.seen.waiting = waiting.to_vec();
-            let names = &mut self.names;
-            let mut random = || {
-                *names += 1;
-                names.to_string()
-            };
-            let jobs = self.scaler.decide(self.now, &self.seen, &mut random).jobs;
-            self.seen.jobs.extend(jobs.iter().map(|job| (job.name.clone(), None)));
-            jobs.iter().map(|job| job.cpus).collect()
-        }
-    }
-
-    #[test]
-    fn a_worker_is_started_once_for_each_step_up_to_the_bound() {
-        let mut world = World::new(pool());
-        let waiting = [waits(2, 4_000), waits(9, 1_000)];
-        assert_eq!(world.look(&waiting), [4, 4, 1, 1, 1]);
-        assert_eq!(world.look(&waiting), [0; 0]);
-        world.seen.jobs.clear();
-        world.seen.workers.clear();
-        // Steps of a moment ago that have begun, and new ones.
-        world.scaler.starting.clear();
-        assert_eq!(world.look(&[waits(1, 4_000), waits(3, 2_000)]), [4]);
-        assert_eq!(world.look(&[waits(1, 4_000), waits(3, 2_000)]), [2, 2, 2]);
-    }
-
-    #[test]
-    fn parts_of_cpus_share_a_worker_and_so_do_steps_that_may() {
-        assert_eq!(World::new(pool()).look(&[waits(8, 250)]), [1, 1]);
-        let mut several = World::new(Pool { steps_each: 8, ..pool() });
-        assert_eq!(several.look(&[waits(17, 2_000), waits(3, 500)]), [16, 16, 16, 2]);
-    }
-
-    #[test]
-    fn a_job_asks_for_what_its_steps_ask_for() {
-        let amounts = vec![("gpus".to_owned(), 2), ("memory".to_owned(), 4_000_000_000)];
-        let requires = vec![("zone".to_owned(), "a".to_owned())];
-        let placement = Placement { amounts, requires, priority: 0 };
-        let time_limit = Some(Span::from_secs(600));
-        let waiting = Waiting { placement, time_limit, ..waits(1, 1_500) };
-        let seen = Look { waiting: vec![waiting], ..Look::default() };
-        let decide = |pool| Scaler::new(pool).decide(BootTime(0), &seen, &mut || "x".to_owned());
-        let unfit = decide(pool());
-        assert_eq!(unfit.unfit, ["1.5 cpus, 2 gpus, 4.0 GB of memory and zone=a"]);
-        assert_eq!(unfit.jobs, []);
-        let labels = vec![("zone".to_owned(), "a".to_owned())];
-        let mut jobs = decide(Pool { labels, ..pool() }).jobs;
-        let job = jobs.pop().expect("there is one");
-        assert!(job.name.starts_with("p-") && job.name.ends_with("-x"), "{job:?}");
-        let time_limit = Some(Span::from_secs(3_600 + 600 + 120));
-        let name = job.name.clone();
-        assert_eq!(job, Job { name, cpus: 2, memory_mib: 3_815, gpus: 2, time_limit });
-    }
-
-    #[test]
-    fn jobs_whose_workers_never_join_are_started_less_and_less_often() {
-        let mut world = World::new(Pool { max_workers: 1, ..pool() });
-        let mut begun = Vec::new();
-        for second in 0..200 {
-            world.now = BootTime(second * 1_000_000);
-            if !world.look(&[waits(1, 1_000)]).is_empty() {
-                begun.push(second);
-            }
-            world.seen.jobs.clear();
-        }
-        assert_eq!(begun, [0, 11, 32, 73, 154]);
-        world.now = BootTime(400_000_000);
-        world.look(&[waits(1, 1_000)]);
-        world.seen.workers = world.seen.jobs.keys().cloned().collect();
-        world.look(&[waits(1, 1_000)]);
-        assert!(world.scaler.rests.is_empty(), "it has joined");
-    }
-
-    #[test]
-    fn jobs_that_can_never_start_give_their_place_to_others() {
-        let mut world = World::new(Pool { max_workers: 2, ..pool() });
-        let waiting = [waits(2, 9_000), waits(1, 1_000)];
-        assert_eq!(world.look(&waiting), [9, 9]);
-        let why = "PartitionNodeLimit".to_owned();
-        world.seen.jobs.values_mut().for_each(|reason| *reason = Some(why.clone()));
-        let decision = world.scaler.decide(world.now, &world.seen, &mut || "new".to_owned());
-        let given_back: Vec<_> = world.seen.jobs.clone().into_iter().collect();
-        assert_eq!(decision.hopeless, given_back);
-        let cpus: Vec<u32> = decision.jobs.iter().map(|job| job.cpus).collect();
-        assert_eq!(cpus, [1], "the other kind rests");
-        world.seen.jobs.clear();
-        world.scaler.starting.clear();
-        world.now = world.now + Span::from_secs(11);
-        assert_eq!(world.look(&waiting), [9, 9], "somebody may have changed the cluster");
-    }
-
-    #[test]
-    fn a_job_waits_as_long_as_the_user_lets_it() {
-        let start_within = Some(Span::from_secs(60));
-        let mut world = World::new(Pool { start_within, ..pool() });
-        let mut given_back = Vec::new();
-        assert_eq!(world.look(&[waits(1, 1_000)]), [1]);
-        for second in 0..130 {
-            world.now = BootTime(second * 1_000_000);
-            let decision = world.scaler.decide(world.now, &world.seen, &mut || "x".to_owned());
-            for (job, why) in decision.hopeless {
-                assert_eq!(why, None);
-                given_back.push(second);
-                world.scaler.stays(world.now, &job);
-            }
-        }
-        assert_eq!(given_back, [60, 120], "the first attempt to end it had no effect");
-    }
-}
+mod tests;
