@@ -34,7 +34,7 @@ use crate::task;
 /// The fence in the first environment of a parent. Each fork replaces it by its own.
 const NO_FENCE: &[u8] = b"00000000000000000000";
 
-/// What a parent says when it needs its first directory no more, and when it can fork.
+/// Bytes of a parent: it needs its first directory no more; it can fork.
 const BEGUN: u8 = 0;
 const READY: u8 = b'\n';
 
@@ -107,12 +107,11 @@ pub struct Fork {
 impl Parents {
     /// The parent for tasks of this kind, if it is ready. Calls `start` if there is none.
     ///
-    /// A task that `may_wait` keeps its directory in being while a parent starts there: shims such
-    /// as that of pyenv read the directory, and the copy of a project ends with its task.
+    /// The task waits while a parent starts in its directory: shims such as that of pyenv read the
+    /// directory, and the copy of a project ends with its task.
     pub fn find(
         &self,
         kind: &Kind,
-        may_wait: bool,
         start: impl FnOnce() -> Result<Parent, i32>,
     ) -> Option<Arc<Parent>> {
         self.provide(kind, start);
@@ -123,7 +122,7 @@ impl Parents {
             state.advance(now);
             match state {
                 State::Ready(parent) => return Some(parent.clone()),
-                State::Importing(_, until) if may_wait && now < *until => drop(all),
+                State::Importing(_, until) if now < *until => drop(all),
                 _ => return None,
             }
             std::thread::sleep(LOOK_AGAIN_AFTER);

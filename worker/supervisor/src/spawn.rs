@@ -91,11 +91,10 @@ impl Spawning {
         Ok(Spawning { null, attributes, files, epoll, parents: Parents::default() })
     }
 
-    pub fn spawn(&self, job: &Job) -> Result<Begun, NotStarted> {
+    pub fn spawn(&self, job: &Job, parent: Option<Arc<Parent>>) -> Result<Begun, NotStarted> {
         let Some(directory) = job.directory.view().iter().next() else {
             return Err(NotStarted { step: StartStep::Directory, errno: libc::ENOENT });
         };
-        let parent = self.parent(job, directory);
         let (stdout, stdout_end) = pipe().map_err(no_files)?;
         let (stderr, stderr_end) = pipe().map_err(no_files)?;
         self.files.make_room(&stderr_end);
@@ -137,11 +136,10 @@ impl Spawning {
         guard.map(Some).map_err(|errno| NotStarted { step: StartStep::Guard, errno })
     }
 
-    /// The parent from which the task can be forked.
-    fn parent(&self, job: &Job, directory: &CStr) -> Option<Arc<Parent>> {
-        let kind = job.kind.as_ref()?;
-        // An exclusive task must begin before its deadline.
-        self.parents.find(kind, job.guarded.is_none(), || self.start_parent(job, kind, directory))
+    /// The parent from which the task can be forked. Waits shortly for one that is starting.
+    pub fn parent(&self, job: &Job) -> Option<Arc<Parent>> {
+        let (kind, directory) = (job.kind.as_ref()?, job.directory.view().iter().next()?);
+        self.parents.find(kind, || self.start_parent(job, kind, directory))
     }
 
     fn start_parent(&self, job: &Job, kind: &Kind, directory: &CStr) -> Result<Parent, i32> {

@@ -201,15 +201,11 @@ impl Shared {
                 continue;
             };
             queue.taken += 1;
-            let in_time = job.guarded.is_none() || may_begin_exclusive(queue.deadline);
             // If no thread is idle, waiting here would delay the next job.
             let stay_us = if queue.idle > 0 { job.stay_us } else { 0 };
             self.wake_one(&queue);
             drop(queue);
-            let outcome = match in_time {
-                true => self.carry_out(&job, stay_us, &mut waste),
-                false => Outcome::TooLate,
-            };
+            let outcome = self.carry_out(&job, stay_us, &mut waste);
             queue = lock_queue(&self.queue);
             self.finish(&mut queue, &job, outcome);
         }
@@ -252,7 +248,11 @@ impl Shared {
     }
 
     fn carry_out(&self, job: &Job, stay_us: u64, waste: &mut Vec<u8>) -> Outcome {
-        let begun = match self.spawning.spawn(job) {
+        let parent = self.spawning.parent(job);
+        if job.guarded.is_some() && !may_begin_exclusive(lock_queue(&self.queue).deadline) {
+            return Outcome::TooLate;
+        }
+        let begun = match self.spawning.spawn(job, parent) {
             Ok(begun) => begun,
             Err(failure) => return Outcome::NotStarted(failure),
         };
