@@ -120,17 +120,15 @@ fn wanted(session: &Session, text: &str) -> Result<Wanted, Problem> {
         .try_this("dagmar catalog lineage RUN:FILE"))
 }
 
-/// The file with this name that a run has handed on last.
+/// The last file with this name in the log of a run.
 fn handed_on(session: &Session, run: &str, name: &str) -> Result<Digest, Problem> {
     let run = find(session, run)?.run;
     let mut last = None;
     each_step(session, &run, &mut |node| {
         let own = files(&node.outputs).into_iter().find(|file| *file.path == *name);
-        if let Some(file) = own.filter(|_| last.is_none_or(|(before, _)| before <= node.ended)) {
-            last = Some((node.ended, file.blob));
-        }
+        last = own.map(|file| file.blob).or(last);
     })?;
-    last.map(|(_, blob)| blob).ok_or_else(|| {
+    last.ok_or_else(|| {
         Problem::new(Code::NotFound, format!("no step of {run} has handed on {name}"))
             .try_this(format!("dagmar show {run}    names the files of its steps"))
     })
