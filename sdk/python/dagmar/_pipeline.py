@@ -105,7 +105,7 @@ class Pipeline(_places.Placed):
                     f"the pipeline at {self.line} is a part of another one, where `{key}` has no"
                     f" effect; {advice}"
                 )
-        return _plain({**self.keys, **self.top})
+        return dict(_plain({**self.keys, **self.top}))
 
     def to_yaml(self) -> str:
         """The text of a pipeline file that says the same."""
