@@ -77,3 +77,4 @@ mod users;
 mod values;
 mod virtual_environments;
 mod warm;
+mod warm_places;

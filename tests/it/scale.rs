@@ -28,7 +28,7 @@ steps:
   two: {command: 'true', requires: {zone: a}}
 ";
 
-fn program(room: &Room, name: &str, text: &str) {
+pub fn program(room: &Room, name: &str, text: &str) {
     room.write(name, text);
     fs::set_permissions(room.path(name), Permissions::from_mode(0o755)).expect("it is ours");
 }

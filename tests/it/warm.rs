@@ -71,7 +71,7 @@ def wait():
     return is_fork()
 "#;
 
-fn room(steps: &str) -> Room {
+pub fn room(steps: &str) -> Room {
     let room = Room::with(&format!("{PIPELINE}{steps}"));
     room.write("steps.py", FUNCTIONS);
     room
@@ -405,28 +405,6 @@ fn functions_are_not_forked_if_their_packages_cannot_be_shared() {
     check_cold_with(&["run", "--isolated"], keeps, "`theirs.ROOT` keeps the directory");
 }
 
-/// Like the shim of pyenv, this one needs its directory, and may take longer than a whole step.
-const SHIM: &str = "#!/bin/sh
-case $1 in *_warm.py) sleep 1; esac
-cd \"$PWD\" && exec python3 \"$@\"
-";
-
-#[test]
-fn a_parent_can_start_behind_a_shim_in_the_copy_of_a_project() {
-    if !has_python() {
-        return;
-    }
-    let room = room("  after: {needs: [first], command: 'echo $is_fork'}\n");
-    room.write("shim", SHIM);
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-    std::fs::set_permissions(room.path("shim"), mode).expect("it is ours");
-    let pipeline = format!("{}python: {:?}\n", room.read("pipeline.yaml"), room.path("shim"));
-    room.write("pipeline.yaml", &pipeline);
-    let run = room.dagmar(&["run", "--isolated", "--run-id", "r"]);
-    assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/after"]).out, "true\n");
-}
-
 /// A module that compares itself with what the finders of Python make, and then hides itself.
 const HIDING: &str = r#"
 def hide():
@@ -461,21 +439,4 @@ fn forks_import_the_module_of_their_step_as_python_does() {
     let said = room.dagmar(&["logs", "r/raise"]);
     let trace = said.out + &said.err;
     assert_eq!(trace.matches("File \"").count(), 2, "{trace}");
-}
-
-#[test]
-fn a_fork_in_another_directory_keeps_the_absolute_folders_of_its_search_path() {
-    if !has_python() {
-        return;
-    }
-    let room =
-        room("  far: {needs: [first], command_type: python, command: a.f, working_dir: far}\n");
-    for (folder, file, text) in [("whole", "a", "from b import f"), ("far/near", "b", "f = dict")] {
-        std::fs::create_dir_all(room.path(folder)).expect("it can be made");
-        room.write(&format!("{folder}/{file}.py"), text);
-    }
-    let mut command = room.command(&["run"]);
-    command.env("PYTHONPATH", format!("near:{}", room.path("whole").display()));
-    let run = Working::start(command).end();
-    assert_eq!(run.code, Some(0), "{}", run.err);
 }

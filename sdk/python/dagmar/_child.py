@@ -56,8 +56,7 @@ class Changes:
         self._fixed = {name for name in {*given, *now} if given.get(name) != now.get(name)}
         self._directory = here = os.fsencode(directory)
         self._places = [name for name in self._fixed if now.get(name) == here]
-        entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        self._paths = {_join(directory, one): one for one in entries if not os.path.isabs(one)}
+        self._paths = _relative_paths(os.fsdecode(given.get(b"PYTHONPATH", b"")), directory)
         self._address = _address_of_fence()
         self.show(b"")
         with open(_IMPORTANCE, "rb") as file:
@@ -77,15 +76,27 @@ class Changes:
         if directory != self._directory:
             for name in self._places:
                 _parameters.give(name, directory)
-            for path, inner in self._paths.items():
-                if path in sys.path:
-                    sys.path[sys.path.index(path)] = _join(os.fsdecode(directory), inner)
+            if self._paths:
+                here, paths = os.fsdecode(directory), self._paths
+                sys.path[:] = [_join(here, paths[one]) if one in paths else one for one in sys.path]
 
     def show(self, fence):
         """Writes the fence to where the system shows it."""
         memory = os.open(b"/proc/self/mem", os.O_RDWR)
         os.pwrite(memory, fence.rjust(_DIGITS, b"0"), self._address)
         os.close(memory)
+
+
+def _relative_paths(given, directory):
+    """The folders of PYTHONPATH that depend on the directory, by their absolute paths: relative
+    ones, and those inside the directory that a shim has added to the `given` ones."""
+    found, paths = {}, os.environ.get("PYTHONPATH", "")
+    for path in paths.split(os.pathsep):
+        if path not in given.split(os.pathsep) and f"{path}/".startswith(f"{directory}/"):
+            path = os.path.relpath(path, directory)
+        if not os.path.isabs(path):
+            found[_join(directory, path)] = path
+    return found
 
 
 def _join(directory, path):

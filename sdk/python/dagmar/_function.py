@@ -140,7 +140,7 @@ def _run(work):
 def _use_project():
     """Makes modules beside the pipeline importable, before all others, as `python file.py` does."""
     # Python has made all paths absolute.
-    others = filter(_LIBRARY.__ne__, filter(None, sys.path))
+    others = [path for path in sys.path if path not in ("", _LIBRARY)]
     beside = ENVIRONMENT.get(_BESIDE)
     beside = [os.path.abspath(os.fsdecode(beside))] if beside else []
     # Ours comes last, so that none of its names hides one of the user's.

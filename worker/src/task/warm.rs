@@ -13,6 +13,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::environment::{BASE, PYTHON_PATH, with_library};
 use super::python::Python;
+use crate::stages::directory_of;
 
 /// The variable with the file in which the first function notes the modules that it has loaded.
 const AHEAD: &str = "DAGMAR_AHEAD";
@@ -68,7 +69,7 @@ impl Cold {
         // Whatever makes a difference has its own file.
         let mut key = [words.view().bytes(), named.view().bytes(), changes.view().bytes()].concat();
         if interpreter.is_relative() {
-            key.extend(versions(project));
+            key.extend(versions(&directory_of(&start.task, project)));
         }
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
         let file = python.library().with_file_name(name);

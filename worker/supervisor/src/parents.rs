@@ -259,7 +259,7 @@ impl Parent {
         &self.pidfd
     }
 
-    /// Takes the next byte of the process, if it is this one.
+    /// Takes the next byte from the parent, if that byte equals `byte`.
     fn has_said(&self, byte: u8) -> bool {
         let mut next = [0; 1];
         let flags = RecvFlags::DONTWAIT | RecvFlags::PEEK;
