@@ -45,7 +45,8 @@ fn a_parent_can_start_behind_a_shim_in_the_copy_of_a_project() {
 fn only_relative_folders_of_the_search_path_follow_a_fork() {
     if has_python() {
         let text = "import os, sys\ndef f(): print(*map(os.path.relpath, sys.path[1:5]))";
-        assert_eq!(behind_shim(&room(FAR), &[], &[("whole/a.py", text)]), "own . far ../whole\n");
+        let files = [("whole/a.py", text), ("far/kept", "")];
+        assert_eq!(behind_shim(&room(FAR), &[], &files), "own . far ../whole\n");
     }
 }
 

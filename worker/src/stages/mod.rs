@@ -2,6 +2,7 @@
 //!
 //! Threads of this module touch disk and network, so that the worker's loop never waits for them.
 
+mod copy;
 mod get;
 mod left;
 mod progress;
@@ -9,6 +10,7 @@ mod put;
 mod recipe;
 mod results;
 mod site;
+mod spares;
 mod values;
 
 use std::collections::{HashMap, HashSet};
@@ -20,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_catalog::Store;
 use dagmar_common::data;
 use dagmar_common::graph::Task;
@@ -34,10 +36,11 @@ use tracing::warn;
 
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
+use copy::ProjectCopy;
 pub use get::{choose, place};
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
-use site::{Site, trial_of};
+use site::{Made, Site, trial_of};
 pub use site::{is_passing, lines_of, objects_of};
 
 /// The time after which people are told that a trial is publishing.
@@ -99,12 +102,14 @@ struct Publishing {
     since: Instant,
 }
 
-/// The directory of one trial. On drop it is removed, by another thread.
+/// The directory of one trial. On drop it is removed or kept for the next trial, by another thread.
 #[derive(Debug)]
 pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
-    code: Option<Digest>,
+    copy: Option<Box<ProjectCopy>>,
+    /// The processes of the trial have ended well, so none of them writes here any more.
+    is_free: bool,
     run: Option<RunId>,
     jobs: Sender<Job>,
 }
@@ -132,12 +137,17 @@ pub enum Staged {
 
 enum Job {
     Prepare(Start),
-    Publish { outcome: Outcome, ended: Ended, is_wanted: Arc<AtomicBool> },
-    Remove(PathBuf),
+    Publish {
+        outcome: Outcome,
+        ended: Ended,
+        is_wanted: Arc<AtomicBool>,
+    },
+    /// Removes a workspace, unless it is a copy that can serve another trial.
+    Remove(PathBuf, Option<Box<ProjectCopy>>),
 }
 
 enum Done {
-    Prepared(Start, Result<Option<PathBuf>, Problem>),
+    Prepared(Start, Result<Option<Made>, Problem>),
     Published(Outcome, Ended),
     Known(Outcome),
 }
@@ -184,7 +194,11 @@ impl Stages {
             // Without the thread, what the trial has kept until now still counts.
             let _ = progress::watch(&self.site, &self.keeps_progress);
         }
-        path.exists().then(|| Workspace { path, code: None, run, jobs: self.jobs.clone() })
+        path.exists().then(|| self.workspace(Made { path, copy: None }, run))
+    }
+
+    fn workspace(&self, Made { path, copy }: Made, run: Option<RunId>) -> Workspace {
+        Workspace { path, copy, is_free: false, run, jobs: self.jobs.clone() }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
@@ -192,7 +206,7 @@ impl Stages {
         for path in self.site.workspaces() {
             if !trial_of(&path).is_some_and(&is_running) {
                 // Done by the threads, which start with the first trial that needs them.
-                let _ = self.jobs.send(Job::Remove(path));
+                let _ = self.jobs.send(Job::Remove(path, None));
             }
         }
     }
@@ -291,18 +305,7 @@ impl Stages {
             for _ in 0..THREADS {
                 let (site, wake) = (self.site.clone(), self.wake.clone());
                 let (orders, done) = (orders.clone(), done.clone());
-                let work = move || {
-                    for job in &orders {
-                        let Some(one) = perform(&site, job) else { continue };
-                        let code = one.code();
-                        // Sending fails only after the end of the worker.
-                        let _ = done.send(one);
-                        wake();
-                        if let Some(code) = code.filter(|_| orders.is_empty()) {
-                            site.prepare_ahead(code);
-                        }
-                    }
-                };
+                let work = move || serve(&site, &orders, &done, &*wake);
                 std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
             }
         }
@@ -328,9 +331,8 @@ impl Stages {
             match self.done.try_recv().ok()? {
                 Done::Prepared(start, made) => {
                     // The workspace of a trial that was given up is removed here.
-                    let (code, run) = (start.code, Some(start.name.run_id.clone()));
-                    let workspace = |path| Workspace { path, code, run, jobs: self.jobs.clone() };
-                    let made = made.map(|path| path.map(workspace));
+                    let run = Some(start.name.run_id.clone());
+                    let made = made.map(|made| made.map(|made| self.workspace(made, run)));
                     if self.preparing.remove(&start.fence) {
                         return Some(Staged::Prepared(start, made));
                     }
@@ -350,10 +352,37 @@ impl Stages {
     }
 }
 
+/// The life of one thread.
+fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn()) {
+    loop {
+        site.remove_surplus(Instant::now());
+        let job = match site.spares.due() {
+            Some(due) => orders.recv_deadline(due),
+            None => orders.recv().map_err(RecvTimeoutError::from),
+        };
+        let one = match job {
+            Ok(job) => perform(site, job),
+            Err(RecvTimeoutError::Timeout) => None,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        let Some(one) = one else { continue };
+        let code = one.code();
+        // Sending fails only after the end of the worker.
+        let _ = done.send(one);
+        wake();
+        if let Some(code) = code.filter(|_| orders.is_empty()) {
+            site.prepare_ahead(code);
+        }
+    }
+}
+
 fn perform(site: &Site, job: Job) -> Option<Done> {
     match job {
-        Job::Remove(path) => {
-            site.remove(&path);
+        Job::Remove(path, copy) => {
+            match copy {
+                Some(copy) => site.take_back(*copy),
+                None => site.remove(&path),
+            }
             if let Some(fence) = trial_of(&path) {
                 site.remove(&objects_of(&site.workspaces, fence));
                 site.remove(&site.notes_of(fence));
@@ -363,14 +392,14 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
         Job::Prepare(start) => {
             let made = site.prepare(&start);
             if let Ok(workspace) = &made
-                && let Some(outcome) = site.known(&start, workspace.as_deref())
+                && let Some(outcome) = site.known(&start, workspace.as_ref().map(|one| &*one.path))
             {
-                workspace.iter().for_each(|path| site.remove(path));
+                workspace.iter().for_each(|made| site.remove(&made.path));
                 return Some(Done::Known(outcome));
             }
             Some(Done::Prepared(start, made))
         }
-        Job::Publish { outcome, ended, is_wanted } => {
+        Job::Publish { outcome, mut ended, is_wanted } => {
             let has_succeeded = outcome.ending == Ending::Succeeded;
             if let Err(problem) = site.keep_progress(outcome.fence, has_succeeded) {
                 warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
@@ -383,6 +412,9 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
                 warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
             }
             site.keep(&mut outcome, &ended);
+            // The processes of a container belong to its engine.
+            let is_free = has_succeeded && ended.task.surroundings.container.is_none();
+            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free = is_free);
             Some(Done::Published(outcome, ended))
         }
     }
@@ -397,7 +429,8 @@ impl Workspace {
 impl Drop for Workspace {
     fn drop(&mut self) {
         // After the end of the worker, the next one removes it.
-        let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path)));
+        let copy = self.copy.take().filter(|_| self.is_free);
+        let _ = self.jobs.send(Job::Remove(std::mem::take(&mut self.path), copy));
     }
 }
 

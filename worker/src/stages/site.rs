@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -22,14 +22,14 @@ use crate::task::secrets::{mask_path, mask_value};
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
 
+use super::copy::ProjectCopy;
 use super::progress::KEEPS;
 use super::results::Results;
+use super::spares::Spares;
 use super::{Ended, Remote, directory_of, get, left, put, values, workspace_in};
 
 /// Projects whose files are known to be here. Beyond that all of them are checked again.
 const PROJECTS_KNOWN_MAX: usize = 16;
-/// Copies of projects that are made ahead. Each takes as much space as its project.
-const SPARES_MAX: usize = 2;
 /// The pause before files are sent again to a store that did not answer.
 const SEND_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
@@ -51,6 +51,12 @@ pub fn trial_of(path: &Path) -> Option<Fence> {
     fence.unwrap_or(name).parse().ok().map(Fence)
 }
 
+/// The workspace of a trial, and the copy of the project that it is.
+pub struct Made {
+    pub path: PathBuf,
+    pub copy: Option<Box<ProjectCopy>>,
+}
+
 /// The part of the stages that their threads share.
 pub struct Site {
     /// The directory of trials without a workspace.
@@ -68,9 +74,7 @@ pub struct Site {
     pub vault: Arc<Vault>,
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
-    /// Copies of projects that no trial has yet, the latest last.
-    spares: Mutex<Vec<(Digest, PathBuf)>>,
-    spares_made: AtomicU64,
+    pub(super) spares: Spares,
     /// Why files of ended trials cannot be stored at the moment.
     stuck: Mutex<Option<String>>,
     /// The next daemon goes on with the workspaces.
@@ -90,8 +94,7 @@ impl Site {
             projects: Mutex::default(),
             vault: Arc::default(),
             environment: OnceLock::new(),
-            spares: Mutex::default(),
-            spares_made: AtomicU64::new(0),
+            spares: Spares::new(),
             stuck: Mutex::default(),
             is_left: AtomicBool::new(false),
         }
@@ -126,7 +129,7 @@ impl Site {
     }
 
     pub fn remove(&self, path: &Path) {
-        if self.is_left.load(Ordering::Relaxed) {
+        if self.is_left() {
             return;
         }
         if let Err(error) = fs::remove_dir_all(path)
@@ -156,6 +159,10 @@ impl Site {
         self.is_left.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn is_left(&self) -> bool {
+        self.is_left.load(Ordering::Relaxed)
+    }
+
     pub(super) fn store(&self) -> Result<&Store, Problem> {
         if let Some(store) = self.store.get() {
             return Ok(store);
@@ -168,7 +175,7 @@ impl Site {
     }
 
     /// Brings the project and the files of a trial. Returns its workspace; None: it runs in place.
-    pub fn prepare(&self, start: &Start) -> Result<Option<PathBuf>, Problem> {
+    pub fn prepare(&self, start: &Start) -> Result<Option<Made>, Problem> {
         if self.is_in_place(start) {
             self.vault.ask(&start.task, &self.root);
             return self.get(start, &self.root).map(|()| None);
@@ -182,14 +189,12 @@ impl Site {
                 .because("each step runs in a copy of the project, and stays in it"));
         }
         let made = match start.code {
-            Some(code) => match self.take_spare(code) {
-                Some(spare) => fs::rename(&spare, &path)
-                    .map_err(|error| Problem::storage("move", &spare, &error)),
-                None => self.unpack(code, &path),
-            },
-            None => fs::create_dir_all(&path).map_err(|e| Problem::storage("make", &path, &e)),
+            Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
+            None => fs::create_dir_all(&path)
+                .map(|()| None)
+                .map_err(|error| Problem::storage("make", &path, &error)),
         };
-        let made = made.and_then(|()| {
+        let made = made.and_then(|copy| {
             self.get(start, &path)?;
             self.go_on(start, &path)?;
             if let Some(tenant) = &self.tenant {
@@ -200,9 +205,9 @@ impl Site {
                 given.map_err(|error| Problem::storage("give", &path, &error))?;
             }
             self.vault.ask(&start.task, &path);
-            Ok(())
+            Ok(copy)
         });
-        made.inspect_err(|_| self.remove(&path)).map(|()| Some(path))
+        made.inspect_err(|_| self.remove(&path)).map(|copy| Some(Made { path, copy }))
     }
 
     fn get(&self, start: &Start, base: &Path) -> Result<(), Problem> {
@@ -235,7 +240,7 @@ impl Site {
             let stored = files.iter().filter(|(_, file)| file.is_stored);
             self.bring(stored.map(|(_, file)| file.blob))?;
         }
-        let made = fs::create_dir_all(&directory);
+        let made = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
         made.map_err(|error| Problem::storage("make", &directory, &error))?;
         for (to, file) in files {
             let is_marked = !self.is_in_place(start) && !is_object(&file.path);
@@ -266,16 +271,13 @@ impl Site {
             path.is_none()
         });
         let masked = put::mask_notebook(ended, self.tenant.as_ref());
-        let project = ended.workspace.as_ref().and_then(|workspace| {
-            let (manifest, _) = self.project(workspace.code?).ok()?;
-            Some((workspace.path(), manifest))
-        });
+        let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
         let step = put::Step {
             directory: &ended.directory,
             objects: &objects,
             tenant: self.tenant.as_ref(),
             has_succeeded,
-            project: project.as_ref().map(|(root, manifest)| (*root, &**manifest)),
+            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
         };
         let mut intake = None;
         let files = masked.and_then(|()| match catalog.put.is_empty() {
@@ -348,58 +350,20 @@ impl Site {
 
     pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Problem> {
         // The copies of projects that no trial has yet may have some of the files, too.
-        let spares = std::mem::take(&mut *lock(&self.spares));
-        spares.iter().for_each(|(_, path)| self.remove(path));
         lock(&self.projects).clear();
+        self.remove_spares();
         let store = self.store()?;
         if is_idle { store.remove(blobs).map(|()| true) } else { store.forget_unused(blobs) }
     }
 
-    pub fn take_spare(&self, code: Digest) -> Option<PathBuf> {
-        let mut spares = lock(&self.spares);
-        let place = spares.iter().position(|(of, _)| *of == code)?;
-        Some(spares.remove(place).1)
+    /// Whether the files of a project are here, and no removal has concerned them since.
+    pub(super) fn knows(&self, code: Digest) -> bool {
+        lock(&self.projects).contains_key(&code)
     }
 
-    /// Copies a project for the next trial that needs it, which then starts without a wait.
-    pub fn prepare_ahead(&self, code: Digest) {
-        // The directory of a local run is removed at its end, which waits for no copy.
-        if self.remote.is_none() {
-            return;
-        }
-        let has_spare = |spares: &[(Digest, PathBuf)]| spares.iter().any(|(of, _)| *of == code);
-        if has_spare(&lock(&self.spares)) || self.is_left.load(Ordering::Relaxed) {
-            return;
-        }
-        let number = self.spares_made.fetch_add(1, Ordering::Relaxed);
-        let path = self.workspaces.join(format!(".spare-{number}"));
-        let mut needless = Some(path.clone());
-        if self.unpack(code, &path).is_ok() {
-            let mut spares = lock(&self.spares);
-            if !has_spare(&spares) {
-                spares.push((code, path));
-                needless = (spares.len() > SPARES_MAX).then(|| spares.remove(0).1);
-            }
-        }
-        needless.iter().for_each(|path| self.remove(path));
-    }
-
-    fn unpack(&self, code: Digest, into: &Path) -> Result<(), Problem> {
-        let unpack = |(project, checked): (Arc<Manifest>, SystemTime)| {
-            project.unpack(self.store()?, into, checked)
-        };
-        let unpacked = unpack(self.project(code)?);
-        if unpacked.is_ok() {
-            return unpacked;
-        }
-        // A file may be missing in the store, or damaged: all of them are checked again.
+    /// Has the files of a project checked again before their next use.
+    pub(super) fn doubt(&self, code: Digest) {
         lock(&self.projects).remove(&code);
-        let project = self.project(code)?;
-        if into.exists() {
-            let removed = fs::remove_dir_all(into);
-            removed.map_err(|error| Problem::storage("remove", into, &error))?;
-        }
-        unpack(project)
     }
 
     /// A project, and the time at which all of its files were checked.
@@ -473,7 +437,7 @@ pub fn lines_of(what: &str, problem: &Problem) -> String {
     text
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Every change is whole before anything can panic.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,5 +1,7 @@
 //! Tests of the stages: workspaces, files that are got, and files that are put.
 
+mod spares;
+
 use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
@@ -350,22 +352,6 @@ fn a_working_directory_lies_in_the_workspace() {
         task.surroundings.working_dir = Some(own.to_owned());
         assert_eq!(world.prepared(start).is_ok(), is_inside, "{own}");
     }
-}
-
-#[test]
-fn a_project_is_copied_ahead_for_the_next_trial() {
-    let memory = Memory::default();
-    let code = project(&memory);
-    let mut world = World::apart(&memory);
-    let start = Start { code: Some(code), ..testing::start(1, "true") };
-    let _first = world.prepared(start).unwrap().unwrap();
-    let spare = loop {
-        match world.stages.site.take_spare(code) {
-            Some(spare) => break spare,
-            None => std::thread::yield_now(),
-        }
-    };
-    assert_eq!(fs::read(spare.join("a/b.csv")).unwrap(), TEXT);
 }
 
 #[test]

@@ -69,7 +69,9 @@ impl Cold {
         // Whatever makes a difference has its own file.
         let mut key = [words.view().bytes(), named.view().bytes(), changes.view().bytes()].concat();
         if interpreter.is_relative() {
-            key.extend(versions(&directory_of(&start.task, project)));
+            // Above their own directories, all copies find the same files.
+            let top = if is_copy { project } else { Path::new("") };
+            key.extend(versions(&directory_of(&start.task, project), top));
         }
         let name = format!("ahead-{}", &Digest::of(&key).to_string()[..16]);
         let file = python.library().with_file_name(name);
@@ -102,9 +104,10 @@ fn step_of(name: &TrialName) -> Step {
     (name.run, parts.join("."))
 }
 
-/// The files by which a shim in PATH chooses a version of Python.
-fn versions(directory: &Path) -> Vec<u8> {
-    let nearest = |name| directory.ancestors().find_map(|folder| fs::read(folder.join(name)).ok());
+/// The files by which a shim in PATH chooses a version of Python, up to the folder `top`.
+fn versions(directory: &Path, top: &Path) -> Vec<u8> {
+    let folders = directory.ancestors().take_while(|folder| folder.starts_with(top));
+    let nearest = |name| folders.clone().find_map(|folder| fs::read(folder.join(name)).ok());
     VERSIONS.into_iter().filter_map(nearest).flatten().collect()
 }
 

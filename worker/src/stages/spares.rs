@@ -1,0 +1,132 @@
+//! The copies of projects that no trial has: made ahead, or given back by trials that have ended.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use dagmar_common::ids::Digest;
+use dagmar_common::problem::Problem;
+
+use super::copy::ProjectCopy;
+use super::site::{Site, lock};
+
+/// Copies that stay while no trial comes. Each takes as much space as its project.
+const SPARES_KEPT: usize = 2;
+/// The time after which any further copy is removed.
+const SURPLUS_FOR: Duration = Duration::from_secs(1);
+
+pub struct Spares {
+    /// Each copy with the time at which it came, the latest last.
+    all: Mutex<Vec<(ProjectCopy, Instant)>>,
+    /// The number in the name of the next copy.
+    next: AtomicU64,
+}
+
+impl Spares {
+    pub fn new() -> Spares {
+        // Copies of an earlier daemon may still wait for their removal.
+        let first = getrandom::u64().unwrap_or_default();
+        Spares { all: Mutex::default(), next: AtomicU64::new(first) }
+    }
+
+    pub fn take(&self, code: Digest) -> Option<ProjectCopy> {
+        let mut all = lock(&self.all);
+        let place = all.iter().rposition(|(copy, _)| copy.code == code)?;
+        Some(all.remove(place).0)
+    }
+
+    fn add(&self, copy: ProjectCopy) {
+        lock(&self.all).push((copy, Instant::now()));
+    }
+
+    fn has(&self, code: Digest) -> bool {
+        lock(&self.all).iter().any(|(copy, _)| copy.code == code)
+    }
+
+    /// Takes the oldest copy, if it is needless at this time.
+    fn take_surplus(&self, now: Instant) -> Option<ProjectCopy> {
+        let mut all = lock(&self.all);
+        (due(&all)? <= now).then(|| all.remove(0).0)
+    }
+
+    /// The time at which the next copy becomes needless.
+    pub fn due(&self) -> Option<Instant> {
+        due(&lock(&self.all))
+    }
+}
+
+fn due(all: &[(ProjectCopy, Instant)]) -> Option<Instant> {
+    (all.len() > SPARES_KEPT).then(|| all[0].1 + SURPLUS_FOR)
+}
+
+impl Site {
+    /// Puts a copy of a project at `path`.
+    pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Problem> {
+        let mut copy = self.spares.take(code).map_or_else(|| self.new_copy(code), Ok)?;
+        if let Err(error) = copy.move_to(path.to_owned()) {
+            self.remove(&copy.path);
+            return Err(Problem::storage("move", &copy.path, &error));
+        }
+        Ok(copy)
+    }
+
+    /// Copies a project for the next trial that needs it, which then starts without a wait.
+    pub fn prepare_ahead(&self, code: Digest) {
+        // The directory of a local run is removed at its end, which waits for no copy.
+        let is_wanted = self.remote.is_some() && !self.is_left() && !self.spares.has(code);
+        if is_wanted && let Ok(copy) = self.new_copy(code) {
+            self.spares.add(copy);
+        }
+    }
+
+    /// Keeps the copy of an ended trial for the next one, or removes it.
+    pub fn take_back(&self, mut copy: ProjectCopy) {
+        // Root must not write where steps of another user can put links in its way.
+        let is_kept = self.tenant.is_none()
+            && !self.is_left()
+            && copy.restore()
+            // The removal of a local run's directory would miss a new name.
+            && (self.remote.is_none() || copy.move_to(self.name_for_spare()).is_ok())
+            && self.knows(copy.code);
+        if is_kept { self.spares.add(copy) } else { self.remove(&copy.path) }
+    }
+
+    /// Removes one copy that no trial has asked for.
+    pub fn remove_surplus(&self, now: Instant) {
+        self.spares.take_surplus(now).iter().for_each(|copy| self.remove(&copy.path));
+    }
+
+    pub(super) fn remove_spares(&self) {
+        let all = std::mem::take(&mut *lock(&self.spares.all));
+        all.iter().for_each(|(copy, _)| self.remove(&copy.path));
+    }
+
+    fn name_for_spare(&self) -> PathBuf {
+        let number = self.spares.next.fetch_add(1, Ordering::Relaxed);
+        self.workspaces.join(format!(".spare-{number:x}"))
+    }
+
+    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Problem> {
+        let unpack = |path: &Path| {
+            let (manifest, checked) = self.project(code)?;
+            manifest.unpack(self.store()?, path, checked)?;
+            let copy = ProjectCopy::new(code, manifest, path.to_owned());
+            copy.map_err(|error| Problem::storage("read", path, &error))
+        };
+        // A project that cannot be fetched gets no second try.
+        self.project(code)?;
+        let path = self.name_for_spare();
+        let made = unpack(&path).or_else(|_| {
+            // A file may be missing in the store, or damaged: all of them are checked again.
+            self.doubt(code);
+            if path.exists() {
+                let removed = fs::remove_dir_all(&path);
+                removed.map_err(|error| Problem::storage("remove", &path, &error))?;
+            }
+            unpack(&path)
+        });
+        made.inspect_err(|_| self.remove(&path))
+    }
+}
