@@ -303,3 +303,34 @@ fn a_worker_for_a_while_takes_no_step_too_late_and_ends_by_itself() {
     let ended = young.end();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
 }
+
+/// The first attempt sends SIGTERM to its worker and to `OTHERS`, and exits with 0 if it gets one.
+const EVICTED: &str = "
+steps:
+  train:
+    keep: [state]
+    command: |
+      test ! -e state || exec echo whole
+      trap 'touch state; exit 0' TERM
+      kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS
+      echo whole
+";
+
+#[test]
+fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
+    // A scheduler signals the first process of a job, or all of them.
+    for (others, finisher) in [("", "old"), ("$PPID $$", "young")] {
+        let mut cluster = Cluster::within(Room::with(&EVICTED.replace("OTHERS", others)));
+        Cluster::kill(&mut cluster.worker);
+        let old = cluster.worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
+        assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+        assert_eq!(old.end().code, Some(0));
+        cluster.worker = Some(cluster.worker(&["--data", "y", "--name", "young"]));
+        assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+        assert!(cluster.dagmar(&["logs", "r/train"]).out.ends_with("whole\n"), "{others}");
+        let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+        let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
+        let attempts = log["steps"]["train"]["attempts"].as_array().expect("it is a list");
+        assert_eq!(attempts.last().expect("there is one")["worker"], finisher);
+    }
+}

@@ -4,8 +4,11 @@
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use dagmar_common::lease::{Ending, ExitReason};
+use dagmar_common::lease::{Ending, ExitReason, Outcome};
 use rustix::process::Signal;
+
+use crate::executor::Report;
+use crate::supervisor::Supervisor;
 
 /// The time in which a signal reaches all processes of a job.
 const TOGETHER: Duration = Duration::from_millis(200);
@@ -23,6 +26,23 @@ impl Eviction {
     pub fn begin(&self) {
         *self.has_begun.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.changed.notify_all();
+    }
+
+    /// Turns successes into deaths by SIGTERM if all processes of the job have got that signal: a
+    /// step may have saved its state and exited with 0, long before its work was done.
+    pub fn doubt(&self, reports: &mut [Report], supervisor: &Supervisor) {
+        let mut has_reached_all = None;
+        for report in reports {
+            let (Report::Finished(outcome) | Report::Ended(outcome)) = report else { continue };
+            // A signal for the worker alone lets its steps finish, and misses the supervisor.
+            if outcome.ending == Ending::Succeeded
+                && *has_reached_all.get_or_insert_with(|| supervisor.has_got_term())
+            {
+                self.begin();
+                let ending = Ending::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
+                *outcome = Outcome { ending, outputs: Vec::new(), ..outcome.clone() };
+            }
+        }
     }
 
     /// Whether a step ended so because its worker ends. A step that died of SIGTERM may be told

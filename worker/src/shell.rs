@@ -266,7 +266,10 @@ impl Shell {
 
     /// Takes the listener's reports. If the supervisor died, a new one is started.
     fn take_reports(&mut self, out: &mut Vec<ShellOutput>) -> io::Result<()> {
-        while let Ok(reports) = self.reports.try_recv() {
+        while let Ok(mut reports) = self.reports.try_recv() {
+            if let Some(eviction) = &self.eviction {
+                eviction.doubt(&mut reports, &self.processes.supervisor);
+            }
             for report in reports {
                 if let Report::Ended(outcome) = report {
                     self.publish(outcome)?;

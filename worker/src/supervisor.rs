@@ -1,6 +1,8 @@
 //! The supervisor's client: starts or adopts a supervisor, sends requests, and reads its events on
 //! a thread.
 
+mod marked;
+
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
@@ -14,12 +16,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::tenant::Tenant;
 use dagmar_supervisor::family;
 use dagmar_supervisor::protocol::{Event, Frames, ListedTask, OnClose, Request, RequestBatch};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
-use rustix::process::{Signal, WaitOptions};
+use rustix::process::Signal;
 use tracing::{debug, warn};
+
+use crate::tenant::Tenant;
+pub use marked::kill_marked;
+use marked::{is_helper, is_marked, kill_all};
 
 /// The time limit for finding and killing the processes of a supervisor that died.
 const SWEEP_WITHIN: Duration = Duration::from_secs(5);
@@ -224,6 +229,11 @@ impl Supervisor {
             self.resume();
             self.join();
         }
+    }
+
+    /// Whether somebody has sent SIGTERM to the supervisor, which blocks that signal.
+    pub fn has_got_term(&self) -> bool {
+        family::is_pending(self.pid, Signal::TERM)
     }
 
     /// Continues a supervisor that was stopped (SIGSTOP), so that it can end its tasks.
@@ -453,46 +463,5 @@ impl Reader {
                 }
             }
         }
-    }
-}
-
-/// Kills every process that carries `mark`, and repeats that until none is left. Returns their
-/// number.
-pub fn kill_marked(mark: &Mark, within: Duration) -> usize {
-    kill_all(within, |pid| is_marked(pid, mark))
-}
-
-fn is_marked(pid: u32, mark: &Mark) -> bool {
-    family::marks_of(pid).supervisor.as_deref() == Some(mark.0.as_bytes())
-}
-
-/// Whether a process is a supervisor or a guard; both end by themselves.
-fn is_helper(pid: u32) -> bool {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    line.starts_with(b"dagmar-supervisor\0") || line.starts_with(b"dagmar-guard\0")
-}
-
-/// Kills the processes that `is_meant` selects, with their descendants, until none is left.
-/// Returns their number.
-fn kill_all(within: Duration, is_meant: impl Fn(u32) -> bool) -> usize {
-    let give_up_at = Instant::now() + within;
-    let mut killed = std::collections::BTreeSet::new();
-    loop {
-        let mut left = false;
-        for root in family::everyone().filter(|pid| is_meant(*pid)) {
-            for pid in family::tree(root) {
-                left = true;
-                killed.insert(pid);
-                family::kill(pid);
-            }
-        }
-        // As subreaper we may have inherited some of them; reap those that have ended.
-        for pid in killed.iter().copied().filter_map(family::to_pid) {
-            let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
-        }
-        if !left || Instant::now() >= give_up_at {
-            return killed.len();
-        }
-        std::thread::sleep(Duration::from_millis(2));
     }
 }

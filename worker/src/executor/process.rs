@@ -48,7 +48,7 @@ use crate::tenant::Tenant;
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct Processes {
-    supervisor: Supervisor,
+    pub(crate) supervisor: Supervisor,
     shared: Arc<Shared>,
     directory: Packed,
     /// The same as a path.

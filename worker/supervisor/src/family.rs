@@ -36,6 +36,14 @@ pub fn show(pid: u32) -> Option<Shown> {
     Some(Shown { pid, parent, group, session, start_ticks, zombie })
 }
 
+/// Whether a process has got a signal that it blocks.
+pub fn is_pending(pid: u32, signal: Signal) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    let pending = pending.and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
+    pending.is_some_and(|bits| bits >> (signal.as_raw() - 1) & 1 == 1)
+}
+
 /// Lists every visible process.
 pub fn everyone() -> impl Iterator<Item = u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();

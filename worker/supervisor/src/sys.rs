@@ -143,14 +143,18 @@ fn succeeded(errno: c_int) -> Result<(), i32> {
 /// Ignores every signal that can be ignored: a terminal or a user may send any of them to a group,
 /// and the supervisor must neither stop nor end before its tasks. A fault of its own still ends it.
 /// SIGCHLD gets its default back: if a parent ignored it, the exit status of children would be
-/// lost.
+/// lost. SIGTERM is also blocked, so that it stays pending and the worker can see it.
 pub fn outlive_signals() {
-    // SAFETY: no handler is installed, only dispositions change.
+    // SAFETY: no handler is installed, only dispositions change. The set is filled before its use.
     unsafe {
         for signal in 1..=libc::SIGRTMAX() {
             libc::signal(signal, libc::SIG_IGN);
         }
         libc::signal(libc::SIGCHLD, libc::SIG_DFL);
+        let mut set = MaybeUninit::uninit();
+        libc::sigemptyset(set.as_mut_ptr());
+        libc::sigaddset(set.as_mut_ptr(), libc::SIGTERM);
+        libc::pthread_sigmask(libc::SIG_BLOCK, set.as_ptr(), std::ptr::null_mut());
     }
 }
 
