@@ -9,7 +9,7 @@ use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_daemon::program;
 use serde_json::Value as Json;
 
-use super::{Job, Worker, documents};
+use super::{Job, Worker, documents, is_of_pool};
 
 /// A scheduler of jobs, called through its own command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +48,7 @@ const NEVER: &[&str] = &[
     "InvalidAccount",
     "InvalidQOS",
     "MaxMemPerLimit",
+    "PartitionConfig",
     "PartitionNodeLimit",
     "PartitionTimeLimit",
     "QOSNotAllowed",
@@ -111,8 +112,7 @@ impl Manager {
                 })
             }
         };
-        let prefix = format!("{pool}-");
-        Ok(jobs.into_iter().filter(|(name, _)| name.starts_with(&prefix)).collect())
+        Ok(jobs.into_iter().filter(|(name, _)| is_of_pool(pool, name)).collect())
     }
 
     /// The call that submits a job. No secret is in it: a worker reads its token from a file.
@@ -292,6 +292,7 @@ mod tests {
         check("p-1-2|None", "p-1-2", None);
         check("p-1-2|Priority\n", "p-1-2", None);
         check("p-1-2|PartitionTimeLimit", "p-1-2", Some("PartitionTimeLimit"));
+        check("p-1-2|PartitionConfig", "p-1-2", Some("PartitionConfig"));
         check("p-1-2|QOSMaxCpuPerJobLimit", "p-1-2", Some("QOSMaxCpuPerJobLimit"));
     }
 

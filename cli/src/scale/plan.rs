@@ -67,6 +67,8 @@ pub struct Scaler {
     starting: BTreeMap<String, BootTime>,
     /// Kinds of requirements whose last job brought no worker for their steps.
     rests: BTreeMap<String, Rest>,
+    /// The most steps of a job, for kinds whose larger job was refused or could never start.
+    smaller: BTreeMap<String, u64>,
 }
 
 /// The wait before the next job of a kind.
@@ -93,7 +95,8 @@ pub struct Review {
 
 impl Scaler {
     pub fn new(pool: Pool) -> Self {
-        Scaler { pool, before: None, starting: BTreeMap::new(), rests: BTreeMap::new() }
+        let (starting, rests, smaller) = Default::default();
+        Scaler { pool, before: None, starting, rests, smaller }
     }
 
     /// Finds out what has become of earlier jobs. Each look begins with this.
@@ -131,8 +134,10 @@ impl Scaler {
             let prefix = self.pool.prefix(waiting);
             for _ in 0..self.wanted(now, seen, waiting).min(room) {
                 random = random.wrapping_add(1);
-                let job = Job { name: format!("{prefix}{random:08x}"), ..self.pool.job(waiting) };
+                let job = self.pool.job(waiting, self.steps_each(waiting));
+                let job = Job { name: format!("{prefix}{random:08x}"), ..job };
                 if !submit(&job) {
+                    self.shrink(waiting);
                     self.forget(now, std::iter::once(&job.name));
                     break;
                 }
@@ -141,7 +146,20 @@ impl Scaler {
             }
             kinds.insert(prefix, waiting.steps);
         }
+        self.smaller.retain(|kind, _| kinds.contains_key(kind));
         self.before = Some(kinds);
+    }
+
+    /// The number of these steps for which the next job has room.
+    fn steps_each(&self, waiting: &Waiting) -> u64 {
+        let most = self.smaller.get(&self.pool.prefix(waiting)).copied();
+        // Fewer steps than there would be room for need a smaller worker.
+        waiting.steps.min(most.unwrap_or(self.pool.steps_each.into())).max(1)
+    }
+
+    /// Halves further jobs for these steps: a node may have room for each, and not for all.
+    fn shrink(&mut self, waiting: &Waiting) {
+        self.smaller.insert(self.pool.prefix(waiting), self.steps_each(waiting) / 2);
     }
 
     /// Notes that a job could not be ended, and still has its place.
@@ -162,7 +180,7 @@ impl Scaler {
         // A step that waits for a moment between two others needs no worker of its own.
         let before = self.before.as_ref().map(|kinds| kinds.get(&prefix).copied().unwrap_or(0));
         let steps = before.unwrap_or(u64::MAX).min(waiting.steps);
-        let needed = steps.div_ceil(self.pool.steps_on(&self.pool.job(waiting), waiting));
+        let needed = steps.div_ceil(self.pool.steps_on(waiting, self.steps_each(waiting)));
         // Beside a worker that cannot take the steps, an equal one would stand idle as well.
         let is_stuck = |worker: &Joined| worker.is_idle && worker.lack(waiting).is_some();
         let jobs = seen.jobs.keys().filter(|job| job.starts_with(&prefix));
@@ -205,6 +223,12 @@ impl Scaler {
             (reason.is_some() || is_late).then(|| (job.clone(), reason))
         });
         let hopeless: Vec<_> = jobs.collect();
+        for waiting in &seen.waiting {
+            let kind = self.pool.prefix(waiting);
+            if hopeless.iter().any(|(job, reason)| reason.is_some() && kind_of(job) == kind) {
+                self.shrink(waiting);
+            }
+        }
         self.forget(now, hopeless.iter().map(|(job, _)| job));
         hopeless
     }
@@ -259,10 +283,8 @@ impl Pool {
             && amounts.into_iter().all(|(name, need)| amount_of(&self.resources, name) >= *need)
     }
 
-    /// The job of a worker for these steps, without its name.
-    fn job(&self, waiting: &Waiting) -> Job {
-        // Fewer steps than there would be room for need a smaller worker.
-        let steps = waiting.steps.min(u64::from(self.steps_each)).max(1);
+    /// The job of a worker for so many of these steps, without its name.
+    fn job(&self, waiting: &Waiting, steps: u64) -> Job {
         let amount = |name| amount_of(&waiting.placement.amounts, name);
         let cpus = (u64::from(waiting.cpu_millis) * steps).div_ceil(1_000).max(1);
         Job {
@@ -274,12 +296,13 @@ impl Pool {
         }
     }
 
-    /// The number of these steps that one worker can run at once: several, if each needs a part of
+    /// The number of these steps that such a worker can run at once: more, if each needs a part of
     /// a cpu and nothing else.
-    fn steps_on(&self, job: &Job, waiting: &Waiting) -> u64 {
+    fn steps_on(&self, waiting: &Waiting, steps: u64) -> u64 {
+        let cpus = self.job(waiting, steps).cpus;
         match waiting.placement.amounts.is_empty() {
-            true => u64::from(job.cpus) * 1_000 / u64::from(waiting.cpu_millis.max(1)),
-            false => waiting.steps.min(u64::from(self.steps_each)),
+            true => u64::from(cpus) * 1_000 / u64::from(waiting.cpu_millis.max(1)),
+            false => steps,
         }
         .max(1)
     }

@@ -141,6 +141,22 @@ fn a_refused_kind_rests_and_leaves_its_room_to_others() {
 }
 
 #[test]
+fn jobs_that_are_too_large_for_any_node_are_followed_by_smaller_ones() {
+    let mut world = World::new(Pool { steps_each: 16, ..pool() });
+    let waiting = [waits(12, 1_000)];
+    world.cpus_max = 8;
+    assert_eq!(world.look(&waiting), [12]);
+    world.now = world.now + REST;
+    assert_eq!(world.look(&waiting), [6]);
+    world.seen.jobs.values_mut().for_each(|why| *why = Some("PartitionConfig".to_owned()));
+    assert_eq!(world.look(&waiting), [0; 0]);
+    world.now = world.now + REST + REST;
+    assert_eq!(world.look(&waiting), [3]);
+    world.join(&Joined::default());
+    assert_eq!(world.look(&waiting), [3; 4]);
+}
+
+#[test]
 fn steps_with_another_time_limit_do_not_wait_for_a_job() {
     let mut world = World::new(pool());
     let lasts = |time| Waiting { time_limit: Some(Span::from_secs(time)), ..waits(1, 1_000) };
