@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::problem::{Code, Problem, shell_word};
 
 use crate::arguments::ConvertArguments;
 use crate::exit::Exit;
@@ -17,7 +17,10 @@ use super::{Session, stdout};
 /// Says what each file would become, and writes it if there is a folder for it.
 pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
     let texts = arguments.files.iter().map(|file| {
-        std::fs::read_to_string(file).map_err(|error| Problem::storage("read", file, &error))
+        std::fs::read_to_string(file).map_err(|error| match error.kind() {
+            std::io::ErrorKind::IsADirectory => is_folder(file),
+            _ => Problem::storage("read", file, &error),
+        })
     });
     let texts = texts.collect::<Result<Vec<_>, _>>()?;
     let places = arguments.output.as_deref().map(|folder| places(folder, &arguments.files));
@@ -69,6 +72,12 @@ fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Problem> {
         Some(place) => Err(is_taken(place)),
         None => Ok(places),
     }
+}
+
+fn is_folder(path: &Path) -> Problem {
+    let folder = shell_word(&path.to_string_lossy());
+    Problem::new(Code::Usage, format!("{folder} is a folder, and `convert` takes files"))
+        .try_this(format!("dagmar convert $(find {folder} -name '*.py' -o -name '*.y*ml')"))
 }
 
 fn is_taken(place: &Path) -> Problem {
