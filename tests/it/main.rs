@@ -53,6 +53,8 @@ mod scale;
 mod schedules;
 mod sdk;
 mod sdk_cluster;
+mod sdk_habits;
+mod sdk_layouts;
 mod sdk_links;
 mod sdk_pages;
 mod sdk_rust;

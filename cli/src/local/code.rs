@@ -125,10 +125,12 @@ pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Problem> {
         let beside = task.surroundings.env.iter().find(|(name, _)| name == BESIDE);
         let module = function.path.split([':', '.']).next().unwrap_or_default();
         let has = |folder: &Path| {
+            let folder = project.root().join(folder);
             folder.join(module).is_dir() || folder.join(format!("{module}.py")).is_file()
         };
-        let folder = beside.map(|(_, folder)| Path::new(folder)).filter(|it| it.is_absolute());
-        if let Some(folder) = folder.filter(|folder| has(folder) && !has(project.root())) {
+        let folders = beside.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
+        let first = std::iter::once(Path::new("")).chain(folders).find(|folder| has(folder));
+        if let Some(folder) = first.filter(|folder| folder.is_absolute()) {
             let folder = escaped(&folder.to_string_lossy());
             let message = format!(
                 "the module `{module}` lies in {folder}, and steps get copies of this directory \

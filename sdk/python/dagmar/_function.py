@@ -142,7 +142,7 @@ def _use_project():
     # Python has made all paths absolute.
     others = [path for path in sys.path if path not in ("", _LIBRARY)]
     beside = ENVIRONMENT.get(_BESIDE)
-    beside = [os.path.abspath(os.fsdecode(beside))] if beside else []
+    beside = map(os.path.abspath, os.fsdecode(beside).split(os.pathsep)) if beside else []
     # Ours comes last, so that none of its names hides one of the user's.
     sys.path[:] = [os.getcwd(), *beside, *others, _LIBRARY]
     # A shell does the same for its commands.
@@ -381,8 +381,17 @@ def _is_event(value):
 def _told(item):
     """Writes an event to the output of the step at once, where its caller reads it."""
     if _is_event(item):
-        print(_records.MARK + json.dumps(_records.jsonable("event", item)), flush=True)
+        event = _records.jsonable("event", {name: _shown(one) for name, one in item.items()})
+        print(_records.MARK + json.dumps(event), flush=True)
     return item
+
+
+def _shown(value):
+    """A value of an event for its caller, who gets only the type of what JSON cannot hold."""
+    try:
+        return _records.jsonable("event", value)
+    except ValueError:
+        return f"object of type {type(value).__name__}"
 
 
 def results(value, returns, target):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import warnings
 from collections import Counter
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -37,12 +38,25 @@ def connect(pipeline: Pipeline, around: Collection[Step] = ()) -> Group:
     if any(step.needs is not None or _named(step) or step.named_by for step in pipeline.steps):
         group.follow_arrows()
         group.end_with(pipeline.steps)
+        _warn_of_loose(pipeline, group.loose(pipeline.steps))
     else:
         group.follow_list(pipeline.steps)
         # Handlers can go on with steps of their own.
         group.follow_arrows()
     start = pipeline.start_at
     return Group([(step, group.keys(step)) for step in group.steps.values()], _name(start))
+
+
+def _warn_of_loose(pipeline: Pipeline, names: list[str]) -> None:
+    """Tells of steps whose writer may rely on the order of the list."""
+    if names:
+        start = "start at once, not at their" if names[1:] else "starts at once, not at its"
+        named = ", ".join(f"`{name}`" for name in names[:3]) + (", …" if names[3:] else "")
+        text = (
+            f"{named} {start} place in the list, since other steps say what they run after; link"
+            " such a step with `>>`, or confirm this with `needs=[]`"
+        )
+        warnings.warn_explicit(text, UserWarning, *pipeline._place)
 
 
 def _name(target: Any) -> str:
@@ -79,7 +93,7 @@ class _Connecting:
         else:
             raise PipelineError(
                 f"two steps are named `{step.name}`: at {known.line} and at {step.line}; give one"
-                " of them another `name`"
+                " of them another `name`, or make one step and use it in both places"
             )
 
     def complete(self) -> None:
@@ -141,7 +155,7 @@ class _Connecting:
             self.next.setdefault(one.name, following.name)
 
     def _is_in_line(self, step: Step) -> bool:
-        is_closing = _CLOSING.search(str(step.keys.get("when", "")))
+        is_closing = _CLOSING.search(str(step._given().get("when", "")))
         return not (is_closing or step.name in self.handlers)
 
     def follow_arrows(self) -> None:
@@ -179,6 +193,13 @@ class _Connecting:
             is_last = not following[name] and step.kind not in _ENDS
             if is_last and name not in handling and self._is_in_line(step):
                 self.next[name] = end
+
+    def loose(self, steps: list[Step]) -> list[str]:
+        """The steps behind the first one in a list that are linked with no other step."""
+        named = {_name(one) for step in self.steps.values() for one in _named(step)}
+        line = [step for step in steps if step.kind not in _ENDS and self._is_in_line(step)]
+        silent = [step.name for step in line[1:] if step.needs is None and not _named(step)]
+        return [name for name in silent if name not in named]
 
     def _needs(self, step: Step) -> list[str]:
         """The steps that must succeed before this one, as `needs` and arrows say."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, overload
+from typing import TYPE_CHECKING, Any, cast, overload
 
 from dagmar import _links, _places
 from dagmar._errors import PipelineError
@@ -23,6 +24,9 @@ if TYPE_CHECKING:
 
 #: Keys with an effect that a part of another pipeline can have.
 _OF_PARTS = ("fail_fast", "time_limit")
+
+#: Arguments of `execute` in Magnus and runnable that have no meaning here.
+_WITHOUT_EFFECT = ("log_level", "output_pipeline_definition")
 
 #: Advice for those who give other keys to a part.
 _ADVICE = {
@@ -42,7 +46,7 @@ class Pipeline(_places.Placed):
 
     def __init__(
         self,
-        steps: Sequence[Step | Function],
+        steps: Step | Sequence[Step | Function],
         name: str = "",
         description: str = "",
         *,
@@ -62,7 +66,7 @@ class Pipeline(_places.Placed):
         add_terminal_nodes: bool = True,
     ) -> None:
         self._place = _places.here()
-        self.steps = [as_step(step) for step in steps]
+        self.steps = [steps] if isinstance(steps, Step) else [as_step(step) for step in steps]
         self.start_at = start_at
         self.name = name
         self.keys = _given(name=name, description=description)
@@ -87,11 +91,7 @@ class Pipeline(_places.Placed):
         sections = _Sections()
         # The compiler looks for the line of a mapping in its first entry.
         top = {"x-written-at": self.line, **_plain({**self.keys, **self.top})}
-        document = {**top, **sections.steps(self)}
-        # A program in another folder finds the modules that lie beside it there.
-        folder = _places.folder()
-        if folder:
-            document["env"] = {_places.VARIABLE: folder, **document.get("env", {})}
+        document = {**_places.with_folders(top), **sections.steps(self)}
         if sections.named:
             document["sections"] = sections.named
         return document
@@ -160,10 +160,16 @@ class Pipeline(_places.Placed):
         run_id: str = "",
         tag: str = "",
         parameters_file: str = "",
-        **_others: Any,
+        **options: Any,
     ) -> Run:
-        """The same as `run`, with the arguments of Magnus and runnable."""
-        return self.run(**_known(configuration_file, run_id, tag, parameters_file))
+        """The same as `run`, also with the arguments of Magnus and runnable. If the variable
+        `RUNNABLE_RETRY_RUN_ID` names a run, its failed steps run again instead."""
+        _check_is_wanted()
+        from dagmar import _program, _runs
+
+        if earlier := os.environ.get(_program.RETRIED):
+            return _runs.Run(earlier, on=options.get("on", "")).retry()
+        return self.run(**_known(configuration_file, run_id, tag, parameters_file, options))
 
     def execute_streaming(
         self,
@@ -171,10 +177,10 @@ class Pipeline(_places.Placed):
         run_id: str = "",
         tag: str = "",
         parameters_file: str = "",
-        **_others: Any,
+        **options: Any,
     ) -> AsyncIterator[dict[str, Any]]:
         """The same as `stream`, with the arguments of runnable."""
-        return self.stream(**_known(configuration_file, run_id, tag, parameters_file))
+        return self.stream(**_known(configuration_file, run_id, tag, parameters_file, options))
 
 
 def _check_is_wanted() -> None:
@@ -185,13 +191,11 @@ def _check_is_wanted() -> None:
         raise functions.Defined(sys.modules[functions.IMPORTING[-1]])
 
 
-def _known(configuration_file: str, run_id: str, tag: str, parameters_file: str) -> RunOptions:
-    return {
-        "config": configuration_file,
-        "run_id": run_id,
-        "tag": tag,
-        "parameters_file": parameters_file,
-    }
+def _known(config: str, run_id: str, tag: str, file: str, others: dict[str, Any]) -> RunOptions:
+    """The options of a run for the arguments of Magnus and runnable."""
+    options: Any = {"config": config, "run_id": run_id, "tag": tag, "parameters_file": file}
+    options.update((name, one) for name, one in others.items() if name not in _WITHOUT_EFFECT)
+    return cast("RunOptions", options)
 
 
 class _Sections:
@@ -217,7 +221,10 @@ class _Sections:
         written = {"x-written-at": step.line}
         is_task = step.kind in ("python", "shell", "notebook")
         kind = {} if is_task else {"type": step.kind}
-        return {**written, **kind, **_plain(step.keys), **links, **self._bodies(step)}
+        keys = _plain(step._given())
+        if step.kind == "python" and "working_dir" in keys:
+            keys = _places.with_folders(keys)
+        return {**written, **kind, **keys, **links, **self._bodies(step)}
 
     def _bodies(self, step: Any) -> dict[str, Any]:
         found: dict[str, Any] = {}

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
-#: A folder that steps search for modules, behind their own directory.
+#: The folders that steps search for modules, behind their own directory.
 VARIABLE = "DAGMAR_PYTHONPATH"
 
 #: The type of the event that holds the returned values of an asynchronous generator.
@@ -56,14 +56,39 @@ def program() -> str:
     """The file that Python was started with; empty in a notebook or an interactive session."""
     file = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     # An installed program, such as a runner of tests, is not the user's.
-    is_installed = os.path.abspath(file).startswith(sys.prefix + os.sep)
-    return relative(file) if file and not is_installed else ""
+    return relative(file) if file and not _is_installed(file) else ""
 
 
-def folder() -> str:
-    """The folder of the program, relative to the project. Python finds its modules there."""
-    inside = os.path.dirname(program())
-    return inside if program() else ""
+def _is_installed(path: str) -> bool:
+    """Whether a path belongs to Python or to its packages. These can lie inside of the project, and
+    the project inside of the folder of Python."""
+    path, project = os.path.abspath(path) + os.sep, os.getcwd() + os.sep
+    homes = [one for one in (sys.prefix, sys.base_prefix) if not project.startswith(one + os.sep)]
+    homes += [os.path.dirname(os.__file__), os.path.join(sys.prefix, "bin")]
+    is_package = "/site-packages/" in path or "/dist-packages/" in path
+    return is_package or any(path.startswith(home + os.sep) for home in homes)
+
+
+def _folders() -> list[str]:
+    """The folders in which this program finds its own modules, such as `src`: those inside of the
+    project by their relative paths, and that of the program itself."""
+    beside = os.path.dirname(program())
+    paths = [path for path in sys.path if isinstance(path, str) and os.path.isdir(path)]
+    ours = relative(os.path.join(_HERE, os.pardir))
+    own = [relative(path) for path in paths if not _is_installed(path) and relative(path) != ours]
+    found = [path for path in [*own, beside] if path == beside or not os.path.isabs(path)]
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def with_folders(keys: dict[str, Any]) -> dict[str, Any]:
+    """The keys of a pipeline or a step, with the variable that leads from its working directory to
+    the modules of this program."""
+    found = _folders()
+    if isinstance(keys.get("working_dir"), str):
+        start, found = os.path.realpath(keys["working_dir"]), [".", *found]
+        found = [path if os.path.isabs(path) else os.path.relpath(path, start) for path in found]
+    env = {VARIABLE: os.pathsep.join(found), **keys.get("env", {})}
+    return {**keys, "env": env} if found else keys
 
 
 def of_function(function: Any) -> str:
@@ -138,20 +163,28 @@ def _of_module(module: ModuleType, function: str) -> str:
             )
         # Started with `python -m package.module`, it has a name of its own.
         name = spec.name if spec else os.path.splitext(os.path.basename(file))[0]
-    if not file:
+    if not file or _is_installed(file):
         return name
-    stem = os.path.splitext(relative(file))[0]
-    if os.path.isabs(stem) or _finds(name, stem):
+    stem = os.path.splitext(relative(file))[0].removesuffix("/__init__")
+    if "." not in os.path.basename(stem) and (os.path.isabs(stem) or _finds(name, stem)):
         return name
+    if "." in stem:
+        raise PipelineError(
+            f"no other process can import `{function}`, since the path {relative(file)} has a dot"
+            " in a name; write `_` instead"
+        )
     return stem.replace(os.sep, ".")
 
 
 def _finds(name: str, stem: str) -> bool:
-    """Whether a step that imports `name` gets the file `stem`, without its suffix."""
+    """Whether a step that imports `name` gets the module `stem`: a path without its suffix."""
     path = name.replace(".", os.sep)
-    wanted = stem[: -len("/__init__")] if stem.endswith("/__init__") else stem
-    if path == wanted:
+    if path == stem:
         return True
-    first = path.partition(os.sep)[0]
-    is_hidden = os.path.exists(first) or os.path.exists(first + ".py")
-    return os.path.join(folder(), path) == wanted and not is_hidden
+    for folder in ["", *_folders()]:
+        if os.path.join(folder, path) == stem:
+            return True
+        first = os.path.join(folder, name.partition(".")[0])
+        if os.path.exists(first + ".py") or os.path.exists(os.path.join(first, "__init__.py")):
+            break
+    return False

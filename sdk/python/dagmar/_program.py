@@ -14,6 +14,9 @@ from typing import IO, Any
 
 from dagmar._errors import Error, PipelineError
 
+#: The variable by which users of runnable name the run that their program goes on with.
+RETRIED = "RUNNABLE_RETRY_RUN_ID"
+
 
 def path() -> str:
     """The program: DAGMAR_BIN, or the one of this installation, or the one in PATH."""
@@ -29,7 +32,7 @@ def path() -> str:
 
 def environment() -> dict[str, str]:
     """The environment of the program. Its steps use the Python that runs this one."""
-    given = {name: value for name, value in os.environ.items() if name != "VIRTUAL_ENV"}
+    given = {name: one for name, one in os.environ.items() if name not in ("VIRTUAL_ENV", RETRIED)}
     if sys.prefix != sys.base_prefix:
         return {**given, "VIRTUAL_ENV": sys.prefix}
     folder, others = os.path.dirname(sys.executable), given.get("PATH", os.defpath)

@@ -37,14 +37,16 @@ class RunOptions(TypedDict, total=False):
 
     parameters: Mapping[str, Any]
     "Values that count more than all others. Each keeps its type."
-    parameters_file: str
+    parameters_file: str | os.PathLike[str]
     "A file with parameters."
-    config: str
+    config: str | os.PathLike[str]
     "A [configuration file](configuration.md)."
     run_id: str
     "The name of the run. Without it, one is made up."
     tag: str
     "A word for the run log."
+    use_cached: str
+    "An earlier run, whose results are taken where nothing has changed."
     jobs: int
     "The cpus that steps may use at once."
     isolated: bool
@@ -299,14 +301,17 @@ def text_of(pipeline: Pipeline) -> str:
 def _json(value: Any, indent: int | None = None) -> str:
     try:
         text = json.dumps(
-            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_refuse
+            value, indent=indent, ensure_ascii=False, allow_nan=False, default=_as_text
         )
     except (TypeError, ValueError) as error:
         raise PipelineError(str(error)) from None
     return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-def _refuse(value: Any) -> Any:
+def _as_text(value: Any) -> Any:
+    for method in ("isoformat", "__fspath__"):
+        if hasattr(value, method):
+            return getattr(value, method)()
     raise TypeError(f"{value!r} cannot stand in a pipeline; write text, a number, a list or a dict")
 
 
@@ -326,6 +331,7 @@ def _words(options: RunOptions) -> list[str]:
         "--config": options.get("config"),
         "--run-id": options.get("run_id"),
         "--tag": options.get("tag"),
+        "--use-cached": options.get("use_cached"),
         "--jobs": options.get("jobs"),
         "--stdin-filename": _places.program(),
     }

@@ -189,31 +189,38 @@ class Step(_places.Placed):
 
     def __rshift__(self, other: Any) -> Any:
         """`self >> other`: a step, a decorated function, or a list of steps after this one."""
-        for step in map(as_step, each(other)):
-            step.after.append(self)
-            self.named_by.append(step)
-        return other
+        steps = [as_step(one).depends_on(self) for one in each(other)]
+        return steps if each(other) is other else steps[0]
 
     def __lshift__(self, other: Any) -> Any:
         """`self << other`: the reverse."""
-        self.depends_on(*each(other))
-        return other
+        steps = [as_step(one) for one in each(other)]
+        self.depends_on(*steps)
+        return steps if each(other) is other else steps[0]
 
-    def __rrshift__(self, others: Sequence[Step]) -> Step:
+    def __rrshift__(self, others: Function | Sequence[Step | Function]) -> Step:
         """`[a, b] >> self`"""
-        return self.depends_on(*others)
+        return self.depends_on(*each(others))
 
-    def __rlshift__(self, others: Sequence[Step]) -> Sequence[Step]:
+    def __rlshift__(self, others: Function | Sequence[Step | Function]) -> Step:
         """`[a, b] << self`"""
-        self >> list(others)
-        return others
+        self >> others
+        return self
 
-    def depends_on(self, *others: Step) -> Step:
+    def depends_on(self, *others: Step | Function) -> Step:
         """Runs this step after the others."""
         for other in map(as_step, others):
             self.after.append(other)
             other.named_by.append(self)
         return self
+
+    def _given(self) -> dict[str, Any]:
+        """The keys, with the options that were assigned as attributes."""
+        later = vars(self).keys() & _annotations(self.options)
+        keys = {**self.keys, **{name: vars(self)[name] for name in sorted(later - {*_LINKS})}}
+        if isinstance(keys.get("returns"), (str, Mapping)):
+            keys["returns"] = [keys["returns"]]
+        return keys
 
     def as_pipeline(self) -> Pipeline:
         """A pipeline of this step, and of those that are connected with it."""
@@ -385,6 +392,8 @@ class Parallel(Step):
     ) -> None:
         super().__init__(name, **options)
         self.keys.update({"max_parallel": max_parallel} if max_parallel else {})
+        if not isinstance(branches, Mapping):
+            raise PipelineError('Parallel wants branches with names: `{"a": a, "b": b}`')
         self.branches = dict(branches)
 
 

@@ -24,17 +24,19 @@ if TYPE_CHECKING:
 
 
 @overload
-def task(function: Callable[P, R], /, **options: Unpack[PythonOptions]) -> DecoratedTask[P, R]: ...
+def task(
+    function: Callable[P, R], /, *, name: str = "", **options: Unpack[PythonOptions]
+) -> DecoratedTask[P, R]: ...
 
 
 @overload
 def task(
-    **options: Unpack[PythonOptions],
+    *, name: str = "", **options: Unpack[PythonOptions]
 ) -> Callable[[Callable[P, R]], DecoratedTask[P, R]]: ...
 
 
-def task(function: Any = None, /, **options: Unpack[PythonOptions]) -> Any:
+def task(function: Any = None, /, *, name: str = "", **options: Unpack[PythonOptions]) -> Any:
     """Makes a step of a function: `@task`, or `@task(returns=["rows"])`. It can still be called."""
     if function is None:
-        return lambda function: task(function, **options)
-    return update_wrapper(PythonTask(function=function, **options), function)
+        return lambda function: task(function, name=name, **options)
+    return update_wrapper(PythonTask(name, function, **options), function)

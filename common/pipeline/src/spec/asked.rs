@@ -16,7 +16,7 @@ use crate::file::read_file;
 
 /// The name under which such code imports the API.
 const MAGNUS: &str = "magnus";
-/// The folder of a program, where its steps find modules, too.
+/// The folders of a program, where its steps find modules, too.
 const BESIDE: &str = "DAGMAR_PYTHONPATH";
 /// Modules beyond this number are not read.
 const MODULES_MAX: usize = 1_000;
@@ -38,7 +38,7 @@ pub(super) fn read(function: &Function, defaults: &Defaults<'_>, report: &mut Re
     let Function::Process(command) = function else { return Asked::default() };
     let own = Path::new(surroundings.working_dir.as_deref().unwrap_or_default());
     let beside = surroundings.env.iter().filter(|(name, _)| name == BESIDE);
-    let beside = beside.map(|(_, path)| own.join(path));
+    let beside = beside.flat_map(|(_, paths)| paths.split(':')).map(|path| own.join(path));
     let folders: Vec<PathBuf> = std::iter::once(own.to_owned()).chain(beside).collect();
     let first = match command {
         _ if report.files.is_none() => None,

@@ -1,0 +1,69 @@
+//! Python programs whose functions lie in the usual places of projects.
+
+use crate::python::has_python;
+use crate::room::Room;
+use crate::sdk::python;
+
+const STEPS: &str = "
+from pkg.model import Model
+def train(): return Model()
+";
+
+const PROGRAM: &str = r#"
+import os, sys
+sys.path[:0] = ["src", os.path.abspath(".venv/lib/python3/site-packages")]
+from dagmar import *
+from pkg.steps import Model, train
+
+def check(model):
+    assert isinstance(model, Model), type(model)
+    print(os.path.basename(os.getcwd()))
+
+if __name__ == "__main__":
+    from company import hello
+
+    steps = [
+        PythonTask("train", train, returns=pickled("model")),
+        PythonTask("check", check, working_dir="out"),
+    ]
+    print([step["command"] for step in Pipeline([hello, *steps]).document()["steps"].values()])
+    print(Pipeline([hello]).document()["env"])
+    for options in {}, {"working_dir": "src/pkg"}:
+        for isolated in False, True:
+            run = Pipeline(steps, **options).run(isolated=isolated)
+            print(type(run["model"]) is Model, run.output("check"), end="")
+"#;
+
+#[test]
+fn steps_import_modules_under_the_names_that_the_program_uses() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::new();
+    let files = [
+        ("src/pkg/__init__.py", ""),
+        ("src/pkg/model.py", "class Model: pass"),
+        ("src/pkg/steps.py", STEPS),
+        ("out/kept", ""),
+        (".venv/lib/python3/site-packages/company/__init__.py", "def hello(): pass"),
+    ];
+    for (file, text) in files {
+        std::fs::create_dir_all(room.path(file).parent().expect("it is inside")).expect("ours");
+        room.write(file, text);
+    }
+    room.write("p.py", PROGRAM);
+    let said = python(&room, &["p.py"]);
+    let names = "['company:hello', 'pkg.steps:train', 'p:check']\n{'DAGMAR_PYTHONPATH': 'src'}\n";
+    assert_eq!(said.out, names.to_owned() + &"True out\n".repeat(4), "{}", said.err);
+}
+
+#[test]
+fn a_file_whose_name_no_import_can_have_is_refused() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::new();
+    room.write("train.v2.py", "from dagmar import *\ndef f(): pass\nPipeline([f])");
+    let said = python(&room, &["train.v2.py"]);
+    assert!(said.err.contains("since the path train.v2.py has a dot"), "{}", said.err);
+}
