@@ -2,6 +2,7 @@
 
 mod controller;
 mod limits;
+mod steps;
 mod tutorial;
 
 use std::path::Path;

@@ -19,7 +19,7 @@ use dagmar_coordinator::history::Mirror;
 
 use crate::arguments::ExecuteStepArguments;
 use crate::exit::Exit;
-use crate::exported::{Depot, Part, Plan, Records, StepRecord, has_begun, note_begun};
+use crate::exported::{Depot, Part, Plan, Records, StepRecord, claim_name, has_begun, note_begun};
 use crate::failure::{Done, Failure};
 use crate::local::embedded::SecretVariables;
 use crate::local::git::CodeLookup;
@@ -59,6 +59,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+    claim_name(&depot, &submission.run, &arguments.plan)?;
     let began = arguments.began.map(|began| WallTime(began.as_microsecond()));
     let deadline = began.zip(graph.time_limit).map(|(began, limit)| began.plus(limit));
     if arguments.step.is_some() {

@@ -13,4 +13,4 @@ mod records;
 pub use depot::Depot;
 pub use part::Part;
 pub use plan::Plan;
-pub use records::{Records, StepRecord, has_begun, note_begun};
+pub use records::{Records, StepRecord, claim_name, has_begun, note_begun};

@@ -38,6 +38,27 @@ fn place(run: &RunId) -> String {
     format!("steps/{run}")
 }
 
+/// Notes to which plan the name of a run belongs. Refuses every other plan, whose steps would take
+/// the records of this run for their own.
+pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Problem> {
+    let place = format!("plans/{run}");
+    let mut plans = depot.wait(depot.shared.names_after(&place, ""))?;
+    if plans.is_empty() {
+        depot.wait(depot.shared.put_mark(&format!("{place}/{plan}")))?;
+        // Another plan may have found the name free at the same time.
+        plans = depot.wait(depot.shared.names_after(&place, ""))?;
+    }
+    if plans.iter().all(|known| known == plan) {
+        return Ok(());
+    }
+    Err(Problem::new(Code::RunIdTaken, format!("{} has a run {run} already", depot.shared.url()))
+        .because(
+            "that run comes from another `dagmar compile`, and its results are not for this one",
+        )
+        .try_this("start this run with another name")
+        .try_this("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
+}
+
 /// Notes that a process has begun with a step, so that its loss can be told from a step that no
 /// process has begun.
 pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Problem> {

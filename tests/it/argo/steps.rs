@@ -1,0 +1,30 @@
+//! Single processes of exported runs, in an order that the test chooses.
+
+use super::{export, room};
+use crate::room::{Room, Said, Working};
+
+/// Executes a step of the run `r` of the exported workflow, or without words, ends the run.
+fn execute(room: &Room, words: &[&str]) -> Said {
+    let workflow = room.read("workflow.yaml");
+    let is_hash = |word: &&str| word.len() == 64;
+    let plan = workflow.split(|it: char| !it.is_ascii_hexdigit()).find(is_hash);
+    let store = format!("file://{}", room.path(".store").display());
+    let run = ["execute-step", "--run", "r", "--store", &store, "--plan", plan.expect("a hash")];
+    let pod = Room::new();
+    Working::start(pod.command(&[&run, words].concat())).end()
+}
+
+#[test]
+fn a_run_does_not_take_the_records_of_another_plan() {
+    let room = room("steps: {a: {command: 'true'}}");
+    export(&room);
+    assert_eq!(execute(&room, &["a"]).code, Some(0));
+    let first = room.read("workflow.yaml");
+    room.write("pipeline.yaml", "steps: {a: {command: 'exit 1'}}");
+    export(&room);
+    for said in [execute(&room, &["a"]), execute(&room, &[])] {
+        assert!(said.code == Some(1) && said.err.contains("has a run r already"), "{said:?}");
+    }
+    room.write("workflow.yaml", &first);
+    assert_eq!(execute(&room, &[]).code, Some(0), "the first run goes on");
+}
