@@ -28,3 +28,24 @@ fn a_run_does_not_take_the_records_of_another_plan() {
     room.write("workflow.yaml", &first);
     assert_eq!(execute(&room, &[]).code, Some(0), "the first run goes on");
 }
+
+#[test]
+fn a_loop_that_fail_fast_stops_is_cancelled_and_keeps_its_iterations() {
+    for more in ["", ", rare: {command: 'true', when: 'params.n == 9'}"] {
+        let pipeline = "
+fail_fast: true
+parameters: {n: 0}
+steps:
+  check: {command: 'exit 1'}
+  count: {type: loop, max_iterations: 5, branch: {steps: {add: {command: echo ran}MORE}}}
+";
+        let room = room(&pipeline.replace("MORE", more));
+        export(&room);
+        let steps: [&[&str]; 4] = [&["count.0.add"], &["count.1.add"], &["check"], &[]];
+        assert_eq!(steps.map(|step| execute(&room, step).code), [0, 0, 1, 1].map(Some));
+        room.dagmar(&["fetch", "-c", "argo.yaml"]);
+        assert_eq!(room.dagmar(&["logs", "r/count.1.add"]).out, "ran\n", "{more}");
+        let record = room.record("r").expect("it is there");
+        assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{more}");
+    }
+}

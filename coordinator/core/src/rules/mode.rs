@@ -118,10 +118,23 @@ impl RunTurn<'_> {
         let is_over = |name: &String| {
             scope::find_at_end(self.run, frame, name).is_some_and(|value| value.spelled() == "true")
         };
-        let is_stopped = row.marks.has(FrameMarks::FAILED)
-            || row.marks.has(FrameMarks::CANCELLED)
-            || row.marks.has(FrameMarks::STOPPED);
-        !is_stopped && row.item + 1 < *max_iterations && !break_on.as_ref().is_some_and(is_over)
+        let is_stopped = row.marks.has(FrameMarks::CANCELLED) || row.marks.has(FrameMarks::STOPPED);
+        !row.marks.has(FrameMarks::FAILED)
+            && (!is_stopped || self.goes_on_halted(frame))
+            && row.item + 1 < *max_iterations
+            && !break_on.as_ref().is_some_and(is_over)
+    }
+
+    /// Whether a loop that `fail_fast` has halted opens its next iteration all the same. A kept
+    /// failure halts it before the kept iterations are taken over, which may have run earlier. The
+    /// first iteration that lacks a result ends the loop as cancelled.
+    fn goes_on_halted(&self, frame: u32) -> bool {
+        let row = self.run.frames.get(frame);
+        let Some(imported) = &self.run.imported else { return false };
+        let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
+        self.ruleset.level >= 5
+            && self.run.groups.get(row.group).is_halted
+            && (!row.marks.has(FrameMarks::CANCELLED) || imported.has_result_in(&next()))
     }
 
     /// The values that an ended frame leaves: its own, and in a loop those of the iterations before

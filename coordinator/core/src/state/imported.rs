@@ -24,6 +24,13 @@ impl ImportedSteps {
         }
     }
 
+    /// Whether a step keeps its result whose path begins with `prefix`.
+    pub fn has_result_in(&self, prefix: &str) -> bool {
+        let behind = self.records.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let mut inside = behind.take_while(|(path, _)| path.starts_with(prefix));
+        inside.any(|(path, _)| self.get(path).is_some_and(|record| record.status.has_ended()))
+    }
+
     fn get_alike(&self, path: &str) -> Option<NodeRecord> {
         let (frame, name) = path.rsplit_once('.')?;
         let (composite, item) = frame.rsplit_once('.')?;
