@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use dagmar_catalog::{SharedStore, Store};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_worker::stages::Remote;
@@ -84,4 +84,21 @@ impl Remote for Depot {
     fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
         self.wait(self.shared.send(store, blobs))
     }
+
+    /// Adds a numbered mark, because nothing in the store is rewritten.
+    fn keep(&self, key: Digest, _: (&str, Fence), list: Option<Digest>) -> Result<(), Problem> {
+        let number = self.wait(self.shared.names_after(&place_of_kept(key), ""))?.len();
+        let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
+        self.wait(self.shared.put_mark(&format!("{}/{number:010}-{list}", place_of_kept(key))))
+    }
+
+    fn kept(&self, key: Digest) -> Result<Option<Digest>, Problem> {
+        let marks = self.wait(self.shared.names_after(&place_of_kept(key), ""))?;
+        Ok(marks.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
+    }
+}
+
+/// The place of the marks that name the states of the folders in `keep` of one step.
+fn place_of_kept(key: Digest) -> String {
+    format!("progress/{key}")
 }

@@ -49,3 +49,19 @@ steps:
         assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{more}");
     }
 }
+
+#[test]
+fn an_attempt_finds_the_folders_that_the_one_before_has_kept() {
+    let room = room(
+        "
+steps:
+  a:
+    command: mkdir -p ck; echo >> ck/state; test $(wc -l < ck/state) = 3
+    retry: 3
+    keep: [ck/]
+",
+    );
+    export(&room);
+    let said = execute(&room, &["a"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+}
