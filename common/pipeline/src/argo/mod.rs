@@ -5,6 +5,7 @@
 //! step runs, and with which values.
 
 mod pods;
+pub(crate) mod resources;
 mod sections;
 #[cfg(test)]
 mod tests;

@@ -1,11 +1,11 @@
 //! The templates that run a step in a pod.
 
-use dagmar_common::graph::{GPUS, MEMORY, Task, amount_of};
+use dagmar_common::graph::Task;
 use dagmar_common::ids::TaskNo;
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{Writer, closing};
+use super::{Writer, closing, resources};
 
 /// The volume for the program and the files of a step.
 const VOLUME: &str = "dagmar";
@@ -100,9 +100,6 @@ impl Writer<'_> {
         for (field, value) in &self.argo.container {
             container[field] = value.clone();
         }
-        if let Some(resources) = task.and_then(resources) {
-            container["resources"] = resources;
-        }
         if let Some(own) = task.and_then(|task| self.argo.chosen_by(task)) {
             for (field, value) in &own.container {
                 container[field] = value.clone();
@@ -111,9 +108,21 @@ impl Writer<'_> {
                 template[field] = value.clone();
             }
         }
+        if let Some(resources) = self.resources(task) {
+            container["resources"] = resources;
+        }
         template["container"] = container;
         template["metadata"] = json!({ "annotations": self.annotations() });
         template
+    }
+
+    /// The resources of a pod: those of all pods, then those of its override, then its own.
+    fn resources(&self, task: Option<&Task>) -> Option<Json> {
+        let chosen = task.and_then(|task| self.argo.chosen_by(task));
+        let chosen = chosen.and_then(|chosen| chosen.container.get("resources"));
+        let own = task.and_then(resources::of_task);
+        let layers = [self.argo.container.get("resources"), chosen, own.as_ref()];
+        resources::merged(layers.into_iter().flatten())
     }
 
     /// The arguments of `dagmar execute-step`.
@@ -176,28 +185,4 @@ impl Writer<'_> {
 /// The name of a volume for a claim.
 fn claim(place: usize) -> String {
     format!("claim-{place}")
-}
-
-/// The resources that a pod asks for; None for a step that says nothing of them.
-fn resources(task: &Task) -> Option<Json> {
-    let mut requests = serde_json::Map::new();
-    if task.resources.cpu_millis != 1_000 {
-        requests.insert("cpu".to_owned(), format!("{}m", task.resources.cpu_millis).into());
-    }
-    let amounts = &task.placement.amounts;
-    let amount = |name| Some(amount_of(amounts, name)).filter(|amount| *amount > 0);
-    if let Some(bytes) = amount(MEMORY) {
-        requests.insert("memory".to_owned(), bytes.to_string().into());
-    }
-    let mut limits = serde_json::Map::new();
-    if let Some(gpus) = amount(GPUS) {
-        limits.insert("nvidia.com/gpu".to_owned(), gpus.to_string().into());
-    }
-    let mut both = serde_json::Map::new();
-    for (name, part) in [("requests", requests), ("limits", limits)] {
-        if !part.is_empty() {
-            both.insert(name.to_owned(), part.into());
-        }
-    }
-    (!both.is_empty()).then(|| both.into())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::Shipped;
 use crate::configuration::read_configuration;
@@ -105,4 +105,37 @@ fn options_stand_where_argo_reads_them() {
     let spec = &spec["workflowSpec"];
     assert_eq!(spec["serviceAccountName"], "runner");
     assert_eq!(spec["nodeSelector"]["disk"], "fast");
+}
+
+fn template(workflow: &Json, name: &str) -> Json {
+    let templates = workflow["spec"]["templates"].as_array().expect("it has templates");
+    templates.iter().find(|it| it["name"] == name).expect("it is there").clone()
+}
+
+#[test]
+fn resources_are_merged_key_by_key_and_no_limit_is_below_its_request() {
+    #[track_caller]
+    fn check(step: &str, requests: Json, limits: Json) {
+        let options = "resources: {requests: {cpu: 250m}, limits: {cpu: 2, memory: 2Gi}}, \
+                       overrides: {big: {resources: {limits: {memory: 64Gi}}}, \
+                       small: {resources: {limits: {cpu: 0.1}}}}";
+        let workflow = exported(&format!("steps: {{a: {{command: x, {step}}}}}"), options);
+        let found = &template(&workflow, "step-0")["container"]["resources"];
+        assert_eq!(*found, json!({ "requests": requests, "limits": limits }));
+    }
+    check(
+        "resources: {memory: 1GiB}",
+        json!({ "cpu": "250m", "memory": "1073741824" }),
+        json!({ "cpu": 2, "memory": "2Gi" }),
+    );
+    check(
+        "resources: {gpus: 1, cpus: 8}, overrides: {argo: big}",
+        json!({ "cpu": "8000m" }),
+        json!({ "cpu": "8000m", "memory": "64Gi", "nvidia.com/gpu": "1" }),
+    );
+    check(
+        "overrides: {argo: small}",
+        json!({ "cpu": 0.1 }),
+        json!({ "cpu": 0.1, "memory": "2Gi" }),
+    );
 }
