@@ -26,6 +26,9 @@ pub struct ExecuteStepArguments {
     /// The same, to a new file in the store
     #[arg(long, value_name = "NAME", requires = "step", conflicts_with = "frames")]
     pub frames_name: Option<String>,
+    /// Exit with 0 also if the step has failed, for an engine that repeats after any other exit
+    #[arg(long, requires = "step")]
+    pub repeated: bool,
     /// The name of the run
     #[arg(long, value_name = "ID")]
     pub run: String,

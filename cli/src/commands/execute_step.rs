@@ -86,7 +86,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
         }
         Some(path) if exported.is_late() => {
             session.hint(&format!("{path} does not begin: the time limit of the run is over"));
-            Ok(Exit::Failed)
+            Ok(if arguments.repeated { Exit::Success } else { Exit::Failed })
         }
         Some(path) => {
             // A process that was killed after it had stored its record is started again.
@@ -94,7 +94,9 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
                 Some(known) => known,
                 None => exported.execute(path, records)?,
             };
-            Ok(exported.tell(&node))
+            let exit = exported.tell(&node);
+            let is_final = node.status.has_ended() || exported.is_late();
+            Ok(if arguments.repeated && is_final { Exit::Success } else { exit })
         }
         None => exported.end(records),
     }

@@ -65,3 +65,18 @@ steps:
     let said = execute(&room, &["a"]);
     assert_eq!(said.code, Some(0), "{said:?}");
 }
+
+#[test]
+fn only_a_step_without_a_result_asks_for_another_container() {
+    let room = room(
+        "
+steps:
+  fails: {command: 'exit 1'}
+  stopped:
+    command: kill $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60
+",
+    );
+    export(&room);
+    let codes = ["fails", "stopped"].map(|step| execute(&room, &["--repeated", step]).code);
+    assert_eq!(codes, [Some(0), Some(130)]);
+}

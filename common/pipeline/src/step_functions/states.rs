@@ -7,6 +7,9 @@ use serde_json::{Value as Json, json};
 
 use super::{Around, Writer, chain, inside};
 
+/// How often a lost container is started again, as on Argo. After that its step fails.
+const REPEATS_MAX: u32 = 4;
+
 impl Writer<'_> {
     /// The machine of a section: one state for each round of its steps.
     pub fn section(&mut self, number: SectionNo, around: &Around) -> Json {
@@ -91,6 +94,13 @@ impl Writer<'_> {
         if self.graph.time_limit.is_some() {
             words.extend([quoted("--began"), "$$.Execution.StartTime".to_owned()]);
         }
+        // A retry cannot ask for the exit code, so a step that has failed exits with 0. The end of
+        // a failed run must not, and would run its closing steps again.
+        let is_repeated =
+            step.as_ref().is_some_and(|(_, task)| task.is_none_or(|it| !it.care.once));
+        if is_repeated {
+            words.push(quoted("--repeated"));
+        }
         if let Some((path, task)) = &step {
             if task.is_none() {
                 words.extend([quoted("--frames-name"), "$.answer".to_owned()]);
@@ -128,13 +138,17 @@ impl Writer<'_> {
             let network = json!({ "AwsvpcConfiguration": self.settings.network });
             parameters["NetworkConfiguration"] = network;
         }
-        json!({
+        let mut state = json!({
             "Type": "Task",
             "Resource": "arn:aws:states:::ecs:runTask.sync",
             "Parameters": parameters,
             "ResultPath": null,
             "End": true,
-        })
+        });
+        if is_repeated {
+            state["Retry"] = json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": REPEATS_MAX }]);
+        }
+        state
     }
 }
 

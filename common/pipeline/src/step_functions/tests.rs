@@ -53,3 +53,14 @@ steps:
     let names: Vec<&String> = rounds.as_object().expect("they have names").keys().collect();
     assert_eq!(names, ["round of a, d", "round of c", "round of e"]);
 }
+
+#[test]
+fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
+    let text = machine("steps: {a: {command: x}, b: {command: x, idempotent: false}}");
+    let machine: Json = serde_json::from_str(&text.expect("it can be said")).expect("it is JSON");
+    let round = &machine["States"]["steps"]["Branches"][0]["States"]["round of a, b"]["Branches"];
+    let states = [&round[0]["States"]["a"], &round[1]["States"]["b"], &machine["States"]["end"]];
+    let repeats =
+        |it: &Json| (it["Retry"][0]["MaxAttempts"].as_u64(), it.to_string().contains("--repeated"));
+    assert_eq!(states.map(repeats), [(Some(4), true), (None, false), (None, false)]);
+}
