@@ -88,6 +88,22 @@ impl Times {
         &self.text
     }
 
+    /// The same fields for a cron to which Sunday is only 0, such as that of Argo.
+    pub fn with_sunday_as_zero(&self) -> String {
+        let (others, weekdays) = self.text.rsplit_once(' ').unwrap_or_default();
+        let one = |item: &str| {
+            let has_seven = item.split('/').next().is_some_and(|range| range.ends_with('7'));
+            match FIELDS[4].read(item, &mut String::new()) {
+                Ok(set) if has_seven => {
+                    let days = (0..7).filter(|day| has(set | set >> 7, *day));
+                    days.map(|day| day.to_string()).collect::<Vec<_>>().join(",")
+                }
+                _ => item.to_owned(),
+            }
+        };
+        format!("{others} {}", weekdays.split(',').map(one).collect::<Vec<_>>().join(","))
+    }
+
     /// Whether there are times on this day; Sunday is 0.
     pub fn fits_day(&self, month: u32, day: u32, weekday: u32) -> bool {
         let [_, _, days, months, weekdays] = self.sets;

@@ -74,7 +74,7 @@ pub fn workflow(
         }
         Some(schedule) => {
             metadata.insert("name".to_owned(), name.into());
-            let mut cron = json!({ "schedules": [schedule.times.as_str()] });
+            let mut cron = json!({ "schedules": [schedule.times.with_sunday_as_zero()] });
             if let Some(zone) = &schedule.time_zone {
                 cron["timezone"] = zone.as_str().into();
             }
