@@ -10,6 +10,8 @@ mod sections;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use dagmar_common::graph::{Graph, Parameter, ParameterKind, Task};
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::schedule::Schedule;
@@ -37,7 +39,7 @@ pub fn workflow(
     argo: &Argo,
     shipped: Shipped<'_>,
 ) -> String {
-    let mut writer = Writer { graph, argo, shipped, templates: Vec::new() };
+    let mut writer = Writer { graph, argo, shipped, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
     // A failed step must not end the workflow before its closing steps: its end says how it went.
     let goes_on = json!({ "failed": true, "error": true });
@@ -120,9 +122,19 @@ struct Writer<'a> {
     argo: &'a Argo,
     shipped: Shipped<'a>,
     templates: Vec<Json>,
+    /// Names of templates that come from steps. Those of all others have no number.
+    names: BTreeSet<String>,
 }
 
 impl Writer<'_> {
+    /// A name that no other template has.
+    fn name(&mut self, mut wanted: String) -> String {
+        while !self.names.insert(wanted.clone()) {
+            wanted.push_str("-x");
+        }
+        wanted
+    }
+
     /// The parameters that a user can give when the workflow is submitted.
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
         let is_name = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);

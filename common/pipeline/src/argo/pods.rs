@@ -33,7 +33,7 @@ impl Writer<'_> {
                 return known["name"].as_str().unwrap_or_default().to_owned();
             }
         }
-        let name = format!("step-{}", number.0);
+        let name = self.name(format!("step-{}", number.0));
         template["name"] = name.as_str().into();
         self.templates.push(template);
         name

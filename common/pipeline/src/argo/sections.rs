@@ -1,6 +1,6 @@
 //! The templates that order the steps of a section.
 
-use dagmar_common::graph::{CompositeMode, EdgeKind, NodeKind, Section};
+use dagmar_common::graph::{Composite, CompositeMode, EdgeKind, NodeKind, Section};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
@@ -68,10 +68,8 @@ impl Writer<'_> {
     /// Writes the template of a composite, whose input is its path, and returns its name.
     fn composite(&mut self, number: CompositeNo, step: &str) -> String {
         let composite = self.graph.composite(number).clone();
-        let name = format!("{}-{}", label(step), number.0);
-        let bodies = composite.sections().into_iter();
-        let bodies: Vec<_> =
-            bodies.map(|body| self.section(body, &format!("{name}-{}", body.0))).collect();
+        let name = self.name(format!("{}-{}", label(step), number.0));
+        let bodies = self.bodies(&composite, &name);
         let frame = |name: &str, body: &String, key: &str| {
             let path = format!("{{{{inputs.parameters.path}}}}.{key}");
             json!({
@@ -127,6 +125,15 @@ impl Writer<'_> {
             template["parallelism"] = most.into();
         }
         name
+    }
+
+    /// Writes the templates of the sections of a composite, and returns their names.
+    fn bodies(&mut self, composite: &Composite, name: &str) -> Vec<String> {
+        let one = |body: SectionNo| {
+            let name = self.name(format!("{name}-{}", body.0));
+            self.section(body, &name)
+        };
+        composite.sections().into_iter().map(one).collect()
     }
 
     /// The task that finds out which frames of a composite run.
@@ -218,10 +225,13 @@ fn ended(task: &str) -> String {
 /// The name of a node in its template. Numbers keep names apart that look alike to Argo.
 fn task_name(section: &Section, node: NodeNo) -> String {
     let own = label(section.name(node));
-    let is_taken = section.nodes().any(|it| it != node && label(section.name(it)) == own);
+    let numbered = |node: NodeNo| format!("step-{}-{}", node.0, label(section.name(node)));
+    let is_like =
+        |it| label(section.name(it)) == own || own.starts_with("step-") && numbered(it) == own;
+    let is_taken = section.nodes().any(|it| it != node && is_like(it));
     let starts_well = own.starts_with(|one: char| one.is_ascii_alphabetic());
     match is_taken || !starts_well {
-        true => format!("step-{}-{own}", node.0),
+        true => numbered(node),
         false => own,
     }
 }

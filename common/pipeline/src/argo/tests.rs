@@ -1,6 +1,6 @@
 //! The order of steps in workflows, as text.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
@@ -145,5 +145,23 @@ fn sunday_is_zero_for_argo() {
     for (ours, theirs) in [("7", "0"), ("5-7", "0,5,6"), ("2,3-7/2", "2,0,3,5"), ("1-5", "1-5")] {
         let steps = format!("schedule: 7 6 * * {ours}\nsteps: {{a: {{command: x}}}}");
         assert_eq!(exported(&steps, "")["spec"]["schedules"][0], format!("7 6 * * {theirs}"));
+    }
+}
+
+#[test]
+fn no_two_templates_or_tasks_have_the_same_name() {
+    let both = "{type: parallel, branches: {x: {steps: {b: {command: x}}}}}";
+    let pipelines = [
+        format!("steps: {{a: {{command: x}}, step: {both}}}"),
+        format!("steps: {{a: {both}, a 0: {both}}}"),
+        "steps: {'1': {command: x}, step-0-1: {command: x}}".to_owned(),
+    ];
+    for steps in pipelines {
+        let workflow = exported(&steps, "");
+        for all in [&workflow["spec"]["templates"], &template(&workflow, "steps")["dag"]["tasks"]] {
+            let all = all.as_array().expect("it is a list");
+            let names: BTreeSet<_> = all.iter().map(|it| it["name"].as_str()).collect();
+            assert_eq!(names.len(), all.len(), "{steps}");
+        }
     }
 }
