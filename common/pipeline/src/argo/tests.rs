@@ -165,3 +165,24 @@ fn no_two_templates_or_tasks_have_the_same_name() {
         }
     }
 }
+
+#[test]
+fn options_have_the_types_that_argo_reads() {
+    let wrong = [
+        ("parallelism: '4'", "`parallelism` wants a whole number"),
+        ("max_workflow_duration_in_seconds: 1h", "wants a whole number"),
+        ("tolerations: {key: a}", "`tolerations` wants a list"),
+        ("overrides: {o: {tolerations: [a]}}", "`tolerations` wants a mapping"),
+        ("node_selector: fast", "`node_selector` wants a mapping"),
+        ("resources: {memory: 1Gi}", "Kubernetes has no key `memory` here"),
+        ("resources: {limits: {memory: 1GB}}", "`memory` wants an amount"),
+    ];
+    for (options, expected) in wrong {
+        let text = format!("executor: {{type: argo, image: tools, {options}}}");
+        let (_, faults) = read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
+        let said = faults.render(false);
+        assert!(faults.has_errors() && said.contains(expected), "{options}: {said}");
+    }
+    let workflow = exported("steps: {a: {command: x}}", "node_selector: {gpu: true, rack: 7}");
+    assert_eq!(workflow["spec"]["nodeSelector"], json!({ "gpu": "true", "rack": "7" }));
+}

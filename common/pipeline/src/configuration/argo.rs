@@ -6,11 +6,12 @@ use dagmar_common::graph::{Surroundings, Task};
 use serde_json::{Map as Members, Value as Json, json};
 
 use super::apply::choice_of;
+use super::kubernetes;
 use super::services::Service;
 use crate::diagnostic::{Code, Finding, Report};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
-use crate::yaml::{Map, to_value};
+use crate::yaml::Map;
 
 /// The file that a workflow is written to, as in Magnus.
 const OUTPUT_FILE: &str = "argo-pipeline.yaml";
@@ -148,7 +149,7 @@ fn members<'t>(
     report: &mut Report<'_>,
 ) -> Members<String, Json> {
     let one = |(option, field): &(&str, &str)| {
-        Some(((*field).to_owned(), to_value(get(option)?.value, report)?.to_json()))
+        Some(((*field).to_owned(), kubernetes::read(get(option)?, report)?))
     };
     names.iter().filter_map(one).collect()
 }

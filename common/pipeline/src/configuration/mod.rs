@@ -4,6 +4,7 @@
 mod apply;
 mod argo;
 mod containers;
+mod kubernetes;
 mod services;
 mod step_functions;
 mod template;

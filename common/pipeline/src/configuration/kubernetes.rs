@@ -1,0 +1,81 @@
+//! Options that go into a workflow, checked for the types that Kubernetes and Argo have for them.
+
+use serde_json::Value as Json;
+
+use crate::argo::resources::quantity;
+use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::spec::fields::{Field, found};
+use crate::yaml::to_value;
+
+/// The largest number that each of these fields can have.
+const NUMBER_MAX: u64 = i32::MAX as u64;
+
+const TOLERATION: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
+const RESOURCES: [&str; 3] = ["requests", "limits", "claims"];
+
+/// Reads an option by its name.
+pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match field.key.value {
+        "parallelism" => field.whole(0, NUMBER_MAX, report).map(Json::from),
+        "max_workflow_duration_in_seconds" => field.whole(1, NUMBER_MAX, report).map(Json::from),
+        "labels" | "annotations" | "node_selector" => mapping(field, text, report),
+        "resources" => mapping(field, resources, report),
+        "tolerations" => {
+            let all = field.list(report)?.iter().map(|value| Field { key: field.key, value });
+            Some(all.filter_map(|one| mapping(one, toleration, report)).collect())
+        }
+        _ => text(field, report),
+    }
+}
+
+/// Reads each value of a mapping. Keys without a value are left out.
+fn mapping(
+    field: Field<'_>,
+    read: fn(Field<'_>, &mut Report<'_>) -> Option<Json>,
+    report: &mut Report<'_>,
+) -> Option<Json> {
+    let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let all = all.filter(|one| !one.is_empty());
+    Some(all.filter_map(|one| Some((one.key.value, read(one, report)?))).collect())
+}
+
+fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    Some(field.text(report)?.value.into())
+}
+
+fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match known(field, &TOLERATION, report)? {
+        "tolerationSeconds" => field.whole(0, NUMBER_MAX, report).map(Json::from),
+        _ => text(field, report),
+    }
+}
+
+fn resources(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    match known(field, &RESOURCES, report)? {
+        "claims" => field.list(report).and_then(|_| Some(to_value(field.value, report)?.to_json())),
+        _ => mapping(field, amount, report),
+    }
+}
+
+fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let amount = to_value(field.value, report)?.to_json();
+    if quantity(&amount).is_some() {
+        return Some(amount);
+    }
+    let (name, found) = (shown(field.key.value), found(field.value));
+    let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
+    let finding = Finding::error(Code::Number, field.place(), message);
+    report.add(finding.help("such as `cpu: 250m` or `memory: 2Gi`"));
+    None
+}
+
+/// The key of a field, if it is one of these.
+fn known<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Option<&'t str> {
+    if keys.contains(&field.key.value) {
+        return Some(field.key.value);
+    }
+    let message = format!("Kubernetes has no key `{}` here", shown(field.key.value));
+    let finding = Finding::error(Code::UnknownKey, field.key.span, message);
+    report.add(finding.help(format!("keys: {}", keys.join(", "))));
+    None
+}
