@@ -112,9 +112,10 @@ pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsaid> {
     others.map(unsaid).collect()
 }
 
-/// The tasks that run when the workflow has ended, with their paths.
+/// The tasks that can run when the workflow has ended, with their paths. After a stop, these are
+/// also the closing steps inside of composites.
 fn closing(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
-    graph.steps().filter(|(path, _)| graph.closes(path.split('.').next().unwrap_or_default()))
+    graph.steps().filter(|(path, _)| graph.closes(&path.replace(".*.", ".0.")))
 }
 
 struct Writer<'a> {

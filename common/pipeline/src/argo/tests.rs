@@ -8,9 +8,14 @@ use serde_json::{Value as Json, json};
 
 use super::Shipped;
 use crate::configuration::read_configuration;
+use crate::export::Unsaid;
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
+    serde_saphyr::from_str(&written(steps, options).expect("Argo can say it")).expect("it is YAML")
+}
+
+fn written(steps: &str, options: &str) -> Result<String, Vec<Unsaid>> {
     let text = format!("executor: {{type: argo, image: tools, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
     let (configuration, faults) = read_configuration(&files, &BTreeMap::new());
@@ -22,8 +27,7 @@ fn exported(steps: &str, options: &str) -> Json {
     assert!(dagmar_common::graph::decode(&sent).is_ok(), "its pods can read it");
     let shipped = Shipped { name: "p.yaml", store: "s3://runs", plan: Digest([7; 32]) };
     let argo = configuration.elsewhere().expect("it selects Argo");
-    let text = argo.write(&graph, compiled.schedule.as_ref(), shipped);
-    serde_saphyr::from_str(&text.expect("Argo can say it")).expect("it is YAML")
+    argo.write(&graph, compiled.schedule.as_ref(), shipped)
 }
 
 /// The tasks of the first section, with what they wait for.
@@ -185,4 +189,19 @@ fn options_have_the_types_that_argo_reads() {
     }
     let workflow = exported("steps: {a: {command: x}}", "node_selector: {gpu: true, rack: 7}");
     assert_eq!(workflow["spec"]["nodeSelector"], json!({ "gpu": "true", "rack": "7" }));
+}
+
+#[test]
+fn the_last_pod_suits_the_closing_steps_inside_of_composites() {
+    let steps = "
+steps:
+  each:
+    type: map
+    iterate_on: xs
+    iterate_as: x
+    branch: {steps: {a: {command: x}, destroy: {command: x, container: tf, when: always()}}}
+";
+    assert_eq!(template(&exported(steps, ""), "end")["container"]["image"], "tf");
+    let unsaid = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
+    assert_eq!(unsaid.expect_err("they want two images")[0].step, "destroy");
 }
