@@ -64,7 +64,8 @@ pub fn workflow(
         spec[key] = value.clone();
     }
     if let Some(limit) = graph.time_limit {
-        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).into();
+        let most = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
+        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(most).into();
     }
     spec["templates"] = writer.templates.into();
     let name = argo.name.clone().unwrap_or_else(|| label(shipped.name));

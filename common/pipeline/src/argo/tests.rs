@@ -205,3 +205,12 @@ steps:
     let unsaid = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
     assert_eq!(unsaid.expect_err("they want two images")[0].step, "destroy");
 }
+
+#[test]
+fn the_shorter_of_two_time_limits_counts() {
+    for (limit, seconds) in [("10h", 600), ("1m", 60)] {
+        let steps = format!("time_limit: {limit}\nsteps: {{a: {{command: x}}}}");
+        let workflow = exported(&steps, "max_workflow_duration_in_seconds: 600");
+        assert_eq!(workflow["spec"]["activeDeadlineSeconds"], seconds);
+    }
+}
