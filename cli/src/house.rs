@@ -21,9 +21,7 @@ use crate::wiring::{
     Compiled, ConfigurationSource, Engine, Finding, Findings, Opening, PipelineSource, Wiring,
 };
 
-pub use dagmar_pipeline::{
-    Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, place_of_step, schema,
-};
+pub use dagmar_pipeline::{Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, schema};
 
 /// The [`Wiring`] of the released program.
 pub struct House;

@@ -99,10 +99,10 @@ fn refused(source: &PipelineSource, engine: &Elsewhere, unsaid: &[Unsaid]) -> Pr
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
     let message = format!("{} cannot run all steps of {}", engine.name(), shown(&file));
     let mut problem = Problem::new(Code::Usage, message);
-    for Unsaid { step, why, help } in unsaid {
-        let place = text.as_ref().and_then(|text| house::place_of_step(&file, text, step));
+    for Unsaid { subject, why, help } in unsaid {
+        let place = text.as_ref().and_then(|text| subject.place(&file, text));
         let place = place.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
-        let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(step));
+        let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(subject.name()));
         problem = problem.because(told);
         if !problem.help.iter().any(|other| other == help) {
             problem = problem.try_this(*help);

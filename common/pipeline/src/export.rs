@@ -1,21 +1,50 @@
 //! Pipelines for other engines, which order the steps and run each in a container.
 
 use dagmar_common::graph::{Graph, NodeKind, Section, Task};
+use dagmar_common::ids::SectionNo;
 use dagmar_common::schedule::Schedule;
 
 use crate::argo::{self, Shipped};
 use crate::configuration::{Argo, StepFunctions};
 use crate::diagnostic::{Place, Report};
-use crate::source::Source;
+use crate::source::{Source, Span};
 use crate::step_functions;
 use crate::yaml::{self, View, Yaml};
 
 /// A step that an engine cannot have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaid {
-    pub step: String,
+    pub subject: Subject,
     pub why: &'static str,
     pub help: &'static str,
+}
+
+/// A part of a pipeline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// A step by its dot path, in which `*` stands for every item.
+    Step(String),
+}
+
+impl Subject {
+    /// The name that stands in the pipeline file.
+    pub fn name(&self) -> &str {
+        match self {
+            Subject::Step(path) => path.rsplit('.').next().unwrap_or_default(),
+        }
+    }
+
+    /// The place of the name in a pipeline file. For a step of another file, that of the composite
+    /// around it.
+    pub fn place(&self, file: &str, text: &str) -> Option<Place> {
+        let source = Source::new(file, text);
+        let mut report = Report::new(&source);
+        let tree = yaml::load(text, &mut report)?;
+        let span = match self {
+            Subject::Step(path) => find(tree.root(), tree.root(), path),
+        };
+        span.map(|span| report.place_of(span))
+    }
 }
 
 /// An engine that a configuration selects, with its settings.
@@ -50,11 +79,11 @@ impl Elsewhere {
         };
         let approvals = graph.conditions.iter().filter(|condition| condition.approval.is_some());
         let approvals = approvals.map(|condition| Unsaid {
-            step: graph.section(condition.section).name(condition.node).to_owned(),
+            subject: Subject::Step(graph.path(condition.section, condition.node, &[])),
             why: "waits for an approval",
             help: "two pipelines, and start the second one after a look at the first",
         });
-        let of_section = |section: &Section| {
+        let of_section = |(number, section): (SectionNo, &Section)| {
             let of_node = |node| {
                 let (why, help) = match section.kind(node) {
                     NodeKind::Task(task) => of_task(graph.task(task))?,
@@ -64,7 +93,7 @@ impl Elsewhere {
                     ),
                     _ => return None,
                 };
-                Some(Unsaid { step: section.name(node).to_owned(), why, help })
+                Some(Unsaid { subject: Subject::Step(graph.path(number, node, &[])), why, help })
             };
             section.nodes().filter_map(of_node).collect::<Vec<_>>()
         };
@@ -72,7 +101,8 @@ impl Elsewhere {
             Elsewhere::Argo(argo) => argo::unsaid_closing(argo, graph),
             Elsewhere::StepFunctions(_) => Vec::new(),
         };
-        approvals.chain(graph.sections.iter().flat_map(of_section)).chain(closing).collect()
+        let steps = (0..).map(SectionNo).zip(&graph.sections).flat_map(of_section);
+        approvals.chain(steps).chain(closing).collect()
     }
 
     /// The name of the engine for people.
@@ -111,20 +141,31 @@ impl Elsewhere {
     }
 }
 
-/// The place of the first step with this name in a pipeline file.
-pub fn place_of_step(file: &str, text: &str, step: &str) -> Option<Place> {
-    let source = Source::new(file, text);
-    let mut report = Report::new(&source);
-    let tree = yaml::load(text, &mut report)?;
-    find(tree.root(), step).map(|span| report.place_of(span))
+/// Follows a dot path from a section, as far as the file has it.
+fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<Span> {
+    let mut parts = path.splitn(3, '.');
+    let (span, step) = entry_in(section, "steps", parts.next()?)?;
+    let Some((frame, rest)) = parts.next().zip(parts.next()) else { return Some(span) };
+    let branch = entry(step, "branches").and_then(|(_, branches)| entry(branches, frame));
+    let used = || match entry(step, "use")?.1.view() {
+        View::Scalar(name) => entry_in(root, "sections", name.text),
+        _ => None,
+    };
+    let own = || entry(step, if frame == "*" { "branch" } else { frame });
+    let body = branch.or_else(used).or_else(own);
+    find(root, body.map_or(step, |(_, body)| body), rest).or(Some(span))
 }
 
-fn find(yaml: Yaml<'_>, step: &str) -> Option<crate::source::Span> {
+/// An entry of a group such as `steps`. Files of Magnus have their groups under `dag`.
+fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(Span, Yaml<'t>)> {
+    let own = entry(yaml, group).and_then(|(_, group)| entry(group, name));
+    own.or_else(|| entry_in(entry(yaml, "dag")?.1, group, name))
+}
+
+/// The place of a key in a mapping, and its value.
+fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(Span, Yaml<'t>)> {
     let View::Map(map) = yaml.view() else { return None };
-    map.iter().find_map(|(key, value)| {
-        let is_it = key.value == step && matches!(value.view(), View::Map(_));
-        if is_it { Some(key.span) } else { find(value, step) }
-    })
+    map.iter().find(|(key, _)| key.value == name).map(|(key, value)| (key.span, value))
 }
 
 #[cfg(test)]
@@ -134,8 +175,28 @@ mod tests {
     #[test]
     fn a_step_is_found_at_any_depth() {
         let text = "x: 1\nsteps:\n  a: {type: map, branch: {steps: {b c: {type: section}}}}\n";
-        let place = place_of_step("p.yaml", text, "b c").expect("it is there");
+        let place_of = |path: &str| Subject::Step(path.to_owned()).place("p.yaml", text);
+        let place = place_of("a.*.b c").expect("it is there");
         assert_eq!((place.line, place.column), (3, 35));
-        assert!(place_of_step("p.yaml", text, "d").is_none());
+        assert!(place_of("d").is_none());
+    }
+
+    #[test]
+    fn steps_of_the_same_name_have_their_own_places() {
+        let text = "dag:
+  steps:
+    p:
+      branches:
+        x: {steps: {a: {command: x}}}
+        y: {steps: {a: {command: x}}}
+    a: {command: x}
+    elsewhere: {type: dag, dag_definition: other.yaml}
+    named: {type: section, use: one}
+  sections:
+    one: {steps: {a: {command: x}}}
+";
+        let line = |path: &str| Some(Subject::Step(path.to_owned()).place("p.yaml", text)?.line);
+        let paths = ["p.x.a", "p.y.a", "a", "elsewhere.dag.a", "named.dag.a"];
+        assert_eq!(paths.map(line), [5, 6, 7, 8, 11].map(Some));
     }
 }

@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 use serde_json::{Value as Json, json};
 
 use crate::configuration::Argo;
-use crate::export::Unsaid;
+use crate::export::{Subject, Unsaid};
 use crate::yaml;
 
 /// The data of a run that its steps find in the shared store.
@@ -106,7 +106,7 @@ pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsaid> {
     let first = closing(graph).next().map(|(_, task)| pod(task));
     let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
     let unsaid = |(path, _): (String, _)| Unsaid {
-        step: path.rsplit('.').next().unwrap_or_default().to_owned(),
+        subject: Subject::Step(path),
         why: "wants another pod than the other closing steps",
         help: "the same `container`, `mutex` and `overrides` for all closing steps",
     };

@@ -203,7 +203,7 @@ steps:
 ";
     assert_eq!(template(&exported(steps, ""), "end")["container"]["image"], "tf");
     let unsaid = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
-    assert_eq!(unsaid.expect_err("they want two images")[0].step, "destroy");
+    assert_eq!(unsaid.expect_err("they want two images")[0].subject.name(), "destroy");
 }
 
 #[test]

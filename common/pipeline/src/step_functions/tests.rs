@@ -31,7 +31,7 @@ steps:
   f: {command: x}
 ";
     let unsaid = machine(steps).expect_err("it cannot be said");
-    let mut names: Vec<&str> = unsaid.iter().map(|one| &*one.step).collect();
+    let mut names: Vec<&str> = unsaid.iter().map(|one| one.subject.name()).collect();
     names.sort_unstable();
     assert_eq!(names, ["a", "c", "d", "e"]);
 }
