@@ -59,6 +59,9 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+    if let Some(path) = arguments.step.as_ref().filter(|path| graph.way_to(path).is_none()) {
+        return Err(no_such_step(path).into());
+    }
     claim_name(&depot, &submission.run, &arguments.plan)?;
     let began = arguments.began.map(|began| WallTime(began.as_microsecond()));
     let deadline = began.zip(graph.time_limit).map(|(began, limit)| began.plus(limit));
@@ -447,6 +450,7 @@ fn left_out(path: &str, around: &str) -> StepRecord {
 
 fn no_such_step(path: &str) -> Problem {
     Problem::new(Code::NotFound, format!("the run has no step {path}"))
+        .try_this("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
 }
 
 /// Prints the rest of a step's output, up to the end of its last attempt.

@@ -80,3 +80,11 @@ steps:
     let codes = ["fails", "stopped"].map(|step| execute(&room, &["--repeated", step]).code);
     assert_eq!(codes, [Some(0), Some(130)]);
 }
+
+#[test]
+fn a_step_that_the_plan_lacks_is_refused() {
+    let room = room("steps: {a: {command: 'true'}}");
+    export(&room);
+    let said = execute(&room, &["b"]);
+    assert!(said.code == Some(7) && said.err.contains("the run has no step b"), "{said:?}");
+}
