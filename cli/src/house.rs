@@ -21,7 +21,9 @@ use crate::wiring::{
     Compiled, ConfigurationSource, Engine, Finding, Findings, Opening, PipelineSource, Wiring,
 };
 
-pub use dagmar_pipeline::{Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, schema};
+pub use dagmar_pipeline::{
+    Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, schema, unescaped_path,
+};
 
 /// The [`Wiring`] of the released program.
 pub struct House;

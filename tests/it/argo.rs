@@ -385,10 +385,12 @@ steps:
 }
 
 #[test]
-fn parameters_arrive_as_they_were_written() {
+fn parameters_and_names_arrive_as_they_were_written() {
     let pipeline = r#"
 parameters: {my-p: 1, quoted: '"a"', typed: {type: text, default: '"b"'}, digits: '7'}
-steps: {a: {command: 'true'}}
+steps:
+  cost $$: {command: 'true'}
+  it's: {type: parallel, branches: {"{{a}}'": {steps: {'load {} \': {command: 'true'}}}}}
 "#;
     assert_eq!(check_same(pipeline, &[("my-p", "2")]), Phase::Succeeded);
 }

@@ -21,6 +21,7 @@ use crate::arguments::ExecuteStepArguments;
 use crate::exit::Exit;
 use crate::exported::{Depot, Part, Plan, Records, StepRecord, claim_name, has_begun, note_begun};
 use crate::failure::{Done, Failure};
+use crate::house;
 use crate::local::embedded::SecretVariables;
 use crate::local::git::CodeLookup;
 use crate::local::{check_run_id, logs};
@@ -59,7 +60,8 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
-    if let Some(path) = arguments.step.as_ref().filter(|path| graph.way_to(path).is_none()) {
+    let step = arguments.step.as_deref().map(house::unescaped_path);
+    if let Some(path) = step.as_ref().filter(|path| graph.way_to(path).is_none()) {
         return Err(no_such_step(path).into());
     }
     claim_name(&depot, &submission.run, &arguments.plan)?;
@@ -75,7 +77,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let message = arguments.message.as_deref();
     let exported = Exported { session, depot, submission, graph, plan, secrets, deadline, message };
     let mut records = Records::fetch(&exported.depot, &exported.submission.run)?;
-    match &arguments.step {
+    match &step {
         Some(path) if arguments.frames.is_some() || arguments.frames_name.is_some() => {
             let frames = format!("{:?}", exported.open(path, records)?);
             let own = session.project.dagmar().join("frames");

@@ -141,6 +141,20 @@ impl Elsewhere {
     }
 }
 
+/// Signs in names that an engine would change or take for its own.
+const SIGNS: [(char, &str); 5] =
+    [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
+
+/// The name of a step or a branch on its way through an engine. No name has a `%` of its own.
+pub(crate) fn escaped(name: &str) -> String {
+    SIGNS.iter().fold(name.to_owned(), |name, (sign, code)| name.replace(*sign, code))
+}
+
+/// The dot path that an engine has put together from escaped names.
+pub fn unescaped_path(path: &str) -> String {
+    SIGNS.iter().fold(path.to_owned(), |path, (sign, code)| path.replace(code, &sign.to_string()))
+}
+
 /// Follows a dot path from a section, as far as the file has it.
 fn find<'t>(root: Yaml<'t>, section: Yaml<'t>, path: &str) -> Option<Span> {
     let mut parts = path.splitn(3, '.');

@@ -164,7 +164,9 @@ impl<'a> Controller<'a> {
         assert_eq!(template["initContainers"][0]["command"], brings);
         let (container, scope) = (&template["container"], self.scope(inputs));
         let words = list(&container["command"]).into_iter().chain(list(&container["args"]));
-        let words: Vec<String> = words.map(|word| filled(&text(&word), &scope)).collect();
+        // Kubernetes makes one of two dollars.
+        let words = words.map(|word| filled(&text(&word), &scope).replace("$$", "$"));
+        let words: Vec<String> = words.collect();
         assert_eq!(words[0], "/dagmar/dagmar");
         let last = words.last().cloned().unwrap_or_default();
         if self.unlucky.contains(&last) {

@@ -5,6 +5,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
 use super::{Writer, label};
+use crate::export::escaped;
 
 /// The end of a step for which another one waits, as far as Argo can see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +27,8 @@ impl Writer<'_> {
                 continue;
             }
             let path = match is_root {
-                true => section.name(node).to_owned(),
-                false => format!("{{{{inputs.parameters.path}}}}.{}", section.name(node)),
+                true => escaped(section.name(node)),
+                false => format!("{{{{inputs.parameters.path}}}}.{}", escaped(section.name(node))),
             };
             let (template, input) = match section.kind(node) {
                 NodeKind::Task(task) => (self.task(task), "step"),
@@ -80,7 +81,7 @@ impl Writer<'_> {
         };
         let branches = composite.branches().iter().zip(&bodies).enumerate();
         let branches = branches.map(|(place, (branch, body))| {
-            (place, frame(&format!("branch-{place}"), body, &branch.name))
+            (place, frame(&format!("branch-{place}"), body, &escaped(&branch.name)))
         });
         let tasks = match &composite.mode {
             CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], "dag")],

@@ -6,6 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::states::{path, quoted};
 use super::{Around, Writer, chain, inside};
+use crate::export::escaped;
 
 impl Writer<'_> {
     /// The machine of a composite.
@@ -23,7 +24,8 @@ impl Writer<'_> {
                 let keys: Vec<_> =
                     keys.map(|(body, frame)| composite.key(frame, body).into_owned()).collect();
                 let frames = keys.iter().zip(bodies);
-                let frames = frames.map(|(key, body)| self.frame(step, &quoted(key), body));
+                let frames =
+                    frames.map(|(key, body)| self.frame(step, &quoted(&escaped(key)), body));
                 let frames: Vec<Json> = frames.collect();
                 let all = json!({ "Type": "Parallel", "Branches": frames, "ResultPath": null });
                 chain(vec![own, (self.name(&format!("{step}: all")), all)])
@@ -78,7 +80,9 @@ impl Writer<'_> {
             let name = self.name(&format!("{step}: frame"));
             let (test, key, then) = match composite.branches().get(place) {
                 None => ("NumericGreaterThanEquals", frame.to_owned(), json!({ "Next": open })),
-                Some(branch) => ("NumericEquals", quoted(&branch.name), json!({ "End": true })),
+                Some(branch) => {
+                    ("NumericEquals", quoted(&escaped(&branch.name)), json!({ "End": true }))
+                }
             };
             choices.push(json!({ "Variable": frame, test: place, "Next": name }));
             let mut state = inside(self.frame(step, &key, body));
@@ -105,7 +109,7 @@ impl Writer<'_> {
     fn enter(&mut self, step: &str, path: &str) -> (String, Json) {
         // A path that is a literal alone is no expression.
         let (field, path) = match path.strip_prefix('\'').and_then(|it| it.strip_suffix('\'')) {
-            Some(literal) => ("path", literal.replace("\\'", "'").replace("\\\\", "\\")),
+            Some(literal) => ("path", literal.to_owned()),
             None => ("path.$", path.to_owned()),
         };
         let inputs = json!({ "parameters.$": "$.parameters", field: path });

@@ -6,6 +6,7 @@ use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
 use super::{Around, Writer, chain, inside};
+use crate::export::escaped;
 
 /// How often a lost container is started again, as on Argo. After that its step fails.
 const REPEATS_MAX: u32 = 4;
@@ -154,8 +155,9 @@ impl Writer<'_> {
 
 /// The path of a step, as an expression.
 pub fn path(step: &str, around: &Around) -> String {
+    let step = escaped(step);
     match around {
-        Around::Run => quoted(step),
+        Around::Run => quoted(&step),
         Around::Frame => format!("States.Format({}, $.path)", quoted(&format!("{{}}.{step}"))),
     }
 }
