@@ -11,7 +11,7 @@ use crate::source::{Source, Span};
 use crate::step_functions;
 use crate::yaml::{self, View, Yaml};
 
-/// A step that an engine cannot have.
+/// A step or a parameter that an engine cannot have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsaid {
     pub subject: Subject,
@@ -24,6 +24,7 @@ pub struct Unsaid {
 pub enum Subject {
     /// A step by its dot path, in which `*` stands for every item.
     Step(String),
+    Parameter(String),
 }
 
 impl Subject {
@@ -31,6 +32,7 @@ impl Subject {
     pub fn name(&self) -> &str {
         match self {
             Subject::Step(path) => path.rsplit('.').next().unwrap_or_default(),
+            Subject::Parameter(name) => name,
         }
     }
 
@@ -42,6 +44,7 @@ impl Subject {
         let tree = yaml::load(text, &mut report)?;
         let span = match self {
             Subject::Step(path) => find(tree.root(), tree.root(), path),
+            Subject::Parameter(name) => entry_in(tree.root(), "parameters", name).map(|it| it.0),
         };
         span.map(|span| report.place_of(span))
     }
@@ -102,7 +105,7 @@ impl Elsewhere {
             Elsewhere::StepFunctions(_) => Vec::new(),
         };
         let steps = (0..).map(SectionNo).zip(&graph.sections).flat_map(of_section);
-        approvals.chain(steps).chain(closing).collect()
+        unsaid_parameters(graph).chain(approvals).chain(steps).chain(closing).collect()
     }
 
     /// The name of the engine for people.
@@ -139,6 +142,17 @@ impl Elsewhere {
             }
         }
     }
+}
+
+/// The parameters whose names no engine has for its inputs. Values for them would be lost.
+fn unsaid_parameters(graph: &Graph) -> impl Iterator<Item = Unsaid> {
+    let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
+    let odd = graph.parameters.iter().filter(move |it| !it.name.chars().all(is_plain));
+    odd.map(|parameter| Unsaid {
+        subject: Subject::Parameter(parameter.name.clone()),
+        why: "is a parameter whose name no input can have",
+        help: "a name of the letters A to Z and a to z, digits, `_` and `-`",
+    })
 }
 
 /// Signs in names that an engine would change or take for its own.

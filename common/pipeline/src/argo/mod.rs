@@ -139,11 +139,8 @@ impl Writer<'_> {
 
     /// The parameters that a user can give when the workflow is submitted.
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        let is_name = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
         let are_inputs = self.argo.has_inputs;
-        let parameters = self.graph.parameters.iter();
-        parameters
-            .filter(move |it| (are_inputs || it.default.is_none()) && it.name.chars().all(is_name))
+        self.graph.parameters.iter().filter(move |it| are_inputs || it.default.is_none())
     }
 
     fn arguments(&self) -> Vec<Json> {

@@ -11,7 +11,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{Graph, Parameter, Task};
+use dagmar_common::graph::{Graph, Task};
 use dagmar_common::ids::SectionNo;
 use serde_json::{Map as Members, Value as Json, json};
 
@@ -30,7 +30,7 @@ pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) ->
     let (all, end) = (writer.name("steps"), writer.name("end"));
     let ended = writer.container(None);
     let mut texts = Members::new();
-    for parameter in writer.inputs() {
+    for parameter in &graph.parameters {
         // An execution that lacks a parameter without a default fails before its first container.
         if let Some(default) = &parameter.default {
             texts.insert(parameter.name.clone(), as_text(parameter.kind, default).into());
@@ -89,11 +89,6 @@ struct Writer<'a> {
 const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
-    fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        let is_name = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
-        self.graph.parameters.iter().filter(move |it| it.name.chars().all(is_name))
-    }
-
     /// A name that no other state has.
     fn name(&mut self, wanted: &str) -> String {
         let wanted: String = wanted.chars().take(NAME_MAX - 10).collect();

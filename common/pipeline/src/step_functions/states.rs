@@ -108,7 +108,7 @@ impl Writer<'_> {
             }
             words.extend([quoted("--"), path.clone()]);
         }
-        let given = self.inputs().map(|input| {
+        let given = self.graph.parameters.iter().map(|input| {
             let name = &input.name;
             let field = if name.contains('-') { format!("['{name}']") } else { format!(".{name}") };
             let value = format!("States.Format('{{}}', $.parameters{field})");

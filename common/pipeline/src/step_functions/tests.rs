@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use crate::argo::Shipped;
 use crate::configuration::read_configuration;
-use crate::export::Unsaid;
+use crate::export::{Subject, Unsaid};
 
 /// The definition of the machine for a pipeline.
 fn machine(steps: &str) -> Result<String, Vec<Unsaid>> {
@@ -63,4 +63,13 @@ fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
     let repeats =
         |it: &Json| (it["Retry"][0]["MaxAttempts"].as_u64(), it.to_string().contains("--repeated"));
     assert_eq!(states.map(repeats), [(Some(4), true), (None, false), (None, false)]);
+}
+
+#[test]
+fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
+    let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
+    let unsaid = machine(text).expect_err("its value would be lost");
+    let told = |one: &Unsaid| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
+    let expected = Some((Subject::Parameter("größe".to_owned()), 2));
+    assert_eq!(unsaid.iter().map(told).collect::<Vec<_>>(), [expected]);
 }
