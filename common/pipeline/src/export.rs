@@ -65,7 +65,7 @@ impl Elsewhere {
         schedule: Option<&Schedule>,
         shipped: Shipped<'_>,
     ) -> Result<String, Vec<Unsaid>> {
-        let unsaid = self.unsaid(graph);
+        let unsaid = self.unsaid(graph, shipped.store);
         if !unsaid.is_empty() {
             return Err(unsaid);
         }
@@ -75,7 +75,7 @@ impl Elsewhere {
         })
     }
 
-    fn unsaid(&self, graph: &Graph) -> Vec<Unsaid> {
+    fn unsaid(&self, graph: &Graph, store: &str) -> Vec<Unsaid> {
         let of_task = |task: &Task| match self {
             Elsewhere::Argo(argo) => argo::unsaid(argo, task),
             Elsewhere::StepFunctions(_) => step_functions::unsaid(task),
@@ -94,6 +94,9 @@ impl Elsewhere {
                         "runs steps that another step writes",
                         "dagmar run    runs such pipelines, here or on a cluster",
                     ),
+                    NodeKind::Composite(it) if matches!(self, Elsewhere::StepFunctions(_)) => {
+                        step_functions::unsaid_composite(graph.composite(it), store)?
+                    }
                     _ => return None,
                 };
                 Some(Unsaid { subject: Subject::Step(graph.path(number, node, &[])), why, help })

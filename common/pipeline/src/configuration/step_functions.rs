@@ -6,7 +6,7 @@ use super::services::Service;
 use crate::diagnostic::{Code, Finding, Report};
 use crate::spec::fields::Field;
 use crate::spec::keys;
-use crate::yaml::to_value;
+use crate::yaml::View;
 
 /// Settings for state machines of AWS Step Functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,12 +22,6 @@ pub struct StepFunctions {
     /// Fields of the network, as AWS names them.
     pub network: Members<String, Json>,
 }
-
-const NETWORK: [(&str, &str); 3] = [
-    ("subnets", "Subnets"),
-    ("security_groups", "SecurityGroups"),
-    ("assign_public_ip", "AssignPublicIp"),
-];
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<StepFunctions> {
     let options = service.options(keys::STEP_FUNCTIONS, report);
@@ -49,9 +43,12 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Ste
     let launch_type = text("launch_type", "FARGATE")?;
     let output_file = text("output_file", "state-machine.json")?;
     let store = get("store").and_then(|field| Some(field.text(report)?.value.to_owned()));
-    let network = NETWORK.iter().filter_map(|(option, field)| {
-        Some(((*field).to_owned(), to_value(get(option)?.value, report)?.to_json()))
-    });
+    let network = [
+        ("Subnets", get("subnets").and_then(|field| texts(field, report))),
+        ("SecurityGroups", get("security_groups").and_then(|field| texts(field, report))),
+        ("AssignPublicIp", get("assign_public_ip").and_then(|field| switch(field, report))),
+    ];
+    let network = network.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     let network = network.collect();
     let (cluster, task_definition) = (cluster?, task_definition?);
     Some(StepFunctions {
@@ -63,6 +60,21 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Ste
         store,
         network,
     })
+}
+
+fn texts(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let all = field.list(report)?.iter().map(|value| Field { key: field.key, value });
+    all.map(|one| Some(one.text(report)?.value)).collect()
+}
+
+/// Reads `true` or `false`, or the words that AWS has for them.
+fn switch(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    if let View::Scalar(scalar) = field.value.view()
+        && ["ENABLED", "DISABLED"].contains(&scalar.text)
+    {
+        return Some(scalar.text.into());
+    }
+    Some(if field.boolean(report)? { "ENABLED" } else { "DISABLED" }.into())
 }
 
 impl StepFunctions {

@@ -11,7 +11,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{Graph, Task};
+use dagmar_common::graph::{Composite, CompositeMode, Graph, Task};
 use dagmar_common::ids::SectionNo;
 use serde_json::{Map as Members, Value as Json, json};
 
@@ -67,6 +67,18 @@ pub fn unsaid(task: &Task) -> Option<(&'static str, &'static str)> {
     }
     let help = "task_definition: …    with an image that has all tools";
     task.surroundings.container.is_some().then_some(("names a container", help))
+}
+
+/// Why a machine with this store cannot have a composite, with what to do instead.
+pub fn unsaid_composite(
+    composite: &Composite,
+    store: &str,
+) -> Option<(&'static str, &'static str)> {
+    let is_fixed =
+        matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
+    let why = "needs a store in S3, where the machine reads which items or branches run";
+    let help = "store: s3://BUCKET/PREFIX    in the options of the executor";
+    (!is_fixed && !store.starts_with("s3://")).then_some((why, help))
 }
 
 /// The place of a section, from which its states know the paths of their steps.

@@ -6,18 +6,27 @@ use dagmar_common::ids::Digest;
 use serde_json::Value as Json;
 
 use crate::argo::Shipped;
-use crate::configuration::read_configuration;
+use crate::configuration::{Configuration, read_configuration};
+use crate::diagnostic::Diagnostics;
 use crate::export::{Subject, Unsaid};
 
 /// The definition of the machine for a pipeline.
 fn machine(steps: &str) -> Result<String, Vec<Unsaid>> {
-    let text = "executor: {type: step-functions, cluster: c, task_definition: t}";
-    let files = [("aws.yaml".to_owned(), text.to_owned())];
-    let (configuration, faults) = read_configuration(&files, &BTreeMap::new());
+    machine_with(steps, "", "s3://runs/x")
+}
+
+fn read(options: &str) -> (Configuration, Diagnostics) {
+    let text =
+        format!("executor: {{type: step-functions, cluster: c, task_definition: t, {options}}}");
+    read_configuration(&[("aws.yaml".to_owned(), text)], &BTreeMap::new())
+}
+
+fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsaid>> {
+    let (configuration, faults) = read(options);
     assert!(!faults.has_errors(), "{}", faults.render(false));
     let graph = crate::compile("p.yaml", steps).graph.expect("the pipeline is right");
     let engine = configuration.elsewhere().expect("it is selected");
-    engine.write(&graph, None, Shipped { name: "p", store: "s3://runs/x", plan: Digest([7; 32]) })
+    engine.write(&graph, None, Shipped { name: "p", store, plan: Digest([7; 32]) })
 }
 
 #[test]
@@ -72,4 +81,21 @@ fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
     let told = |one: &Unsaid| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
     let expected = Some((Subject::Parameter("größe".to_owned()), 2));
     assert_eq!(unsaid.iter().map(told).collect::<Vec<_>>(), [expected]);
+}
+
+#[test]
+fn settings_that_cannot_work_are_refused() {
+    for wrong in ["subnets: subnet-1", "security_groups: [[a]]", "assign_public_ip: on-demand"] {
+        assert!(read(wrong).1.has_errors(), "{wrong}");
+    }
+    let one = "steps: {a: {command: x}}";
+    for (given, word) in [("true", "ENABLED"), ("false", "DISABLED"), ("ENABLED", "ENABLED")] {
+        let options = format!("subnets: [s], assign_public_ip: {given}");
+        let text = machine_with(one, &options, "file:///shared").expect("it reads no frames");
+        assert!(text.contains(&format!("\"AssignPublicIp\": \"{word}\"")), "{text}");
+    }
+    let map =
+        format!("steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{one}}}}}}}");
+    let unsaid = machine_with(&map, "", "file:///shared").expect_err("it has no bucket");
+    assert_eq!(unsaid[0].subject.name(), "m");
 }
