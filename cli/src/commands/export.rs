@@ -146,7 +146,8 @@ fn plan(
     let mut context = run::context(source, compiled);
     context[run::CODE] = code.to_string().into();
     context[trace::EXPORTED] = ls::now().0.into();
-    let graph = depot.keep(&compiled::seal(&compiled.graph))?;
+    // With the given values as defaults: not every parameter is an input of the other engine.
+    let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
     let identity = git::begin(session.project.root(), None, ls::now()).finish();
     Ok(Plan { graph, context, code: identity })
 }

@@ -82,6 +82,18 @@ steps:
 }
 
 #[test]
+fn a_value_that_is_given_at_the_export_counts_though_it_is_no_input() {
+    let room = room("parameters: {day: mon}\nsteps: {a: {command: 'test $day$all = fri1'}}");
+    let hidden = "expose_parameters_as_inputs: false, image";
+    room.write("argo.yaml", &room.read("argo.yaml").replace("image", hidden));
+    let said = room.dagmar(&["run", "-c", "argo.yaml", "-p", "day=fri", "-p", "all=1"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+    room.write("workflow.yaml", &room.read("argo-pipeline.yaml"));
+    let said = execute(&room, &["a"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+}
+
+#[test]
 fn a_step_that_the_plan_lacks_is_refused() {
     let room = room("steps: {a: {command: 'true'}}");
     export(&room);
