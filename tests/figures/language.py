@@ -4,6 +4,7 @@
 Python with pandas runs the functions; name it with DAGMAR_PYTHON.
 """
 
+import glob
 import os
 import resource
 import subprocess
@@ -143,8 +144,14 @@ def program():
         cluster = dict(word.split("=") for word in dev("env").split() if "=" in word)
         for name in list(PROGRAMS)[:2]:
             rounds(name, "on `dagmar dev`", {**known, **cluster})
+        for number in range(200):
+            with open(f"module{number}.py", "w") as file:
+                file.write("pass\n" * 800)
+        rounds("1,000 steps", "on `dagmar dev` with 200 files", {**known, **cluster})
     finally:
         dev("stop")
+        for file in glob.glob("module*.py"):
+            os.remove(file)
 
 
 def rounds(name, place, variables):
