@@ -108,7 +108,8 @@ impl Elsewhere {
             Elsewhere::StepFunctions(_) => Vec::new(),
         };
         let steps = (0..).map(SectionNo).zip(&graph.sections).flat_map(of_section);
-        unsaid_parameters(graph).chain(approvals).chain(steps).chain(closing).collect()
+        let are_inputs = !matches!(self, Elsewhere::Argo(argo) if !argo.has_inputs);
+        unsaid_parameters(graph, are_inputs).chain(approvals).chain(steps).chain(closing).collect()
     }
 
     /// The name of the engine for people.
@@ -148,9 +149,10 @@ impl Elsewhere {
 }
 
 /// The parameters whose names no engine has for its inputs. Values for them would be lost.
-fn unsaid_parameters(graph: &Graph) -> impl Iterator<Item = Unsaid> {
+fn unsaid_parameters(graph: &Graph, are_inputs: bool) -> impl Iterator<Item = Unsaid> {
     let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
-    let odd = graph.parameters.iter().filter(move |it| !it.name.chars().all(is_plain));
+    let inputs = graph.parameters.iter().filter(move |it| are_inputs || it.default.is_none());
+    let odd = inputs.filter(move |it| !it.name.chars().all(is_plain));
     odd.map(|parameter| Unsaid {
         subject: Subject::Parameter(parameter.name.clone()),
         why: "is a parameter whose name no input can have",

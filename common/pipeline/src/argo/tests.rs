@@ -189,6 +189,9 @@ fn options_have_the_types_that_argo_reads() {
     }
     let workflow = exported("steps: {a: {command: x}}", "node_selector: {gpu: true, rack: 7}");
     assert_eq!(workflow["spec"]["nodeSelector"], json!({ "gpu": "true", "rack": "7" }));
+    let options = "node_selector: {role: }, expose_parameters_as_inputs: false";
+    let workflow = exported("parameters: {größe: 3}\nsteps: {a: {command: x}}", options);
+    assert_eq!(workflow["spec"]["nodeSelector"], json!({ "role": "" }));
 }
 
 #[test]

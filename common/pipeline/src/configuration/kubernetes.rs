@@ -18,7 +18,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     match field.key.value {
         "parallelism" => field.whole(0, NUMBER_MAX, report).map(Json::from),
         "max_workflow_duration_in_seconds" => field.whole(1, NUMBER_MAX, report).map(Json::from),
-        "labels" | "annotations" | "node_selector" => mapping(field, text, report),
+        "labels" | "annotations" | "node_selector" => labels(field, report),
         "resources" => mapping(field, resources, report),
         "tolerations" => {
             let all = field.list(report)?.iter().map(|value| Field { key: field.key, value });
@@ -37,6 +37,14 @@ fn mapping(
     let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
     let all = all.filter(|one| !one.is_empty());
     Some(all.filter_map(|one| Some((one.key.value, read(one, report)?))).collect())
+}
+
+/// Reads labels. Those of roles often have no value, which is the empty text.
+fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
+    let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
+    let mut value =
+        |one: Field<'_>| if one.is_empty() { Some("".into()) } else { text(one, report) };
+    Some(all.filter_map(|one| Some((one.key.value, value(one)?))).collect())
 }
 
 fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
