@@ -334,3 +334,12 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
         assert_eq!(attempts.last().expect("there is one")["worker"], finisher);
     }
 }
+
+#[test]
+fn a_signal_for_the_supervisor_alone_takes_no_result() {
+    let mut cluster = Cluster::within(Room::with("steps: {a: {command: 'kill $PPID'}}"));
+    Cluster::kill(&mut cluster.worker);
+    cluster.worker = Some(cluster.worker(&["--data", "job", "--exit-when-idle", "1h"]));
+    let run = cluster.dagmar(&["run"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+}

@@ -1,6 +1,7 @@
 //! The end of a worker that runs as a job of another scheduler. Slurm, for one, sends SIGTERM to
 //! all processes of a job, so steps die of it without a fault of their own.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ const BY_SIGNAL: u8 = 128;
 pub struct Eviction {
     has_begun: Mutex<bool>,
     changed: Condvar,
+    has_waited: AtomicBool,
 }
 
 impl Eviction {
@@ -35,14 +37,19 @@ impl Eviction {
         for report in reports {
             let (Report::Finished(outcome) | Report::Ended(outcome)) = report else { continue };
             // A signal for the worker alone lets its steps finish, and misses the supervisor.
-            if outcome.ending == Ending::Succeeded
-                && *has_reached_all.get_or_insert_with(|| supervisor.has_got_term())
-            {
-                self.begin();
+            let look = || supervisor.has_got_term() && self.begins_with_supervisor();
+            if outcome.ending == Ending::Succeeded && *has_reached_all.get_or_insert_with(look) {
                 let ending = Ending::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
                 *outcome = Outcome { ending, outputs: Vec::new(), ..outcome.clone() };
             }
         }
+    }
+
+    /// Whether the worker has the signal, too. The supervisor may have got it a moment earlier, or
+    /// alone, so only the first call waits.
+    fn begins_with_supervisor(&self) -> bool {
+        let has_waited = self.has_waited.swap(true, Ordering::Relaxed);
+        self.begins_within(if has_waited { Duration::ZERO } else { TOGETHER })
     }
 
     /// Whether a step ended so because its worker ends. A step that died of SIGTERM may be told
@@ -55,7 +62,10 @@ impl Eviction {
             ExitReason::Code(code) => *code == BY_SIGNAL + term,
             _ => return false,
         };
-        let patience = if is_term { TOGETHER } else { Duration::ZERO };
+        self.begins_within(if is_term { TOGETHER } else { Duration::ZERO })
+    }
+
+    fn begins_within(&self, patience: Duration) -> bool {
         let begun = self.has_begun.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.changed.wait_timeout_while(begun, patience, |has_begun| !*has_begun);
         *waited.unwrap_or_else(PoisonError::into_inner).0
