@@ -201,3 +201,36 @@ steps:
         assert_eq!(read, "a tue\nx tue\ny tue\n", "{run:?}");
     }
 }
+
+/// A daemon without the marks of its step lives as long as `other` runs. The items let it write.
+const DAEMON: &str = r#"
+parameters: {xs: [1, 2, 3]}
+steps:
+  other: {command: 'until test -e ROOM/.looked; do sleep 0.01; done'}
+  starts:
+    command: |
+      env -i setsid sh -c 'echo >ROOM/.began; until test -e ROOM/.go; do sleep 0.01; done
+        echo >stray; echo >ROOM/.written' >/dev/null 2>&1 &
+      until test -e ROOM/.began; do sleep 0.01; done
+  each:
+    needs: [starts]
+    type: map
+    iterate_on: xs
+    iterate_as: x
+    branch:
+      steps:
+        look:
+          command: |
+            touch ROOM/.go; until test -e ROOM/.written; do sleep 0.01; done
+            test ! -e stray
+  end: {command: touch ROOM/.looked, needs: [each]}
+fail_fast: true
+"#;
+
+#[test]
+fn a_daemon_that_outlives_its_step_writes_into_no_copy_of_another() {
+    let room = Room::new();
+    room.write("pipeline.yaml", &DAEMON.replace("ROOM", &room.path("").to_string_lossy()));
+    let run = room.dagmar(&["run", "--isolated", "--jobs", "4"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+}

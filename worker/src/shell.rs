@@ -300,7 +300,12 @@ impl Shell {
     fn publish(&mut self, outcome: Outcome) -> io::Result<()> {
         let ended = self.processes.take_ended(outcome.fence);
         match (&mut self.stages, ended) {
-            (Some(stages), Some(ended)) => stages.publish(outcome, ended),
+            (Some(stages), Some(mut ended)) => {
+                if let Some(workspace) = &mut ended.workspace {
+                    workspace.is_free = !self.processes.supervisor.may_have_orphans();
+                }
+                stages.publish(outcome, ended)
+            }
             _ => {
                 self.inputs.push(AgentInput::ProcessEnded(outcome));
                 Ok(())

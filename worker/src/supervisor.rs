@@ -236,6 +236,12 @@ impl Supervisor {
         family::is_pending(self.pid, Signal::TERM)
     }
 
+    /// Whether processes may run that trials have left. The supervisor ends one that has cleared
+    /// its environment only when no trial runs.
+    pub fn may_have_orphans(&self) -> bool {
+        !family::Orphans::of(self.pid).are_none()
+    }
+
     /// Continues a supervisor that was stopped (SIGSTOP), so that it can end its tasks.
     pub fn resume(&self) {
         if let Some(pid) = family::to_pid(self.pid) {

@@ -14,6 +14,10 @@ use dagmar_common::ids::Digest;
 /// Seconds and nanoseconds by the clock of the file system.
 type Time = (i64, i64);
 
+/// File systems that note the time of each change: ext4, XFS, Btrfs, ZFS and overlays. On others
+/// all contents are compared: tmpfs, for one, misses writes through `mmap`.
+const KEEP_TIMES: [u32; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0x794C_7630];
+
 /// A directory with the files of a project, and what these were like when they were written.
 #[derive(Debug)]
 pub struct ProjectCopy {
@@ -51,7 +55,9 @@ impl ProjectCopy {
     pub fn move_to(&mut self, path: PathBuf) -> io::Result<()> {
         fs::rename(&self.path, &path)?;
         self.path = path;
-        self.moved = time_of(&fs::symlink_metadata(&self.path)?);
+        if KEEP_TIMES.contains(&(rustix::fs::statfs(&self.path)?.f_type as u32)) {
+            self.moved = time_of(&fs::symlink_metadata(&self.path)?);
+        }
         Ok(())
     }
 
@@ -127,8 +133,8 @@ mod tests {
     use crate::testing::Directory;
 
     /// A copy with two files of one name and size, after a step has run this script in it.
-    fn after(script: &str, directory: &Directory) -> ProjectCopy {
-        let store = Store::open(&directory.path().join("blobs")).unwrap();
+    fn after(script: &str, directory: &Path) -> ProjectCopy {
+        let store = Store::open(&directory.join("blobs")).unwrap();
         let mut intake = store.intake().unwrap();
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
             let blob = Digest::of(text);
@@ -137,10 +143,10 @@ mod tests {
         });
         intake.keep().unwrap();
         let manifest = Arc::new(Manifest::new(entries.to_vec()).unwrap());
-        let path = directory.path().join("new");
+        let path = directory.join("new");
         manifest.unpack(&store, &path, std::time::SystemTime::now()).unwrap();
         let mut copy = ProjectCopy::new(Digest::of(b""), manifest, path).unwrap();
-        copy.move_to(directory.path().join("step")).unwrap();
+        copy.move_to(directory.join("step")).unwrap();
         let ran = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
         assert!(ran.unwrap().success(), "{script}");
         copy
@@ -150,7 +156,7 @@ mod tests {
     fn what_a_step_has_added_is_removed() {
         let directory = Directory::new();
         let script = "mkdir -p a/x/y ../kept; touch .z a/x/y/z b/z ../kept/z; ln -s ../kept link";
-        let copy = after(script, &directory);
+        let copy = after(script, directory.path());
         assert!(copy.restore());
         let names = |folder| fs::read_dir(copy.path.join(folder)).unwrap().count();
         assert_eq!(["", "a", "b", "../kept"].map(names), [2, 1, 1, 1]);
@@ -172,16 +178,27 @@ mod tests {
             "cd ..; mv step other; ln -s other step",
         ];
         for script in scripts {
-            assert!(!after(script, &Directory::new()).restore(), "{script}");
+            assert!(!after(script, Directory::new().path()).restore(), "{script}");
         }
     }
 
     #[test]
     fn a_change_within_one_step_of_the_clock_is_noticed() {
         let directory = Directory::new();
-        let mut copy = after("cp -p b/f a/f", &directory);
+        let mut copy = after("cp -p b/f a/f", directory.path());
         // As if the file had had its time before the change.
         copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();
         assert!(!copy.restore());
+    }
+
+    #[test]
+    fn contents_are_compared_in_memory_that_serves_as_a_disk() {
+        let directory = Path::new("/dev/shm").join(format!("dagmar-copy-{}", std::process::id()));
+        if fs::create_dir(&directory).is_ok() {
+            let copy = after("true", &directory);
+            let found = (copy.moved, copy.restore());
+            fs::remove_dir_all(&directory).unwrap();
+            assert_eq!(found, ((0, 0), true));
+        }
     }
 }

@@ -108,8 +108,8 @@ pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
-    /// The processes of the trial have ended well, so none of them writes here any more.
-    is_free: bool,
+    /// No process of the trial is left, so the copy can serve another one.
+    pub(crate) is_free: bool,
     run: Option<RunId>,
     jobs: Sender<Job>,
 }
@@ -414,7 +414,7 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
             site.keep(&mut outcome, &ended);
             // The processes of a container belong to its engine.
             let is_free = has_succeeded && ended.task.surroundings.container.is_none();
-            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free = is_free);
+            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);
             Some(Done::Published(outcome, ended))
         }
     }

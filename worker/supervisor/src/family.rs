@@ -80,9 +80,12 @@ pub struct Orphans {
 
 impl Orphans {
     pub fn of_this_process() -> Self {
-        let main = std::process::id();
+        Orphans::of(std::process::id())
+    }
+
+    pub fn of(main: u32) -> Self {
         // Without CONFIG_PROC_CHILDREN the file does not exist, and all of /proc is searched.
-        let list = File::open(format!("/proc/self/task/{main}/children")).ok();
+        let list = File::open(format!("/proc/{main}/task/{main}/children")).ok();
         Orphans { main, list }
     }
 

@@ -25,7 +25,8 @@ fn spares_after(ending: Ending, tenant: Option<Tenant>) -> usize {
     // No thread is started, so no copy is made ahead.
     let mut stages = Stages::apart(directory.path(), Box::new(memory), tenant, || ()).unwrap();
     let ((orders, _), site) = (stages.idle.take().unwrap(), &stages.site);
-    let workspace = stages.workspace(site.prepare(&start).unwrap().unwrap(), None);
+    let mut workspace = stages.workspace(site.prepare(&start).unwrap().unwrap(), None);
+    workspace.is_free = true;
     let (path, task) = (workspace.path().to_owned(), start.task.clone());
     fs::write(path.join("a/secret"), "").unwrap();
     let (directory, output) = (path.clone(), directory.path().join("output"));
