@@ -67,3 +67,25 @@ fn a_file_whose_name_no_import_can_have_is_refused() {
     let said = python(&room, &["train.v2.py"]);
     assert!(said.err.contains("since the path train.v2.py has a dot"), "{}", said.err);
 }
+
+const APPENDING: &str = "
+import sys
+sys.path.append('helpers')
+from dagmar import *
+from near import f
+if __name__ == '__main__': print(Pipeline([PythonTask('f', f, returns='x')]).run()['x'])
+";
+
+#[test]
+fn a_folder_at_the_end_of_the_search_path_hides_no_installed_module() {
+    if !has_python() {
+        return;
+    }
+    let room = Room::new();
+    std::fs::create_dir(room.path("helpers")).expect("the room is ours");
+    room.write("helpers/statistics.py", "");
+    room.write("helpers/near.py", "import statistics\ndef f(): return statistics.mean([1, 3])");
+    room.write("p.py", APPENDING);
+    let said = python(&room, &["p.py"]);
+    assert_eq!(said.out, "2\n", "{}", said.err);
+}

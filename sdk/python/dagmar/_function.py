@@ -142,9 +142,12 @@ def _use_project():
     # Python has made all paths absolute.
     others = [path for path in sys.path if path not in ("", _LIBRARY)]
     beside = ENVIRONMENT.get(_BESIDE)
-    beside = map(os.path.abspath, os.fsdecode(beside).split(os.pathsep)) if beside else []
+    if beside:
+        folders = [path and os.path.abspath(path) for path in os.fsdecode(beside).split(os.pathsep)]
+        gap = [*folders, ""].index("")
+        others = [*folders[:gap], *others, *filter(None, folders[gap:])]
     # Ours comes last, so that none of its names hides one of the user's.
-    sys.path[:] = [os.getcwd(), *beside, *others, _LIBRARY]
+    sys.path[:] = [os.getcwd(), *others, _LIBRARY]
     # A shell does the same for its commands.
     if ENVIRONMENT.get(b"PWD") != os.getcwdb():
         _parameters.give(b"PWD", os.getcwdb())

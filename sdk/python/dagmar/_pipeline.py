@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import warnings
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast, overload
 
@@ -168,6 +169,8 @@ class Pipeline(_places.Placed):
         from dagmar import _program, _runs
 
         if earlier := os.environ.get(_program.RETRIED):
+            if parameters_file or options.get("parameters"):
+                warnings.warn(f"{earlier} runs again with the parameters that it had", stacklevel=2)
             return _runs.Run(earlier, on=options.get("on", "")).retry()
         return self.run(**_known(configuration_file, run_id, tag, parameters_file, options))
 

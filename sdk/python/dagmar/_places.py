@@ -71,13 +71,31 @@ def _is_installed(path: str) -> bool:
 
 def _folders() -> list[str]:
     """The folders in which this program finds its own modules, such as `src`: those inside of the
-    project by their relative paths, and that of the program itself."""
-    beside = os.path.dirname(program())
-    paths = [path for path in sys.path if isinstance(path, str) and os.path.isdir(path)]
-    ours = relative(os.path.join(_HERE, os.pardir))
-    own = [relative(path) for path in paths if not _is_installed(path) and relative(path) != ours]
-    found = [path for path in [*own, beside] if path == beside or not os.path.isabs(path)]
-    return list(dict.fromkeys(filter(None, found)))
+    project by their relative paths, and that of the program itself. An empty entry stands for the
+    installed modules, if a folder has to come behind them."""
+    beside, ours = os.path.dirname(program()), relative(os.path.join(_HERE, os.pardir))
+    installed: list[str] = []
+    first, last = [], []
+    for path in filter(os.path.isdir, [path for path in sys.path if isinstance(path, str)]):
+        folder = relative(path)
+        if _is_installed(path):
+            installed.append(path)
+        elif folder == beside or not os.path.isabs(folder) and folder != ours:
+            # First if possible: a worker may have an older version of the project installed.
+            if _hides(folder, installed):
+                last.append(folder)
+            else:
+                first.append(folder)
+    first = list(filter(None, [*first, beside]))
+    return list(dict.fromkeys([*first, "", *last] if last else first))
+
+
+def _hides(folder: str, installed: list[str]) -> bool:
+    """Whether a folder has a module that one of the others has, too."""
+    from importlib.machinery import PathFinder
+
+    names = {name.partition(".")[0] for name in os.listdir(folder) if installed}
+    return any(PathFinder.find_spec(name, installed) for name in names - {"", "__pycache__"})
 
 
 def with_folders(keys: dict[str, Any]) -> dict[str, Any]:
@@ -86,7 +104,7 @@ def with_folders(keys: dict[str, Any]) -> dict[str, Any]:
     found = _folders()
     if isinstance(keys.get("working_dir"), str):
         start, found = os.path.realpath(keys["working_dir"]), [".", *found]
-        found = [path if os.path.isabs(path) else os.path.relpath(path, start) for path in found]
+        found = [os.path.relpath(one, start) if one and one[0] != "/" else one for one in found]
     env = {VARIABLE: os.pathsep.join(found), **keys.get("env", {})}
     return {**keys, "env": env} if found else keys
 
