@@ -8,7 +8,7 @@ use crate::warm::room;
 /// Like the shim of pyenv, this script reads its directory, and may take longer than a whole step.
 const SHIM: &str = r#"#!/bin/sh
 case $1 in *_warm.py) sleep 1; esac
-export VERSION=$(cat .python-version 2>/dev/null) PYTHONPATH=$PWD/own:$PYTHONPATH
+export VERSION=$(cat .tool-versions 2>/dev/null) PYTHONPATH=$PWD/own:$PYTHONPATH
 cd "$PWD" && exec python3 "$@"
 "#;
 
@@ -54,7 +54,8 @@ fn only_relative_folders_of_the_search_path_follow_a_fork() {
 fn the_working_directory_chooses_the_version_of_python() {
     if has_python() {
         let text = "import os\ndef f(): print(os.environ['VERSION'])";
-        let files = [("far/a.py", text), ("far/.python-version", "system")];
-        assert_eq!(behind_shim(&room(FAR), &[], &files), "system\n");
+        // A comment, since `python3` of this machine may be a real shim.
+        let files = [("far/a.py", text), ("far/.tool-versions", "#far")];
+        assert_eq!(behind_shim(&room(FAR), &[], &files), "#far\n");
     }
 }
