@@ -1,5 +1,7 @@
 //! The last lines of an attempt, as they stand in the run log of a failure.
 
+use anstream::adapter::strip_str;
+
 use dagmar_common::limits::{LAST_LINES_BYTES_MAX, LAST_LINES_MAX};
 
 use super::Stream;
@@ -29,9 +31,13 @@ impl Tail {
     }
 
     /// Returns at most [`LAST_LINES_MAX`] lines and [`LAST_LINES_BYTES_MAX`] bytes, whole lines
-    /// where they fit. Invalid UTF-8 becomes U+FFFD; control characters stay as they are.
+    /// where they fit. Invalid UTF-8 becomes U+FFFD; colour codes and other escape sequences are
+    /// removed, since these lines end up in summaries and notifications.
     pub fn lines(&self) -> String {
+        // Line by line, so that an unterminated sequence cannot hide the error after it.
         let text = String::from_utf8_lossy(&self.bytes);
+        let lines: Vec<String> = text.split('\n').map(|it| strip_str(it).to_string()).collect();
+        let text = lines.join("\n");
         let text = text.trim_end_matches(['\n', '\r']);
         let mut start = text.len();
         for (count, line) in text.split('\n').rev().enumerate() {
@@ -72,7 +78,8 @@ mod tests {
         check(&[(Stdout, b"one\n")], "one");
         check(&[(Stdout, b"\n\none\n\n")], "one");
         check(&[(Stdout, b"un"), (Stdout, b"done"), (Stderr, b"oh\n")], "undone\noh");
-        check(&[(Stdout, b"a\tb\x1b[31m\r\n\xffc\r\n")], "a\tb\x1b[31m\r\n\u{fffd}c");
+        check(&[(Stdout, b"a\tb\x1b[31m\r\n\xffc\r\n")], "a\tb\r\n\u{fffd}c");
+        check(&[(Stdout, b"\x1b]0;title\n\x1b[1;3"), (Stdout, b"1merror\n\x1b[0m\n")], "error");
     }
 
     #[test]
