@@ -1,8 +1,10 @@
 //! Commands on live runs of other terminals: list, follow, ask why, and cancel.
 
+use std::os::unix::process::CommandExt;
+
 use rustix::process::Signal;
 
-use crate::room::{Room, TWO_STEPS, until};
+use crate::room::{Room, TWO_STEPS, Working, until};
 
 const TALKER: &str = "
 steps:
@@ -114,7 +116,16 @@ fn errors_have_a_code_and_stdout_stays_empty() {
 #[test]
 fn an_interrupted_run_says_so_and_names_resume() {
     let room = Room::with(TALKER);
-    let owner = room.begin("i");
+    let mut command = room.command(&["run", "--run-id", "i"]);
+    // Under `nohup` this process ignores SIGHUP, and its children would inherit that.
+    // SAFETY: `signal` is async-signal-safe.
+    unsafe {
+        command.pre_exec(|| {
+            libc::signal(libc::SIGHUP, libc::SIG_DFL);
+            Ok(())
+        })
+    };
+    let owner = Working::start(command);
     until("the step has spoken", || {
         let log = room.path(".dagmar/live/i/logs/00000001.log");
         std::fs::metadata(log).is_ok_and(|found| found.len() > 0).then_some(())
