@@ -221,7 +221,13 @@ impl Follower {
     fn send_output(&mut self) -> Result<(bool, bool), Ended> {
         let (mut has_news, mut is_ending) = (false, false);
         let mut finished = Vec::new();
-        for (name, open) in &mut self.open {
+        let mut in_order: Vec<_> = self.open.iter_mut().collect();
+        // Clocks of workers differ, so they only order attempts that one entry has granted. The
+        // start of a running attempt is not known yet.
+        in_order.sort_by_key(|(_, Open { attempt, .. })| {
+            (attempt.granted, attempt.status == AttemptStatus::Running, attempt.began)
+        });
+        for (name, open) in in_order {
             match look(&self.here, &self.pieces, &name.0, open)? {
                 Look::News => has_news = true,
                 Look::Nothing => {}
