@@ -19,7 +19,7 @@ use crate::render::table::{self, RunRow};
 use super::find::{Known, newest};
 use super::{Session, stdout};
 
-/// Runs listed without `--all`.
+/// Runs listed without `--all`. Live runs are always listed, and count first.
 const SHOWN: usize = 20;
 
 pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
@@ -29,13 +29,15 @@ pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
     for damage in &known.damage {
         session.hint(&format!("warning: {damage}"));
     }
-    let mut found =
-        rows(session, &known).filter(|row| filter.wants(&row.summary, row.is_interrupted));
-    let rows: Vec<RunRow> = found.by_ref().take(most).collect();
-    let older = match filter.is_empty() {
-        true => known.runs.len().saturating_sub(most) + known.older,
-        false => found.count(),
-    };
+    let found = rows(session, &known).filter(|row| filter.wants(&row.summary, row.is_interrupted));
+    let mut rows: Vec<RunRow> = found.collect();
+    let is_live = |row: &RunRow| row.summary.status == RunStatus::Running;
+    let (all, mut listed) = (rows.len(), rows.iter().filter(|row| is_live(row)).count());
+    rows.retain(|row| {
+        listed += usize::from(!is_live(row));
+        is_live(row) || listed <= most
+    });
+    let older = all - rows.len() + known.older;
     let mut out = stdout();
     match arguments.output {
         OutputFormat::Json => json(&mut out, &rows)?,

@@ -98,7 +98,7 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
         pipeline => pipeline,
     };
     let summary = RunSummary::of(&story.record, pipeline);
-    let mut steps = Steps::of(found.is_interrupted);
+    let mut steps = Steps::of(found.is_interrupted, found.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let mut selection = Selection::of(found);
     let mut attempts = Vec::new();

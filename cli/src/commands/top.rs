@@ -20,7 +20,7 @@ use crate::failure::Done;
 use crate::render::table::{self, RunRow};
 use crate::render::{queue, workers};
 
-use super::find::known;
+use super::find::newest;
 use super::{Session, ls, signals, stdout};
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -102,13 +102,12 @@ fn lines(session: &Session) -> Result<Vec<String>, Problem> {
     let rows = match &session.cluster {
         None => {
             let (mut live, mut ended) = (Vec::new(), Vec::new());
-            let known = known(session)?;
+            let known = newest(session, Some(ENDED))?;
             for row in ls::rows(session, &known) {
                 match row.summary.status {
                     RunStatus::Running => live.push(row),
                     _ if ended.len() < ENDED => ended.push(row),
-                    // Live runs are the newest, so the rest has ended.
-                    _ => break,
+                    _ => {}
                 }
             }
             live.extend(ended);

@@ -7,6 +7,7 @@ use dagmar_common::record::{NodeRecord, words};
 use dagmar_common::value::Value;
 
 use super::Screen;
+use super::items::RowLimit;
 use super::left;
 use super::table::{Cell, Table};
 use super::text::escaped;
@@ -20,6 +21,7 @@ const NAMED_MAX: usize = 3;
 pub struct Files {
     rows: Vec<[String; 4]>,
     left_out: u64,
+    limit: RowLimit,
 }
 
 impl Files {
@@ -31,9 +33,10 @@ impl Files {
         if got.is_empty() && put.is_empty() && left.is_empty() {
             return;
         }
-        match self.rows.len() < STEPS_MAX {
-            true => self.rows.push([path.to_owned(), put, got, left]),
-            false => self.left_out += 1,
+        if self.rows.len() < STEPS_MAX && self.limit.admits(&node.path) {
+            self.rows.push([path.to_owned(), put, got, left]);
+        } else {
+            self.left_out += 1;
         }
     }
 

@@ -1,5 +1,6 @@
 //! Names of steps inside maps, with the text of their items: `square[1].work (b.csv)`.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use dagmar_common::record::{FrameRecord, StoryEntry};
@@ -36,6 +37,40 @@ impl Items {
         let name = escaped(&bracketed(path));
         if texts.is_empty() { name } else { format!("{name} ({})", texts.join(", ")) }
     }
+}
+
+/// Rows that a table gives to one step in the items of a map, so that the other steps stay visible.
+pub const ROWS_PER_STEP: usize = 10;
+
+/// Counts the rows of a table by their step, whichever item they belong to.
+#[derive(Debug, Default)]
+pub struct RowLimit {
+    rows: HashMap<String, usize>,
+}
+
+impl RowLimit {
+    /// Counts a row for the step at `path`; false if the step has had its share.
+    pub fn admits(&mut self, path: &str) -> bool {
+        let Some(step) = in_any_item(path) else { return true };
+        let rows = self.rows.entry(step).or_default();
+        *rows += 1;
+        *rows <= ROWS_PER_STEP
+    }
+}
+
+/// `each[*].work` for `each.3.work`; None for a step outside of maps and loops.
+pub fn in_any_item(path: &str) -> Option<String> {
+    let (mut name, mut is_in_item) = (String::new(), false);
+    for (place, part) in path.split('.').enumerate() {
+        if place % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) {
+            name += "[*]";
+            is_in_item = true;
+        } else {
+            name += if place == 0 { "" } else { "." };
+            name += &bracketed(part);
+        }
+    }
+    is_in_item.then_some(name)
 }
 
 /// The text of an item for people, without its middle if it is long: paths differ at their ends.

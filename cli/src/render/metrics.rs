@@ -4,7 +4,7 @@ use dagmar_common::metrics;
 use dagmar_common::record::{NodeRecord, StoryEntry};
 use dagmar_common::value::Value;
 
-use super::items::Items;
+use super::items::{Items, RowLimit};
 use super::text::{cut, escaped, padded, width};
 
 /// Steps that are shown; `-o json` has all.
@@ -17,6 +17,7 @@ pub struct Metrics {
     rows: Vec<(String, String)>,
     left_out: usize,
     items: Items,
+    limit: RowLimit,
 }
 
 impl Metrics {
@@ -24,7 +25,7 @@ impl Metrics {
         self.items.take(entry);
         let StoryEntry::Node(node) = entry else { return };
         let Some(text) = text_of(node) else { return };
-        if self.rows.len() == STEPS_MAX {
+        if self.rows.len() == STEPS_MAX || !self.limit.admits(&node.path) {
             self.left_out += 1;
             return;
         }

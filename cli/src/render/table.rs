@@ -1,6 +1,6 @@
 //! Tables for people: runs, and the steps of one run. States are never cut.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use dagmar_common::record::json::Names;
@@ -12,7 +12,7 @@ use dagmar_common::value::Value;
 
 use super::Screen;
 use super::files::Files;
-use super::items::Items;
+use super::items::{Items, ROWS_PER_STEP, in_any_item};
 use super::screen::{INTERRUPTED, Mark, mark_of_node, mark_of_run};
 use super::text::{cut, cut_inside, escaped, padded, width};
 use crate::reference::bracketed;
@@ -78,10 +78,14 @@ pub fn runs(rows: &[RunRow], now: WallTime, screen: &Screen) -> Vec<String> {
     table.lines(screen)
 }
 
-/// Collects the rows of a step table up to a bound. Failed and running steps displace others; the
-/// rest is counted.
+/// Collects the rows of a step table up to a bound. Failed and running steps displace others, and
+/// single items of maps are displaced first; the rest is counted.
 #[derive(Default)]
 pub struct Steps {
+    /// Whether a part of the run was asked for. Its items then may fill the table.
+    is_part: bool,
+    /// The rows of each step inside of maps, by its name and state.
+    groups: HashMap<(String, &'static str), Group>,
     /// The run is interrupted, so leased steps are not running.
     is_interrupted: bool,
     /// Rows by (rank, position).
@@ -92,17 +96,26 @@ pub struct Steps {
     files: Files,
 }
 
+#[derive(Default)]
+struct Group {
+    rows: usize,
+    /// The key of the row that stands for all further items.
+    rest: Option<(u8, u64)>,
+}
+
 struct StepRow {
     /// The number of steps that the row stands for.
     times: u64,
     cells: Vec<Cell>,
     /// The path of a composite, and the number of its frames.
     frames: Option<(Arc<str>, u32)>,
+    /// Whether the row stands for the items that have no row of their own.
+    is_rest: bool,
 }
 
 impl Steps {
-    pub fn of(is_interrupted: bool) -> Self {
-        Steps { is_interrupted, ..Steps::default() }
+    pub fn of(is_interrupted: bool, is_part: bool) -> Self {
+        Steps { is_interrupted, is_part, ..Steps::default() }
     }
 
     pub fn take(&mut self, entry: &StoryEntry) {
@@ -110,7 +123,7 @@ impl Steps {
         match entry {
             StoryEntry::Node(node) => {
                 let path = self.items.name(&node.path);
-                self.add(node, &path, 1);
+                self.add(node, &path, in_any_item(&node.path), 1);
             }
             StoryEntry::Frame(_) => {}
             StoryEntry::Alike(alike) => {
@@ -119,29 +132,92 @@ impl Steps {
                 for node in &alike.nodes {
                     let path =
                         format!("{composite}[{}..{last}].{}", alike.first, escaped(&node.path));
-                    self.add(node, &path, alike.count.into());
+                    let step = in_any_item(&format!("{}.0.{}", alike.composite, node.path));
+                    self.add(node, &path, step, alike.count.into());
                 }
             }
         }
     }
 
-    fn add(&mut self, node: &NodeRecord, path: &str, times: u64) {
+    /// `step` is the node's name in all items, if the node lies in one.
+    fn add(&mut self, node: &NodeRecord, path: &str, step: Option<String>, times: u64) {
         self.files.take(node, path);
+        let mark = match node.status {
+            NodeStatus::Leased if self.is_interrupted => INTERRUPTED,
+            status => mark_of_node(status),
+        };
         let interest = match node.status {
             NodeStatus::Failed => 0,
             NodeStatus::Leased => 1,
             NodeStatus::Cancelled => 2,
             _ => 3,
         };
-        let key = (interest, self.next);
+        let place = self.next;
         self.next += 1;
-        if self.kept.len() >= STEPS_MAX {
-            if self.kept.last_key_value().is_some_and(|(least, _)| *least < key) {
-                self.left_out += times;
-                return;
-            }
+        let Some(step) = step else {
+            return self.keep((interest, place), StepRow::of(node, path, mark, times));
+        };
+        let group = self.groups.entry((step.clone(), mark.word)).or_default();
+        if group.rows < if self.is_part { STEPS_MAX } else { ROWS_PER_STEP } {
+            group.rows += 1;
+            let rank = if interest == 3 { 4 } else { interest };
+            return self.keep((rank, place), StepRow::of(node, path, mark, times));
+        }
+        let key = *group.rest.get_or_insert((interest, place));
+        if let Some(rest) = self.kept.get_mut(&key) {
+            rest.times += times;
+            return;
+        }
+        let mut cells = vec![Cell::plain(&escaped(&step)), Cell::marked(mark)];
+        cells.extend(["-", "-", ""].map(Cell::plain));
+        self.keep(key, StepRow { times, cells, frames: None, is_rest: true });
+    }
+
+    /// Adds a row; if the table is full, the row with the highest key is only counted.
+    fn keep(&mut self, key: (u8, u64), row: StepRow) {
+        self.kept.insert(key, row);
+        if self.kept.len() > STEPS_MAX {
             self.left_out += self.kept.pop_last().map_or(0, |(_, row)| row.times);
         }
+    }
+
+    pub fn has_composites(&self) -> bool {
+        self.kept.values().any(|row| row.frames.is_some())
+    }
+
+    /// Renders the table. `names` knows what the frames of composites are called.
+    pub fn lines(self, names: Option<&Names<'_>>, screen: &Screen) -> Vec<String> {
+        if self.kept.is_empty() {
+            return Vec::new();
+        }
+        let in_order = self.kept.into_iter().map(|((_, place), row)| (place, row));
+        let in_order: BTreeMap<_, _> = in_order.collect();
+        let heads = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
+        let mut table = Table::new(&heads, &["TOOK", "ATTEMPT", "WHY"]);
+        for StepRow { mut cells, frames, times, is_rest } in in_order.into_values() {
+            if is_rest {
+                cells[0].text += &format!(" ({times} more)");
+            }
+            let word =
+                frames.and_then(|(path, count)| Some((names?.word_for_frame(&path)?, count)));
+            if let Some((word, count)) = word {
+                cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
+            }
+            // Half of the width stays for the state; `-o json` has the whole name.
+            cells[0].text = cut_inside(&cells[0].text, screen.width / 2);
+            table.row(cells);
+        }
+        let mut lines = table.lines(screen);
+        if self.left_out > 0 {
+            lines.push(format!("and {} more; all of them: -o json", self.left_out));
+        }
+        lines.extend(self.files.lines(screen));
+        lines
+    }
+}
+
+impl StepRow {
+    fn of(node: &NodeRecord, path: &str, mark: Mark, times: u64) -> Self {
         let last = node.deciding();
         let why = match last.and_then(|last| last.reason) {
             Some(reason) if node.status != NodeStatus::Succeeded => words::exit_reason(reason),
@@ -162,47 +238,13 @@ impl Steps {
         let took = took.unwrap_or_else(|| "-".to_owned());
         let cells = vec![
             Cell::plain(path),
-            Cell::marked(match node.status {
-                NodeStatus::Leased if self.is_interrupted => INTERRUPTED,
-                status => mark_of_node(status),
-            }),
+            Cell::marked(mark),
             Cell::plain(&last.map_or_else(|| "-".to_owned(), |last| last.number.to_string())),
             Cell::plain(&took),
             Cell::plain(&why),
         ];
         let frames = (node.frames > 0).then(|| (node.path.clone(), node.frames));
-        self.kept.insert(key, StepRow { times, cells, frames });
-    }
-
-    pub fn has_composites(&self) -> bool {
-        self.kept.values().any(|row| row.frames.is_some())
-    }
-
-    /// Renders the table. `names` knows what the frames of composites are called.
-    pub fn lines(self, names: Option<&Names<'_>>, screen: &Screen) -> Vec<String> {
-        if self.kept.is_empty() {
-            return Vec::new();
-        }
-        let in_order = self.kept.into_iter().map(|((_, place), row)| (place, row));
-        let in_order: BTreeMap<_, _> = in_order.collect();
-        let heads = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
-        let mut table = Table::new(&heads, &["TOOK", "ATTEMPT", "WHY"]);
-        for StepRow { mut cells, frames, .. } in in_order.into_values() {
-            let word =
-                frames.and_then(|(path, count)| Some((names?.word_for_frame(&path)?, count)));
-            if let Some((word, count)) = word {
-                cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
-            }
-            // Half of the width stays for the state; `-o json` has the whole name.
-            cells[0].text = cut_inside(&cells[0].text, screen.width / 2);
-            table.row(cells);
-        }
-        let mut lines = table.lines(screen);
-        if self.left_out > 0 {
-            lines.push(format!("and {} more; all of them: -o json", self.left_out));
-        }
-        lines.extend(self.files.lines(screen));
-        lines
+        StepRow { times, cells, frames, is_rest: false }
     }
 }
 
