@@ -70,6 +70,9 @@ pub struct Arguments {
     /// instead of those in this directory; DAGMAR_ADDR does the same
     #[arg(long, global = true, value_name = "ADDRESS")]
     pub on: Option<String>,
+    /// Work with the runs of this directory, even if DAGMAR_ADDR is set or inside a cluster step
+    #[arg(long, global = true)]
+    pub local: bool,
     /// File with the coordinator's token; not needed on the coordinator's own machine
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,

@@ -14,6 +14,7 @@ use dagmar_pipeline::{
 
 use crate::arguments::BenchArguments;
 use crate::compiled;
+use crate::local::client::Client;
 use crate::local::embedded::{Embedded, Place, Share};
 use crate::local::live::Live;
 use crate::local::still;
@@ -112,12 +113,13 @@ impl Wiring for House {
         dagmar_worker::inner::program()
     }
 
-    fn bench(&self, arguments: &BenchArguments) -> Result<(), Problem> {
+    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Problem> {
         let unforeseen = |error: anyhow::Error| {
             let causes = error.chain().skip(1).map(ToString::to_string);
             causes.fold(Problem::new(Code::Internal, error.to_string()), Problem::because)
         };
-        crate::bench::print(arguments).map_err(|error| error.downcast().unwrap_or_else(unforeseen))
+        crate::bench::print(arguments, cluster)
+            .map_err(|error| error.downcast().unwrap_or_else(unforeseen))
     }
 }
 

@@ -15,6 +15,7 @@
 //! * `local/git.rs`: `code-identity`, which reads the git status while the run is under way
 //! * `bench/baseline.rs`: one for each cpu, which start processes for comparison
 //! * `bench/mod.rs`: one for a moment, which submits a large run beside the measured one
+//! * `bench/cluster.rs`: the same for a cluster
 
 pub mod arguments;
 mod bench;

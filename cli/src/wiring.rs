@@ -19,6 +19,7 @@ use dagmar_common::value::Value;
 use dagmar_coordinator::services::{Logs, Runs};
 
 use crate::arguments::BenchArguments;
+use crate::local::client::Client;
 use crate::local::live::Live;
 
 /// Services of other crates that the commands need. Tests replace them.
@@ -38,7 +39,8 @@ pub trait Wiring: Sync {
     /// Runs the program that a worker starts out of this one, if this process is such a one.
     fn inner_program(&self) -> Option<ExitCode>;
 
-    fn bench(&self, arguments: &BenchArguments) -> Result<(), Problem>;
+    /// Measures a cluster, or without one the embedded engine.
+    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Problem>;
 }
 
 pub type Wires = &'static dyn Wiring;

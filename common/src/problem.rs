@@ -159,6 +159,14 @@ impl Problem {
         }
     }
 
+    /// The refusal to follow a symbolic link inside a state directory.
+    pub fn link_in_state(link: &std::path::Path) -> Self {
+        let link = visible(&link.to_string_lossy());
+        Problem::new(Code::Forbidden, format!("{link} is a symbolic link"))
+            .because("Dagmar follows no links in its state: it could delete the files behind them")
+            .try_this(format!("rm {}    removes only the link", shell_word(&link)))
+    }
+
     /// The whole problem as plain text: sentence, place, reasons, and what to type next.
     pub fn report(&self) -> String {
         let mut text = format!("error[{}]: {}", self.code, self.message);

@@ -17,6 +17,35 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     written.map_err(|error| Problem::storage("write", path, &error))
 }
 
+/// Fails if `root` is or contains a symbolic link. `enter` gets the names that lead from `root` to
+/// a directory, and decides whether that directory is searched.
+///
+/// Dagmar creates no links in its own state, and following one could overwrite or delete files
+/// anywhere.
+pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), Problem> {
+    if root.is_symlink() {
+        return Err(Problem::link_in_state(root));
+    }
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
+        // Other processes add and remove entries during the search.
+        for entry in fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
+            let Ok(kind) = entry.file_type() else { continue };
+            if kind.is_symlink() {
+                return Err(Problem::link_in_state(&entry.path()));
+            }
+            if kind.is_dir() {
+                let path = directory.join(entry.file_name());
+                let names: Vec<&str> = path.iter().map(|it| it.to_str().unwrap_or("")).collect();
+                if enter(&names) {
+                    directories.push(path);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Writes a new file; [`sync_all`] makes it durable.
 pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
     let written = File::create_new(path).and_then(|mut file| file.write_all(bytes));

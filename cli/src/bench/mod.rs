@@ -1,6 +1,7 @@
-//! `dagmar bench`: one graph through the whole embedded engine, compared with baselines.
+//! `dagmar bench`: one graph through the embedded engine or a cluster, compared with baselines.
 
 mod baseline;
+mod cluster;
 mod cpu;
 mod report;
 mod shapes;
@@ -23,10 +24,11 @@ use dagmar_coordinator::services::Story;
 use dagmar_coordinator_core::effect::RunEvent;
 
 use self::cpu::{Cpu, resident};
-use self::report::{Beside, Compared, Rate, Report, Timed, quantile_ms};
+use self::report::{Beside, Compared, Local, Rate, Report, Timed, quantile_ms};
 use self::shapes::Work;
 use crate::arguments::{BenchArguments, BenchFunction, OutputFormat, Shape};
 use crate::local::Project;
+use crate::local::client::Client;
 use crate::local::embedded::{Embedded, Place};
 use crate::wiring::{Engine as _, Opening};
 
@@ -34,8 +36,15 @@ use crate::wiring::{Engine as _, Opening};
 const COMMITS: usize = 100;
 
 /// Runs the bench and prints its report.
-pub fn print(arguments: &BenchArguments) -> anyhow::Result<()> {
-    let report = run(arguments)?;
+pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Result<()> {
+    if arguments.beside.is_some() && arguments.shape != Shape::Chain {
+        let problem = Problem::new(Code::Usage, "a run beside it is timed by the hops of a chain");
+        return Err(problem.try_this("dagmar bench --shape chain --beside STUBS").into());
+    }
+    let report = match cluster {
+        Some(cluster) => cluster::measure(arguments, cluster)?,
+        None => run(arguments)?,
+    };
     let text = match arguments.output {
         OutputFormat::Json => format!("{}\n", serde_json::to_string_pretty(&report)?),
         OutputFormat::Table => report.for_people(),
@@ -65,10 +74,6 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
         baseline::APPEND_BYTES,
     )?;
     let (nodes, is_chain) = (work.nodes, arguments.shape == Shape::Chain);
-    if arguments.beside.is_some() && !is_chain {
-        let problem = Problem::new(Code::Usage, "a run beside it is timed by the hops of a chain");
-        return Err(problem.try_this("dagmar bench --shape chain --beside STUBS").into());
-    }
     // Half of each baseline runs before the bench and half after it, because machines drift.
     let before = Others::time(arguments, threads)?;
     let measured = through_the_stack(directory, work, is_chain, arguments.beside)?;
@@ -90,16 +95,19 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
         cpus: threads,
         wall_s: measured.wall.as_secs_f64(),
         trials_per_s: rate,
-        cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / nodes as f64,
         submitted_s: measured.submitted.as_secs_f64(),
-        bytes_per_node: measured.memory_ready as f64 / nodes as f64,
         beside: measured.beside,
         hop_p50_ms: quantile_ms(&mut hops, 0.5),
         hop_p99_ms: quantile_ms(&mut hops, 0.99),
-        commit_p50_ms: quantile_ms(&mut commits, 0.5).context("no commit was timed")?,
-        commit_p99_ms: quantile_ms(&mut commits, 0.99).context("no commit was timed")?,
-        memory_growth_mib: measured.memory_growth as f64 / f64::from(1 << 20),
-        compared,
+        cluster: None,
+        local: Some(Local {
+            cpu_us_per_trial: measured.cpu.as_secs_f64() * 1e6 / nodes as f64,
+            bytes_per_node: measured.memory_ready as f64 / nodes as f64,
+            commit_p50_ms: quantile_ms(&mut commits, 0.5).context("no commit was timed")?,
+            commit_p99_ms: quantile_ms(&mut commits, 0.99).context("no commit was timed")?,
+            memory_growth_mib: measured.memory_growth as f64 / f64::from(1 << 20),
+            compared,
+        }),
     })
 }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use dagmar_common::record::words::format_count;
+
 /// Throughput and processor time of repeated work.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Rate {
@@ -51,16 +53,32 @@ pub struct Report {
     pub cpus: usize,
     pub wall_s: f64,
     pub trials_per_s: f64,
-    pub cpu_us_per_trial: f64,
     /// From the submission to the first ready trial, both durable.
     pub submitted_s: f64,
-    /// Growth of resident memory until then, divided by the nodes of the graph.
-    pub bytes_per_node: f64,
     /// Time between the starts of two neighbours in a chain; absent for other shapes.
     pub hop_p50_ms: Option<f64>,
     pub hop_p99_ms: Option<f64>,
     /// Hops while a second run was submitted and executed.
     pub beside: Option<Beside>,
+    /// The cluster that was measured; None for the embedded engine.
+    pub cluster: Option<Cluster>,
+    #[serde(flatten)]
+    pub local: Option<Local>,
+}
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Cluster {
+    pub workers: usize,
+    /// The measured run, which stays in the cluster's history.
+    pub run_id: String,
+}
+
+/// Measurements that only the process of an embedded engine can take.
+#[derive(Clone, Debug, Serialize)]
+pub struct Local {
+    pub cpu_us_per_trial: f64,
+    /// Growth of resident memory until the first trial is ready, divided by the nodes of the graph.
+    pub bytes_per_node: f64,
     /// One bare durable commit to the log store, measured beside the bench.
     pub commit_p50_ms: f64,
     pub commit_p99_ms: f64,
@@ -107,11 +125,15 @@ impl Report {
         );
         let mut line = |name: &str, value: String| text.push_str(&format!("  {name:<18}{value}\n"));
         line("trials", format!("{:.0}/s in {:.3} s", self.trials_per_s, self.wall_s));
-        line("cpu a trial", format!("{:.1} µs, all processes", self.cpu_us_per_trial));
-        line(
-            "first trial ready",
-            format!("after {:.3} s, {:.0} bytes a node", self.submitted_s, self.bytes_per_node),
-        );
+        if let Some(Cluster { workers, run_id }) = &self.cluster {
+            line("cluster", format!("{}, run {run_id}", format_count(*workers as u64, "worker")));
+        }
+        let mut ready = format!("after {:.3} s", self.submitted_s);
+        if let Some(local) = &self.local {
+            line("cpu a trial", format!("{:.1} µs, all processes", local.cpu_us_per_trial));
+            ready += &format!(", {:.0} bytes a node", local.bytes_per_node);
+        }
+        line("first trial ready", ready);
         if let (Some(p50), Some(p99)) = (self.hop_p50_ms, self.hop_p99_ms) {
             line("hop", format!("{p50:.2} ms p50, {p99:.2} ms p99"));
         }
@@ -125,15 +147,16 @@ impl Report {
                 ),
             );
         }
+        let Some(local) = &self.local else { return text };
         line(
             "one commit",
-            format!("{:.2} ms p50, {:.2} ms p99", self.commit_p50_ms, self.commit_p99_ms),
+            format!("{:.2} ms p50, {:.2} ms p99", local.commit_p50_ms, local.commit_p99_ms),
         );
-        line("bare append", format!("{:.2} ms p50", self.compared.append_p50_ms));
-        line("memory grew by", format!("{:.1} MiB", self.memory_growth_mib));
+        line("bare append", format!("{:.2} ms p50", local.compared.append_p50_ms));
+        line("memory grew by", format!("{:.1} MiB", local.memory_growth_mib));
         let others = [
-            ("bare spawn loop", self.compared.spawn_loop, self.compared.to_spawn_loop),
-            ("xargs", self.compared.xargs, self.compared.to_xargs),
+            ("bare spawn loop", local.compared.spawn_loop, local.compared.to_spawn_loop),
+            ("xargs", local.compared.xargs, local.compared.to_xargs),
         ];
         for (name, rate, ratio) in others {
             if let (Some(rate), Some(ratio)) = (rate, ratio) {

@@ -124,6 +124,8 @@ fn names(text: &str) -> Result<Vec<String>, Problem> {
     if let Some(on) = on.filter(|on| !on.is_empty()) {
         let (_, cluster) = nearest(Some(&on), given("--token-file").as_deref().map(Path::new))?;
         session.cluster = Some(Arc::new(cluster));
+    } else {
+        session.project.check_state()?;
     }
     let Some((run, path)) = text.split_once('/') else {
         let known = known(&session)?;

@@ -32,6 +32,9 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
+    if arguments.data.is_none() && arguments.action.is_none() {
+        session.project.prepare()?;
+    }
     let usual = || session.project.dagmar().join("dev");
     let home = Home::at(&arguments.data.clone().unwrap_or_else(usual))?;
     match &arguments.action {

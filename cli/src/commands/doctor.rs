@@ -53,7 +53,7 @@ pub fn perform(session: &Session) -> Done {
 }
 
 fn directory(session: &Session) -> Check {
-    session.project.check_owner()?;
+    session.project.check_state()?;
     let root = session.project.root();
     let space = rustix::fs::statvfs(root);
     let space = space.map_err(|error| Problem::storage("look at", root, &error.into()))?;

@@ -137,8 +137,8 @@ fn plan(
     let secrets = code::secrets(&session.project, &compiled.graph)?;
     let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
     check_secrets(decoded, &snapshot)?;
-    if let Some(left_out) = snapshot.left_out() {
-        session.hint(&left_out);
+    for line in snapshot.left_out().into_iter().chain(snapshot.credentials_warning()) {
+        session.hint(&line);
     }
     let code = snapshot.keep(&session.project)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();

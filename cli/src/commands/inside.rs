@@ -3,22 +3,55 @@
 use dagmar_common::graph;
 use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_worker::mutexes;
+use dagmar_worker::task::variables::ON_CLUSTER;
 
 use crate::local::Project;
 
 /// Refuses to detach a run from a step, whose end would kill it.
 pub fn check_detachable() -> Result<(), Problem> {
     let Some(step) = surrounding_step() else { return Ok(()) };
-    let message = format!("--detach does not work inside a step, here {}", shown(&step));
+    let message = format!("--detach does not work inside a step, here {}", step.shown());
     Err(Problem::new(Code::Usage, message)
         .because("when a step ends, all of its processes are killed, detached runs too")
         .try_this("dagmar run, without --detach: the step then waits for the run"))
 }
 
+/// Refuses a local run in a step of a cluster, where its record would be deleted with the step's
+/// workspace, unless `--local` has asked for that.
+pub fn check_not_on_cluster(is_local: bool) -> Result<(), Problem> {
+    let step = surrounding_step().filter(|step| step.is_on_cluster && !is_local);
+    let Some(step) = step else { return Ok(()) };
+    let message =
+        format!("`dagmar run` in the cluster step {} needs --on or --local", step.shown());
+    Err(Problem::new(Code::Usage, message)
+        .because("a local run would be deleted with the step's workspace, and leave no record")
+        .try_this("`type: dag` runs another pipeline as a part of this run")
+        .try_this("dagmar run --on ADDRESS    submits a run of its own (Python: on=ADDRESS)")
+        .try_this("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
+}
+
+/// A step that has started this program.
+struct Step {
+    /// Run, step and attempt.
+    trial: String,
+    is_on_cluster: bool,
+}
+
+impl Step {
+    /// Reads the step from the variables of a process; None if the process is in none.
+    fn of(variable: impl Fn(&str) -> Option<String>) -> Option<Step> {
+        let is_on_cluster = variable(ON_CLUSTER).is_some();
+        variable("DAGMAR_TRIAL").map(|trial| Step { trial, is_on_cluster })
+    }
+
+    fn shown(&self) -> String {
+        shown(&self.trial)
+    }
+}
+
 /// The step in which this program runs, also if it was started with an empty environment.
-fn surrounding_step() -> Option<String> {
-    const NAME: &str = "DAGMAR_TRIAL";
-    if let Ok(step) = std::env::var(NAME) {
+fn surrounding_step() -> Option<Step> {
+    if let Some(step) = Step::of(|name| std::env::var(name).ok()) {
         return Some(step);
     }
     let parent = |pid: &u32| {
@@ -28,10 +61,12 @@ fn surrounding_step() -> Option<String> {
     };
     std::iter::successors(Some(std::process::id()), parent).find_map(|pid| {
         let variables = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-        let mut variables = variables.split(|byte| *byte == 0);
-        let step =
-            variables.find_map(|one| one.strip_prefix(NAME.as_bytes())?.strip_prefix(b"="))?;
-        Some(String::from_utf8_lossy(step).into_owned())
+        Step::of(|name| {
+            let mut variables = variables.split(|byte| *byte == 0);
+            let value =
+                variables.find_map(|one| one.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+            Some(String::from_utf8_lossy(value).into_owned())
+        })
     })
 }
 
@@ -41,7 +76,7 @@ pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Problem> {
     let Some(around) = surrounding_step() else { return Ok(()) };
     let graph = graph::decode(graph)
         .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
-    let holder = around.rsplit_once(':').map(|(step, _)| step);
+    let holder = around.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_around = |name: &&str| {
         let found = mutexes::holder(&project.mutexes(), name);
         found.is_some_and(|found| Some(&*found) == holder)
@@ -50,6 +85,6 @@ pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Problem> {
     let Some(name) = wanted.find(is_held_around) else { return Ok(()) };
     let message = format!("this run would wait for ever for the mutex {}", shown(name));
     Err(Problem::new(Code::Usage, message)
-        .because(format!("{} holds it, and waits for this run", shown(&around)))
+        .because(format!("{} holds it, and waits for this run", around.shown()))
         .try_this("another `mutex`, or none, for one of the two steps"))
 }

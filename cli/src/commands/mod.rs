@@ -74,7 +74,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::problem::Problem;
+use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::{PORT, Places};
 
 use crate::arguments::{
@@ -89,6 +89,7 @@ use crate::local::client::Client;
 use crate::render::Screen;
 use crate::wiring::Wires;
 
+pub use cancel::request;
 pub use completion::{answer_shell, runs, runs_and_files};
 pub use dev::signal;
 
@@ -125,16 +126,20 @@ pub fn stdout() -> std::io::BufWriter<std::io::Stdout> {
 }
 
 pub fn perform(session: &Session, arguments: Arguments) -> Done {
+    if arguments.local && arguments.on.is_some() {
+        let problem = Problem::new(Code::Usage, "--local and --on contradict each other");
+        return Err(problem.try_this("the same with only one of them").into());
+    }
     let cluster = cluster(&arguments)?;
     if cluster.is_none() && uses_runs(arguments.command.as_ref()) {
-        session.project.check_owner()?;
+        session.project.check_state()?;
         session.project.make_files_for_caller();
     }
     let session = &Session { cluster, ..session.clone() };
     let (on, token_file) = (address(&arguments), arguments.token_file.as_deref());
     match arguments.command {
         None => help::first_steps(),
-        Some(Command::Run(arguments)) => run::perform(session, &arguments),
+        Some(Command::Run(run)) => run::perform(session, &run, arguments.local),
         Some(Command::Ls(arguments)) => ls::perform(session, &arguments),
         Some(Command::Show(arguments)) => show::perform(session, &arguments),
         Some(Command::Logs(arguments)) => logs::perform(session, &arguments),
@@ -168,7 +173,9 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Doctor) => doctor::perform(session),
         Some(Command::Completion(arguments)) => completion::perform(&arguments),
         Some(Command::Man(arguments)) => completion::man(session, &arguments),
-        Some(Command::Bench(arguments)) => done(session.wires.bench(&arguments)),
+        Some(Command::Bench(arguments)) => {
+            done(session.wires.bench(&arguments, session.cluster.as_deref()))
+        }
         Some(Command::Dev(arguments)) => dev::perform(session, &arguments),
         Some(Command::Coordinator(arguments)) => done(dagmar_coordinator::daemon::run(&arguments)),
         Some(Command::Worker(WorkerCommand { action: Some(action), .. })) => {
@@ -265,7 +272,7 @@ fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Problem> {
         Some(Command::Pause(_) | Command::Schedule(_) | Command::Shell(_)) => true,
         Some(Command::History(HistoryCommand::Open(_))) => false,
         Some(Command::Fetch(fetch)) => fetch::is_run(fetch),
-        Some(Command::History(_)) => true,
+        Some(Command::History(_) | Command::Bench(_)) => true,
         // The argument can be a file, which no coordinator has to know.
         Some(Graph(graph)) => !Path::new(&graph.what).is_file(),
         _ => false,
@@ -292,7 +299,7 @@ fn address(arguments: &Arguments) -> Option<String> {
         return Some(send.context.clone());
     }
     let variable = || std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty());
-    arguments.on.clone().or_else(variable)
+    arguments.on.clone().or_else(variable).filter(|_| !arguments.local)
 }
 
 /// Whether the command follows a run for people, and answers with its run log for a program.

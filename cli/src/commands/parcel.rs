@@ -229,7 +229,7 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Problem> {
     let (history, mut runs) = (session.project.history(), Vec::new());
     for name in names(&aside.join(RUNS))? {
         let run = check_run_id(&name)?;
-        let home = history.runs().join(run.as_str());
+        let home = history.run_directory(&run)?;
         if session.project.live().join(run.as_str()).is_dir()
             && live::look(&session.project, &run)?.is_some()
         {

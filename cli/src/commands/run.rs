@@ -36,7 +36,8 @@ pub const JOBS: &str = "jobs";
 /// The field with the names of the parameters that the user gave.
 pub const GIVEN: &str = "given";
 
-pub fn perform(session: &Session, arguments: &RunArguments) -> Done {
+/// `is_local` is the flag `--local`.
+pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
     let mut source = source::to_run(session, arguments)?;
     source.room = session.cluster.is_none().then(|| embedded::room(arguments.jobs));
     let seen = alone::take_values(session, &arguments.alone, &mut source)?;
@@ -68,6 +69,7 @@ pub fn perform(session: &Session, arguments: &RunArguments) -> Done {
         let submission = submission(session, (&source, compiled), &asked, arguments, Some(code))?;
         return remote::run(session, cluster, asked, submission, arguments);
     }
+    inside::check_not_on_cluster(is_local)?;
     finish::clean_up(&session.project)?;
     inside::check_mutexes(&session.project, &compiled.graph)?;
     alone::check_files(&session.project, &compiled, arguments)?;
@@ -174,6 +176,9 @@ pub fn copy_project(
     let mut code = CodeSnapshot::take(&session.project, &secrets)?;
     if let Some(left_out) = code.left_out().filter(|_| verbosity != Verbosity::Quiet) {
         session.hint(&left_out);
+    }
+    if let Some(warning) = code.credentials_warning() {
+        session.hint(&warning);
     }
     let Some(cluster) = &session.cluster else { return code.keep(&session.project) };
     for _ in 1..SNAPSHOTS_MAX {

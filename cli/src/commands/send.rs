@@ -32,7 +32,7 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         return Err(Problem::new(Code::Usage, "no cluster is named").into());
     };
     let here = &Session { cluster: None, ..session.clone() };
-    here.project.check_owner()?;
+    here.project.check_state()?;
     let (on, verbosity) = (&*arguments.context, Verbosity::of(arguments.amount));
     {
         // The process of a run ends only after its last client.

@@ -20,6 +20,7 @@ use super::*;
 use crate::arguments::BenchArguments;
 use crate::failure::Failure;
 use crate::house::House;
+use crate::local::client::Client;
 use crate::local::live::{self, Live, Standing};
 use crate::local::owner::OwnerSocket;
 use crate::testing::{self, FixedRuns, NOON, Scratch};
@@ -70,7 +71,7 @@ impl Wiring for Scripted {
         None
     }
 
-    fn bench(&self, _arguments: &BenchArguments) -> Result<(), Problem> {
+    fn bench(&self, _arguments: &BenchArguments, _cluster: Option<&Client>) -> Result<(), Problem> {
         Ok(())
     }
 }

@@ -41,7 +41,7 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
     }
     project.prepare()?;
     let (history, lost) = (project.history(), Arc::<AtomicU64>::default());
-    let place = history.runs().join(run.as_str()).join(record.generation.to_string());
+    let place = history.run_directory(run)?.join(record.generation.to_string());
     let is_new = !place.exists();
     if is_new {
         let aside = project.live().join(format!(".fetched-{}", std::process::id()));

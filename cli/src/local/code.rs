@@ -1,7 +1,7 @@
 //! The code snapshot of a project: the files that travel with a run to a cluster.
 //!
 //! In a git repository these are the files that git tracks or does not ignore, elsewhere all but
-//! hidden ones. Files of secrets and exported runs travel only if git tracks them.
+//! hidden ones. Credentials, files of secrets and exported runs travel only if git tracks them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -23,6 +23,7 @@ use dagmar_common::problem::{Code, Problem, shell_word};
 use crate::render::text::escaped;
 
 use super::Project;
+use super::credentials::is_credential;
 
 /// Files and directories that are named as left out; the others are counted.
 const NAMED_MAX: usize = 5;
@@ -33,19 +34,21 @@ pub struct CodeSnapshot {
     pub manifest: Manifest,
     /// Relative to the project.
     left_out: BTreeSet<PathBuf>,
+    /// Well-known credential files, which are left out too.
+    credentials: BTreeSet<PathBuf>,
 }
 
 impl CodeSnapshot {
     /// Reads all files of the project but those with [`secrets`].
     pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Problem> {
         let root = project.root();
-        let mut listing =
-            Listing { project, secrets, files: BTreeSet::new(), left_out: BTreeSet::new() };
+        let (files, left_out, credentials) = Default::default();
+        let mut listing = Listing { project, secrets, files, left_out, credentials };
         match repository_of(root).map_err(|error| no_listing(&error))? {
             Some(repository) => listing.add_tracked(&repository, root)?,
             None => listing.add_visible(root)?,
         }
-        let Listing { files, mut left_out, .. } = listing;
+        let Listing { files, mut left_out, credentials, .. } = listing;
         let found = files.into_iter().filter_map(|path| {
             let metadata = fs::symlink_metadata(root.join(&path));
             // Git lists files that were deleted, too.
@@ -62,7 +65,7 @@ impl CodeSnapshot {
                 None => _ = left_out.insert(path),
             }
         }
-        Ok(CodeSnapshot { manifest: Manifest::new(entries)?, left_out })
+        Ok(CodeSnapshot { manifest: Manifest::new(entries)?, left_out, credentials })
     }
 
     /// Copies the files into the catalog of this directory, and returns the hash of their manifest.
@@ -83,17 +86,31 @@ impl CodeSnapshot {
         Ok(code)
     }
 
-    /// One line about everything that does not travel; None if all does.
+    /// One line about the other files that do not travel; None if there are none.
     pub fn left_out(&self) -> Option<String> {
-        let names = self.left_out.iter().take(NAMED_MAX);
-        let names: Vec<String> = names.map(|path| escaped(&path.to_string_lossy())).collect();
-        let more = match self.left_out.len() - names.len() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let text = format!("its steps get this project without {}{more}", names.join(", "));
-        (!names.is_empty()).then_some(text)
+        list(&self.left_out).map(|names| format!("its steps get this project without {names}"))
     }
+
+    /// A warning that names the credential files that were left out; None if there are none.
+    pub fn credentials_warning(&self) -> Option<String> {
+        list(&self.credentials).map(|names| {
+            format!(
+                "warning: credential files that git does not track are left out: {names}\n  \
+                 use `secrets` for credentials, or `git add` a file that holds none"
+            )
+        })
+    }
+}
+
+/// `a, b and 3 more`; None if there are no paths.
+fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
+    let names = paths.iter().take(NAMED_MAX);
+    let names: Vec<String> = names.map(|path| escaped(&path.to_string_lossy())).collect();
+    let more = match paths.len() - names.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
 }
 
 /// The files and folders in which the steps of a graph look up their secrets.
@@ -184,6 +201,7 @@ struct Listing<'a> {
     secrets: &'a BTreeSet<PathBuf>,
     files: BTreeSet<PathBuf>,
     left_out: BTreeSet<PathBuf>,
+    credentials: BTreeSet<PathBuf>,
 }
 
 impl Listing<'_> {
@@ -207,6 +225,8 @@ impl Listing<'_> {
                 self.leave_out(parent.unwrap_or(&path));
             } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
                 self.leave_out(&path);
+            } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
+                self.credentials.extend(self.inside(&path));
             } else if !path.is_dir() || path.is_symlink() {
                 self.add(&path);
             } else if let Ok(inner) = Repository::open(&path) {
@@ -225,7 +245,9 @@ impl Listing<'_> {
             let entry = entry.map_err(fault)?;
             let (path, kind) = (entry.path(), entry.file_type().map_err(fault)?);
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
-            if is_hidden || self.is_private(&path) || kind.is_dir() && is_left_out(&path) {
+            if !self.is_private(&path) && self.is_credential(&path) {
+                self.credentials.extend(self.inside(&path));
+            } else if is_hidden || self.is_private(&path) || kind.is_dir() && is_left_out(&path) {
                 self.leave_out(&path);
             } else if kind.is_dir() {
                 self.add_visible(&path)?;
@@ -242,6 +264,10 @@ impl Listing<'_> {
         self.secrets.iter().any(|secrets| path.starts_with(secrets))
             || path.extension().is_some_and(|it| it == "tar")
                 && path.file_stem().is_some_and(is_run)
+    }
+
+    fn is_credential(&self, path: &Path) -> bool {
+        self.inside(path).is_some_and(|inside| is_credential(self.project.root(), &inside))
     }
 
     fn add(&mut self, path: &Path) {
@@ -302,7 +328,7 @@ mod tests {
         let scratch = Scratch::new();
         let root = scratch.path();
         let repository = Repository::init(root).unwrap();
-        let files = [".env", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
+        let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
         write(root, &files);
         write(root, &["inner/b", "inner/b.log", "venv/lib/c", "venv/d", ".dagmar/live/x"]);
         fs::write(root.join(".gitignore"), "*.log\n/target/\n").unwrap();
@@ -316,7 +342,7 @@ mod tests {
         fs::remove_file(root.join("gone")).unwrap();
         // The inner repository ignores nothing, and a tracked file travels whatever its name.
         let files =
-            [".env", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
+            [".flake8", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
         check(root, &files, "deep/x.log, target, venv");
         check(&root.join("deep"), &["a", "new"], "x.log");
         // Git says nothing about a directory that it ignores.

@@ -61,6 +61,18 @@ impl CodeLookup {
     }
 }
 
+/// Whether the repository around `dir` tracks `path`, or anything below it.
+pub fn tracks(dir: &Path, path: &Path) -> bool {
+    let look = || {
+        let repository = Repository::discover(dir).ok()?;
+        let inside = path.strip_prefix(repository.workdir()?).ok()?;
+        let index = repository.index().ok()?;
+        // Joining nothing appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
+        Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
+    };
+    look().unwrap_or(false)
+}
+
 /// A name that tells the project in `dir` from others, and that all clones of a repository share.
 pub fn project_name(dir: &Path) -> String {
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());

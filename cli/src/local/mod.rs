@@ -4,6 +4,7 @@ pub mod brought;
 pub mod client;
 pub mod code;
 pub mod copies;
+mod credentials;
 pub mod damage;
 pub mod embedded;
 pub mod git;
@@ -15,10 +16,12 @@ mod private;
 pub mod sent;
 mod socket;
 pub mod sources;
+mod state_directory;
 pub mod still;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_coordinator::files;
@@ -41,13 +44,13 @@ pub struct Project {
     root: PathBuf,
     /// Holds everything that is stored of runs.
     dagmar: PathBuf,
+    /// Set once the state directory has passed its checks, which read the git index.
+    checked: Arc<OnceLock<()>>,
 }
 
 impl Project {
     pub fn at(root: impl Into<PathBuf>) -> Self {
-        let root = root.into();
-        let dagmar = root.join(DAGMAR);
-        Project { root, dagmar }
+        Project::with_state(&root.into(), None)
     }
 
     /// Opens the working directory. `DAGMAR_DIR` can give the state directory another name, so that
@@ -58,14 +61,15 @@ impl Project {
             Problem::new(Code::Storage, message).try_this("cd to an existing directory")
         })?;
         match std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty()) {
-            Some(name) => Ok(Project { dagmar: root.join(check_name(name)?), root }),
+            Some(name) => Ok(Project::with_state(&root, check_name(name)?.to_str())),
             None => Ok(Project::at(root)),
         }
     }
 
     /// Opens another directory, whose state directory can have another name, too.
     pub fn with_state(root: &Path, name: Option<&str>) -> Self {
-        Project { root: root.to_owned(), dagmar: root.join(name.unwrap_or(DAGMAR)) }
+        let dagmar = root.join(name.unwrap_or(DAGMAR));
+        Project { root: root.to_owned(), dagmar, checked: Arc::default() }
     }
 
     pub fn root(&self) -> &Path {
@@ -95,9 +99,15 @@ impl Project {
         History::at(self.dagmar())
     }
 
-    /// Refuses the state directory of another user, and closes our own to all others.
-    pub fn check_owner(&self) -> Result<(), Problem> {
-        private::check_owner(&self.dagmar)
+    /// Refuses a state directory that is not safe to use, and closes our own to other users.
+    pub fn check_state(&self) -> Result<(), Problem> {
+        if self.checked.get().is_none() {
+            // The check of the owner changes permissions, so it comes last.
+            state_directory::check(self)?;
+            private::check_owner(&self.dagmar)?;
+            let _ = self.checked.set(());
+        }
+        Ok(())
     }
 
     /// Under `sudo`, lets what is written here belong to the caller, if the directory does.
@@ -109,12 +119,15 @@ impl Project {
     /// Creates the directories and excludes them from git.
     pub fn prepare(&self) -> Result<(), Problem> {
         let is_new = !self.dagmar.exists();
+        self.check_state()?;
         private::make_directory(&self.dagmar)?;
-        self.check_owner()?;
-        private::make_directory(&self.live())?;
-        private::make_directory(&self.history().runs())?;
+        // Another user may have created it since the check.
+        private::check_owner(&self.dagmar)?;
+        // The index comes first: it marks the directory as Dagmar's.
         let index = self.history().index();
         private::open(&index).map_err(|error| Problem::storage("open", &index, &error))?;
+        private::make_directory(&self.live())?;
+        private::make_directory(&self.history().runs())?;
         let ignore = self.dagmar().join(".gitignore");
         if !ignore.exists() {
             std::fs::write(&ignore, "*\n").map_err(|e| Problem::storage("write", &ignore, &e))?;

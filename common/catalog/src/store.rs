@@ -37,6 +37,9 @@ impl Store {
         fs::create_dir_all(root).map_err(fault)?;
         for entry in fs::read_dir(root).map_err(fault)? {
             let entry = entry.map_err(fault)?;
+            if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
+                return Err(Problem::link_in_state(&entry.path()));
+            }
             let is_arriving = entry.file_name().to_string_lossy().starts_with(ARRIVING);
             // An intake that is alive holds a lock on its directory.
             if is_arriving && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {

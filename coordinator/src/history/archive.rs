@@ -50,7 +50,7 @@ pub struct Extras<'a> {
 /// directory.
 pub fn write(history: &History, story: Story, extras: Extras<'_>) -> Result<Manifest, Problem> {
     let generation = story.record.generation;
-    let home = history.runs().join(story.record.run_id.as_str());
+    let home = history.run_directory(&story.record.run_id)?;
     let place = home.join(generation.to_string());
     if place.exists() {
         match Archive::open_at(place.clone()).and_then(|it| it.verify().map(|()| it.manifest)) {
@@ -216,7 +216,7 @@ impl Archive {
 
     /// Opens the newest generation of a run; None if the run has no archive.
     pub fn newest(history: &History, run: &RunId) -> Result<Option<Archive>, Problem> {
-        let home = history.runs().join(run.as_str());
+        let home = history.run_directory(run)?;
         match generations(&home)?.last() {
             Some(newest) => Archive::open_at(home.join(newest.to_string())).map(Some),
             None => Ok(None),

@@ -51,6 +51,12 @@ impl History {
         self.directory.join("runs")
     }
 
+    /// The directory with the archives of one run, after a check that it contains no links.
+    pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Problem> {
+        let directory = self.runs().join(run.as_str());
+        crate::files::refuse_links(&directory, |_| true).map(|()| directory)
+    }
+
     pub fn index(&self) -> PathBuf {
         self.directory.join("index")
     }
@@ -63,7 +69,7 @@ impl History {
 
     /// The size of all archives of a run.
     pub fn bytes_of(&self, run: &RunId) -> Result<u64, Problem> {
-        let home = self.runs().join(run.as_str());
+        let home = self.run_directory(run)?;
         size_of(&home).map_err(|error| Problem::storage("read", &home, &error))
     }
 

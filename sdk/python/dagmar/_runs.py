@@ -53,6 +53,8 @@ class RunOptions(TypedDict, total=False):
     "Each step runs in a copy of the project, as on a cluster."
     on: str
     "The coordinator of a [cluster](cluster.md), or a name from `dagmar context`."
+    local: bool
+    "Runs in this directory, even if `DAGMAR_ADDR` is set or inside a cluster step."
 
 
 class RunFailed(Error):
@@ -68,11 +70,14 @@ class RunFailed(Error):
 class Run:
     """A run by its name: `Run("brave-otter-1")` is one that any program or person has started."""
 
-    def __init__(self, id: str, log: dict[str, Any] | None = None, on: str = "") -> None:
+    def __init__(
+        self, id: str, log: dict[str, Any] | None = None, on: str = "", local: bool = False
+    ) -> None:
         self.id = id
         self._log = log
         #: The cluster of the run; empty if it is a run of this directory.
         self.on = on
+        self._local = local
 
     @property
     def log(self) -> dict[str, Any]:
@@ -157,13 +162,13 @@ class Run:
     def _followed(self, *words: str) -> Run:
         self._log = None
         code, log = _program.follow([*words, "--output", "json", *self._where()])
-        return ended(code, log, self.on)
+        return ended(code, log, self.on, self._local)
 
     def _ask(self, *words: str) -> str:
         return _program.ask([*words, *self._where()])
 
     def _where(self) -> list[str]:
-        return ["--on", self.on] if self.on else []
+        return ["--on", self.on] if self.on else ["--local"] if self._local else []
 
     def why(self) -> str:
         """How the run stands, in a sentence that names failed steps."""
@@ -256,11 +261,11 @@ def _reason(step: Mapping[str, Any]) -> str:
     return f"`{step['internal_name']}`" + (f" ({message})" if message else "")
 
 
-def ended(code: int, log: dict[str, Any], on: str = "") -> Run:
+def ended(code: int, log: dict[str, Any], on: str = "", local: bool = False) -> Run:
     """A run that has succeeded, or the file that was written instead."""
     if "written" in log:
         return Written(log["written"])
-    run = Run(log["run_id"], log, on)
+    run = Run(log["run_id"], log, on, local)
     if code != 0:
         raise RunFailed(run)
     return run
@@ -269,7 +274,7 @@ def ended(code: int, log: dict[str, Any], on: str = "") -> Run:
 def start(pipeline: Pipeline, options: RunOptions) -> Run:
     """Runs a pipeline to its end."""
     code, log = _program.follow(_words(options), _sent(pipeline, options))
-    return ended(code, log, options.get("on", ""))
+    return ended(code, log, options.get("on", ""), options.get("local", False))
 
 
 def submit(pipeline: Pipeline, options: RunOptions) -> Run:
@@ -278,7 +283,7 @@ def submit(pipeline: Pipeline, options: RunOptions) -> Run:
     _, answer = _program.follow(words, _sent(pipeline, options))
     if "written" in answer:
         return Written(answer["written"])
-    return Run(answer["run_id"], None, options.get("on", ""))
+    return Run(answer["run_id"], None, options.get("on", ""), options.get("local", False))
 
 
 def stream(
@@ -288,7 +293,7 @@ def stream(
     from dagmar import _events
 
     words = [_program.path(), *_words(options), "--logs"]
-    end = lambda code, log: ended(code, log, options.get("on", ""))
+    end = lambda code, log: ended(code, log, options.get("on", ""), options.get("local", False))
     return _events.stream(words, _sent(pipeline, options), end, with_source)
 
 
@@ -338,4 +343,5 @@ def _words(options: RunOptions) -> list[str]:
     for option, value in named.items():
         words += [option, str(value)] if value else []
     words += ["--isolated"] if options.get("isolated") else []
+    words += ["--local"] if options.get("local") else []
     return words

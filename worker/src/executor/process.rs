@@ -39,7 +39,7 @@ use crate::mutexes;
 use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, Records, naming};
 use crate::stages::{Ended, Workspace, directory_of, objects_of};
 use crate::supervisor::{Mark, Supervisor};
-use crate::task::environment::{Environments, Prepared};
+use crate::task::environment::Prepared;
 use crate::task::python::Python;
 use crate::task::vault::Vault;
 use crate::task::warm::Cold;
@@ -109,13 +109,10 @@ impl Processes {
         }
         let mark = Mark::random()?;
         let mut hello = RequestBatch::default();
-        let tasks = config.root.join("tasks");
-        let inherited = config.environment.iter().cloned();
         let python = config.python()?;
         let trials = Trials {
             running: HashMap::new(),
-            environments: Environments::new(tasks, inherited, python.library(), &mut hello)
-                .reading(config.texts.clone(), config.workspaces.clone()),
+            environments: config.environments(&python, &mut hello),
             records: Records::create(&begun, &mark, left.open.clone()).map_err(naming(&begun))?,
             gpus: Gpus::new(config.gpus.clone()),
             kept: Kept::create(&journal, BTreeMap::new()).map_err(naming(&journal))?,

@@ -29,7 +29,7 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use self::written::{Written, write_once};
 use super::parameters::Parameters;
-use super::variables::{PYTHON_UNBUFFERED, is_ours};
+use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_ours};
 use super::{exports, parameters};
 use crate::stages::objects_of;
 
@@ -71,6 +71,7 @@ pub struct Environments {
     workspaces: PathBuf,
     /// Whether programs here send traces: steps then learn the span that they belong to.
     is_traced: bool,
+    is_on_cluster: bool,
 }
 
 struct Shared {
@@ -142,7 +143,13 @@ impl Environments {
             texts,
             workspaces: PathBuf::new(),
             is_traced,
+            is_on_cluster: false,
         }
+    }
+
+    /// Sets whether the steps are those of a cluster.
+    pub fn on_cluster(self, is_on_cluster: bool) -> Self {
+        Environments { is_on_cluster, ..self }
     }
 
     /// Reads the texts of large values with `texts`, and names directories in `workspaces`.
@@ -281,7 +288,7 @@ impl Environments {
             entries.push_entry("DAGMAR_STATE", before.state.as_bytes());
             entries.push_entry("DAGMAR_FAILURES", failures.as_os_str().as_bytes());
         }
-        name_run(start, &mut entries);
+        name_run(start, self.is_on_cluster, &mut entries);
         let number = self.define(over, &entries, batch);
         if let Some(around) = map.and_then(|key| self.known.get_mut(&key)) {
             around.users += 1;
@@ -440,7 +447,10 @@ fn failures_of(file: &Path) -> PathBuf {
 }
 
 /// Adds the names of the run, and the items of the maps around the step.
-fn name_run(start: &Start, entries: &mut Packed) {
+fn name_run(start: &Start, is_on_cluster: bool, entries: &mut Packed) {
+    if is_on_cluster {
+        entries.push_entry(ON_CLUSTER, b"1");
+    }
     let (run, tag) = (start.name.run_id.as_str().as_bytes(), start.name.tag.as_bytes());
     for name in ["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"] {
         entries.push_entry(name, run);

@@ -2,8 +2,12 @@
 
 use dagmar_common::{metrics, parameter};
 
+/// Set for the steps of a cluster, and not for those of a local run.
+pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
+
 /// Variables that we set for every task, and that are never inherited.
-pub const OURS: [&str; 22] = [
+pub const OURS: [&str; 23] = [
+    ON_CLUSTER,
     "DAGMAR_OBJECTS",
     "DAGMAR_AHEAD",
     "DAGMAR_PARAMETERS",

@@ -22,7 +22,7 @@ use crate::logs::segments::Segments;
 use crate::records::{self, Leftovers, OpenTrial, RecordedProcess, Records};
 use crate::stages::{Stages, Workspace, directory_of};
 use crate::supervisor::{Found, Supervisor};
-use crate::task::environment::{Environments, ScopeKey};
+use crate::task::environment::ScopeKey;
 use crate::task::warm::Cold;
 use crate::task::{exports, secrets};
 
@@ -83,11 +83,8 @@ fn adopt(
     info!(trials = going.len(), "goes on with the trials of the daemon before it");
 
     let mut hello = RequestBatch::default();
-    let inherited = config.environment.iter().cloned();
     let python = config.python()?;
-    let tasks = config.root.join("tasks");
-    let environments = Environments::new(tasks, inherited, python.library(), &mut hello);
-    let environments = environments.reading(config.texts.clone(), config.workspaces.clone());
+    let environments = config.environments(&python, &mut hello);
     let (mut running, mut gpus) = (HashMap::new(), Gpus::new(config.gpus.clone()));
     starts.iter().for_each(|(fence, kept)| gpus.restore(*fence, kept.gpus.clone()));
     for fence in going.keys() {

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use dagmar_common::large;
 use dagmar_common::limits::GRACE;
 use dagmar_common::time::Span;
+use dagmar_supervisor::protocol::RequestBatch;
 
 use crate::executor::gpus::Offered;
 use crate::executor::unread;
 use crate::offer::{self, VISIBLE_GPUS};
 use crate::supervisor::{OnDisconnect, this_program};
+use crate::task::environment::Environments;
 use crate::task::python::Python;
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
@@ -86,6 +88,14 @@ impl Config {
     pub(super) fn python(&self) -> io::Result<Python> {
         Python::install(&self.root, &self.environment, self.tenant.clone())
             .map(|python| python.in_place(&self.directory))
+    }
+
+    /// The environments of tasks. The base environment is added to `hello`.
+    pub(super) fn environments(&self, python: &Python, hello: &mut RequestBatch) -> Environments {
+        let inherited = self.environment.iter().cloned();
+        Environments::new(self.root.join("tasks"), inherited, python.library(), hello)
+            .on_cluster(self.outlives())
+            .reading(self.texts.clone(), self.workspaces.clone())
     }
 
     /// All variables in which secrets are looked up.

@@ -238,7 +238,8 @@ fn our_variables_are_never_inherited() {
     let directory = Directory::new();
     let inherited = OURS.map(|name| (name.into(), "forged".into()));
     let mut all =
-        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch);
+        Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch)
+            .on_cluster(true);
     let mut one = start(1, "true");
     one.name.indices = [1].into();
     one.name.maps = [MapNames { list: "all".into(), item: "x".into() }].into();

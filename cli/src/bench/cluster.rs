@@ -1,0 +1,89 @@
+//! `dagmar bench --on`: the same graphs on a cluster, timed from the client.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{anyhow, bail};
+
+use dagmar_common::ids::RunId;
+use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::{RunStatus, Submission};
+use dagmar_coordinator::services::Runs;
+use dagmar_proto::v1::WorkerStatus;
+
+use super::report::{Cluster, Report, quantile_ms};
+use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
+use crate::arguments::{BenchArguments, BenchFunction, Shape};
+use crate::commands::request;
+use crate::local::client::Client;
+use crate::names;
+
+pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<Report> {
+    let mut workers = cluster.workers()?;
+    workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.drains);
+    if workers.is_empty() && arguments.function != BenchFunction::Stub {
+        let problem = Problem::new(Code::Usage, "the cluster has no worker to run the benchmark");
+        return Err(problem.try_this("dagmar worker ls").into());
+    }
+    let work = shapes::work(arguments.shape, arguments.function, arguments.tasks);
+    let nodes = work.nodes;
+    let measured = unique(submission(0, "bench", work))?;
+    let large = arguments.beside.map(|stubs| unique(submission_of_stubs(stubs))).transpose()?;
+
+    let start = Instant::now();
+    let run = cluster.submit(measured)?;
+    let submitted = start.elapsed();
+    let other = cluster.clone();
+    let large = large.map(|large| std::thread::spawn(move || other.submit(large)));
+    wait(cluster, &run)?;
+    let wall = start.elapsed();
+
+    let succeeded = cluster.summary(&run)?.counts.succeeded;
+    if succeeded < nodes {
+        bail!("{succeeded} of {nodes} nodes succeeded");
+    }
+    let is_chain = arguments.shape == Shape::Chain;
+    let hops = if is_chain { hops_of(cluster.story(&run)?)? } else { Vec::new() };
+    let beside = large.map(|large| {
+        let other = large.join().map_err(|_| anyhow!("the second submission failed"))??;
+        let other = cluster.story(&other)?.record;
+        beside_it(&hops, other.submitted, &other)
+    });
+    let beside = beside.transpose()?;
+    let mut hops: Vec<Duration> = hops.iter().map(|(_, took)| *took).collect();
+    Ok(Report {
+        shape: arguments.shape.name(),
+        function: arguments.function.name(),
+        tasks: arguments.tasks,
+        cpus: workers.iter().map(|worker| worker.cpu_millis as usize).sum::<usize>() / 1_000,
+        wall_s: wall.as_secs_f64(),
+        trials_per_s: nodes as f64 / wall.as_secs_f64(),
+        submitted_s: submitted.as_secs_f64(),
+        hop_p50_ms: quantile_ms(&mut hops, 0.5),
+        hop_p99_ms: quantile_ms(&mut hops, 0.99),
+        beside,
+        cluster: Some(Cluster { workers: workers.len(), run_id: run.to_string() }),
+        local: None,
+    })
+}
+
+/// Gives a submission a name and a request id that no earlier benchmark has used.
+fn unique(submission: Submission) -> Result<Submission, Problem> {
+    let run = RunId::new(&format!("{}-{}", submission.run, names::generate()));
+    Ok(Submission { request: request()?, run, generated: true, tag: "bench".into(), ..submission })
+}
+
+fn wait(cluster: &Client, run: &RunId) -> anyhow::Result<()> {
+    for change in cluster.watch(run, Detail::Steps)? {
+        match change {
+            Change::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),
+            Change::Ended { .. } => {
+                let problem = Problem::new(Code::Usage, format!("{run} did not succeed"));
+                return Err(problem.try_this(format!("dagmar show {run}")).into());
+            }
+            _ => {}
+        }
+    }
+    let problem = Problem::new(Code::Unreachable, format!("lost the connection during {run}"));
+    Err(problem.try_this(format!("dagmar cancel {run}    and measure again")).into())
+}
