@@ -5,6 +5,7 @@ mod approvals;
 mod argo;
 mod asked;
 mod browser;
+mod cache_inputs;
 mod causes;
 mod clients;
 mod cluster;

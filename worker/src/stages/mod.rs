@@ -4,6 +4,7 @@
 
 mod copy;
 mod get;
+mod inputs;
 mod left;
 mod progress;
 mod put;

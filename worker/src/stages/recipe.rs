@@ -91,8 +91,13 @@ pub fn with_coming_files(mut recipe: Recipe, start: &Start, base: &Path) -> io::
 }
 
 fn add_file(recipe: &mut Recipe, name: &str, content: Digest, is_program: bool) {
+    recipe.insert(format!("file {name}"), fingerprint(content, is_program));
+}
+
+/// The properties of a file on which a result depends.
+pub fn fingerprint(content: Digest, is_program: bool) -> String {
     let program = if is_program { " program" } else { "" };
-    recipe.insert(format!("file {name}"), format!("{content}{program}"));
+    format!("{content}{program}")
 }
 
 /// The variables that tell a trial its place. Like others, they count where a command names them.

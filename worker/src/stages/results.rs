@@ -3,6 +3,9 @@
 //! A note on each result lies under the hash of its recipe: beside the catalog, or with the
 //! coordinator. Another note has the latest recipe of each step, which tells what has changed when
 //! no result fits.
+//!
+//! Only a result tells which of the files that match `put` are inputs. So the note under the recipe
+//! is the newest result, and each result with inputs is also kept under a key that includes them.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,6 +15,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use dagmar_catalog::{Notes, PACKAGE, PYTHON, SALT};
 use dagmar_common::code;
 use dagmar_common::data::{CACHE, DataFile, is_object};
+use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
@@ -21,6 +25,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use super::inputs::{FileRoles, Inputs, Snapshot};
 use super::recipe::{Recipe, recipe, with_coming_files};
 use super::site::Site;
 use super::{Ended, Workspace, directory_of, get, put};
@@ -33,9 +38,22 @@ const NAMED_MAX: usize = 20;
 
 #[derive(Default)]
 pub struct Results {
-    /// Trials that run, with the remark for their run logs.
-    running: Mutex<HashMap<Fence, (Start, OutputValue)>>,
+    running: Mutex<HashMap<Fence, Running>>,
     salt: OnceLock<String>,
+}
+
+/// A trial that found no result.
+struct Running {
+    start: Start,
+    before: Snapshot,
+    /// The reason for the miss, for the run log.
+    remark: OutputValue,
+}
+
+enum Lookup {
+    Hit(Stored),
+    /// With the files that keep a matching result from being restored.
+    Miss(Vec<String>),
 }
 
 /// The outputs of a step, with the run and the step that made them.
@@ -45,6 +63,13 @@ struct Stored {
     step: String,
     /// Name, JSON, and whether a variable was exported.
     outputs: Vec<(String, String, bool)>,
+    files: FileRoles,
+}
+
+impl Stored {
+    fn outputs(&self) -> Vec<OutputValue> {
+        self.outputs.iter().cloned().map(output).collect()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -52,14 +77,17 @@ struct Latest {
     run: String,
     step: String,
     recipe: Recipe,
+    files: FileRoles,
 }
 
 impl Latest {
-    /// The names of the parts that a recipe has otherwise.
-    fn changed(&self, recipe: &Recipe) -> Vec<String> {
-        let names = self.recipe.keys().chain(recipe.keys());
-        let mut changed: Vec<&String> =
-            names.filter(|name| self.recipe.get(*name) != recipe.get(*name)).collect();
+    /// The names of the parts that differ now, and of the files that are in the way.
+    fn changed(&self, task: &Task, now: (&Recipe, &Snapshot), conflicts: &[String]) -> Vec<String> {
+        let then = with_inputs(&self.recipe, task, &self.files.inputs);
+        let now = with_inputs(now.0, task, &now.1.inputs(&self.files));
+        let names = then.keys().chain(now.keys()).filter(|name| then.get(*name) != now.get(*name));
+        let conflicts = conflicts.iter().map(|name| part_of(task, name));
+        let mut changed: Vec<String> = names.cloned().chain(conflicts).collect();
         changed.sort();
         changed.dedup();
         if changed.iter().any(|name| name.starts_with(PYTHON)) {
@@ -67,7 +95,7 @@ impl Latest {
             changed.retain(|name| !name.starts_with(PACKAGE));
         }
         changed.truncate(NAMED_MAX);
-        changed.into_iter().cloned().collect()
+        changed
     }
 }
 
@@ -101,27 +129,54 @@ impl Site {
 
     /// Finds the outputs of an earlier trial with the same recipe.
     fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Problem> {
-        let recipe = self.recipe(start, base, None)?;
-        if let Some(Stored { run, step, outputs }) = self.read_note(&key(&recipe))? {
-            let from = serde_json::json!({ "from": format!("{run}/{step}") });
-            let mut outputs: Vec<_> = outputs.into_iter().map(output).collect();
-            add(&mut outputs, remark(&from));
-            if self.restore(&outputs, &directory_of(&start.task, base), start.fence).is_ok() {
-                return Ok(Some(outputs));
+        let (recipe, before) = (self.recipe(start, base, None)?, self.snapshot(start, base)?);
+        let conflicts = match self.look_up(start, &recipe, &before)? {
+            Lookup::Miss(conflicts) => conflicts,
+            Lookup::Hit(stored) => {
+                let from = serde_json::json!({ "from": format!("{}/{}", stored.run, stored.step) });
+                let mut outputs = stored.outputs();
+                add(&mut outputs, remark(&from));
+                if self.restore(&outputs, &before, start.fence).is_ok() {
+                    return Ok(Some(outputs));
+                }
+                Vec::new()
             }
-        }
-        let latest: Option<Latest> = self.read_note(&latest_of(start))?;
-        let told = latest.map_or_else(
-            || serde_json::json!({}),
-            |latest| {
-                let changed = latest.changed(&recipe);
+        };
+        let told = match self.read_note::<Latest>(&latest_of(start))? {
+            None => serde_json::json!({}),
+            Some(latest) => {
+                let changed = || latest.changed(&start.task, (&recipe, &before), &conflicts);
+                let changed = self.as_step(changed)?;
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
                 })
-            },
-        );
-        self.running().insert(start.fence, (start.clone(), remark(&told)));
+            }
+        };
+        let running = Running { start: start.clone(), before, remark: remark(&told) };
+        self.running().insert(start.fence, running);
         Ok(None)
+    }
+
+    fn snapshot(&self, start: &Start, base: &Path) -> Result<Snapshot, Problem> {
+        let directory = directory_of(&start.task, base);
+        self.as_step(|| Snapshot::take(start, directory, self.is_in_place(start)))?
+    }
+
+    /// Finds the result with this recipe and these inputs, if it can be restored without loss.
+    fn look_up(&self, start: &Start, recipe: &Recipe, now: &Snapshot) -> Result<Lookup, Problem> {
+        let mut stored: Option<Stored> = self.read_note(&key(recipe))?;
+        let mut roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
+        let mut inputs = self.as_step(|| now.inputs(&roles))?;
+        if inputs != roles.inputs {
+            stored = self.read_note(&key(&with_inputs(recipe, &start.task, &inputs)))?;
+            roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
+            inputs = self.as_step(|| now.inputs(&roles))?;
+        }
+        let Some(stored) = stored.filter(|_| inputs == roles.inputs) else {
+            return Ok(Lookup::Miss(Vec::new()));
+        };
+        let conflicts = now.conflicts(&roles, &files_in(&stored.outputs()), self.store()?);
+        Ok(if conflicts.is_empty() { Lookup::Hit(stored) } else { Lookup::Miss(conflicts) })
     }
 
     /// Looks for the result of a trial in place, and writes nothing.
@@ -131,59 +186,75 @@ impl Site {
         }
         let recipe = with_coming_files(self.recipe(start, &self.root, None)?, start, &self.root)
             .map_err(|error| Problem::storage("read the files in", &self.root, &error))?;
-        if let Some(Stored { outputs, .. }) = self.read_note(&key(&recipe))? {
-            let store = self.store()?;
-            let outputs: Vec<_> = outputs.into_iter().map(output).collect();
-            let is_whole = |one: &OutputValue| {
-                large::blobs_of(&one.name, &one.value).into_iter().all(|blob| store.has(blob))
-            };
-            if outputs.iter().all(is_whole) {
-                return Ok(Foreseen::Taken(outputs));
+        let now = self.snapshot(start, &self.root)?.with_coming_files(start);
+        let conflicts = match self.look_up(start, &recipe, &now)? {
+            Lookup::Miss(conflicts) => conflicts,
+            Lookup::Hit(stored) => {
+                let (store, outputs) = (self.store()?, stored.outputs());
+                let is_whole = |one: &OutputValue| {
+                    large::blobs_of(&one.name, &one.value).into_iter().all(|blob| store.has(blob))
+                };
+                let is_available = |file: &DataFile| file.is_stored || now.has(file);
+                if outputs.iter().all(is_whole) && files_in(&outputs).iter().all(is_available) {
+                    return Ok(Foreseen::Taken(outputs));
+                }
+                Vec::new()
             }
-        }
+        };
         let latest: Option<Latest> = self.read_note(&latest_of(start))?;
-        Ok(Foreseen::Runs(latest.map(|latest| latest.changed(&recipe)).unwrap_or_default()))
+        let changed = latest.map(|latest| latest.changed(&start.task, (&recipe, &now), &conflicts));
+        Ok(Foreseen::Runs(changed.unwrap_or_default()))
     }
 
-    /// Puts files where the earlier trial has left them. Fails if one is gone.
+    /// Puts files where the earlier trial has left them. If one is gone, it fails before it has
+    /// written any.
     fn restore(
         &self,
         outputs: &[OutputValue],
-        directory: &Path,
+        now: &Snapshot,
         fence: Fence,
     ) -> Result<(), Problem> {
         let blobs = outputs.iter().flat_map(|one| large::blobs_of(&one.name, &one.value));
         let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
+        self.bring(blobs.iter().copied())?;
         if let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) {
-            self.bring(blobs.iter().copied())?;
             // Blobs that a new run names count as new, so that they stay.
             return remote.send(store, &blobs);
         }
-        outputs.iter().try_for_each(|output| match DataFile::read(&output.name, &output.value) {
-            Some(file) if !is_object(&file.path) => get::place(store, &file, directory, fence),
-            _ => self.bring(large::blobs_of(&output.name, &output.value)),
-        })
+        let mut missing = files_in(outputs);
+        self.as_step(|| missing.retain(|file| !now.has(file)))?;
+        // A file without a copy cannot be placed, so it goes first.
+        missing.sort_by_key(|file| file.is_stored);
+        missing.iter().try_for_each(|file| get::place(store, file, now.directory(), fence))
     }
 
     /// Keeps the result of a trial for later runs, and adds the remark to its outputs.
     pub fn keep(&self, outcome: &mut Outcome, ended: &Ended) {
-        let Some((start, remark)) = self.running().remove(&outcome.fence) else { return };
+        let Some(running) = self.running().remove(&outcome.fence) else { return };
+        let Running { start, before, remark } = running;
         if outcome.ending != Ending::Succeeded {
             return;
         }
         let (run, step) = (start.name.run_id.to_string(), start.name.path.to_string());
-        let stored = outcome.outputs.iter().map(|one| {
+        let outputs = outcome.outputs.iter().map(|one| {
             let is_variable = one.way == OutputWay::Variable;
             (one.name.to_string(), one.value.spelled().to_owned(), is_variable)
         });
-        let stored = Stored { run: run.clone(), step: step.clone(), outputs: stored.collect() };
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
         let image = outcome.outputs.iter().find(|it| code::kind_of(&it.name) == Some(code::IMAGE));
         let image = image.map(|output| output.value.bare());
         let kept = self.recipe(&start, base, image).and_then(|recipe| {
+            let (store, put) = (self.store()?, files_in(&outcome.outputs));
+            let files = self.as_step(|| before.roles(&start, &put, store))?;
+            let stored = Stored { run, step, outputs: outputs.collect(), files };
             self.write_note(&key(&recipe), &stored)?;
-            self.write_note(&latest_of(&start), &Latest { run, step, recipe })
+            if !stored.files.inputs.is_empty() {
+                let whole = with_inputs(&recipe, &start.task, &stored.files.inputs);
+                self.write_note(&key(&whole), &stored)?;
+            }
+            let Stored { run, step, files, .. } = stored;
+            self.write_note(&latest_of(&start), &Latest { run, step, recipe, files })
         });
         if let Err(problem) = kept {
             warn!("the result of {} is not kept: {problem}", start.name.path);
@@ -197,8 +268,7 @@ impl Site {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         let outside =
             outside::facts([&*start.task], environment, (base, &self.vault), self.salt()?);
-        // Steps may have left links to files that only this process can read.
-        let found = put::as_step(self.tenant.as_ref(), || recipe(start, base, outside))?;
+        let found = self.as_step(|| recipe(start, base, outside))?;
         let mut recipe =
             found.map_err(|error| Problem::storage("read the files in", base, &error))?;
         // A name with a digest says all, also to a worker that has not pulled the image.
@@ -209,6 +279,11 @@ impl Site {
             recipe.insert("image".to_owned(), format!("{name} {}", digest.unwrap_or_default()));
         }
         Ok(recipe)
+    }
+
+    /// Steps may have left links to files that only this process can read.
+    fn as_step<T>(&self, look: impl FnOnce() -> T) -> Result<T, Problem> {
+        put::as_step(self.tenant.as_ref(), look)
     }
 
     fn salt(&self) -> Result<&[u8], Problem> {
@@ -229,7 +304,7 @@ impl Site {
         Ok(self.results.salt.get_or_init(|| salt).as_bytes())
     }
 
-    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<Fence, (Start, OutputValue)>> {
+    fn running(&self) -> std::sync::MutexGuard<'_, HashMap<Fence, Running>> {
         self.results.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -259,6 +334,22 @@ impl Site {
 fn output((name, json, is_variable): (String, String, bool)) -> OutputValue {
     let way = if is_variable { OutputWay::Variable } else { OutputWay::File };
     OutputValue { name: name.into(), value: Value::from_spelled(json), way }
+}
+
+/// The files among outputs, without objects.
+fn files_in(outputs: &[OutputValue]) -> Vec<DataFile> {
+    let files = outputs.iter().filter_map(|one| DataFile::read(&one.name, &one.value));
+    files.filter(|file| !is_object(&file.path)).collect()
+}
+
+fn with_inputs(recipe: &Recipe, task: &Task, inputs: &Inputs) -> Recipe {
+    let inputs = inputs.iter().map(|(name, state)| (part_of(task, name), state.clone()));
+    recipe.clone().into_iter().chain(inputs).collect()
+}
+
+/// The name that a file in the directory of a task has in a recipe.
+fn part_of(task: &Task, name: &str) -> String {
+    format!("file {}", directory_of(task, Path::new("")).join(name).display())
 }
 
 fn key(recipe: &Recipe) -> String {

@@ -1,0 +1,187 @@
+//! The files that match the `put` of a cached step, divided into its inputs and its outputs.
+//!
+//! A pattern such as `data/*.csv` also matches files that the step only reads. They are put like
+//! the others, but they belong to the cache key, and a cache hit never restores them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use dagmar_catalog::{Store, hash};
+use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::Start;
+use dagmar_common::problem::Problem;
+use serde::{Deserialize, Serialize};
+
+use super::put;
+use super::recipe::fingerprint;
+use crate::regular;
+
+/// Fingerprints by the name of the file.
+pub type Inputs = BTreeMap<String, String>;
+
+/// The part that each file had in one result.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct FileRoles {
+    pub inputs: Inputs,
+    written: BTreeMap<String, Written>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Written {
+    /// The file was new, or replaced the output of an earlier run.
+    Created,
+    /// The step may have edited the file in place, so its result only holds for this hash of it.
+    Edited { from: String },
+}
+
+/// The matching files before a step starts.
+pub struct Snapshot {
+    directory: PathBuf,
+    is_in_place: bool,
+    files: BTreeMap<String, FileState>,
+    taken: SystemTime,
+}
+
+#[derive(Clone, Copy)]
+struct FileState {
+    content: Digest,
+    is_program: bool,
+    /// None for a file that is not on disk yet.
+    stamp: Option<Stamp>,
+}
+
+/// Inode and modification time. Unlike `ctime`, they survive a `chmod` or a new hard link.
+type Stamp = (u64, SystemTime);
+
+impl Snapshot {
+    pub fn take(start: &Start, directory: PathBuf, is_in_place: bool) -> Result<Self, Problem> {
+        let (mut files, taken) = (BTreeMap::new(), SystemTime::now());
+        for pattern in declared(start).filter(|_| directory.is_dir()) {
+            for (name, path) in put::find(pattern, &directory, false)? {
+                match FileState::read(&path) {
+                    Ok(state) => files.insert(name, state),
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    Err(error) => return Err(Problem::storage("read", &path, &error)),
+                };
+            }
+        }
+        Ok(Snapshot { directory, is_in_place, files, taken })
+    }
+
+    /// Adds the files of earlier steps that a planned run would have restored by now.
+    pub fn with_coming_files(mut self, start: &Start) -> Self {
+        let patterns: Vec<_> = declared(start).filter_map(|it| Pattern::new(it).ok()).collect();
+        for (name, file) in start.scope.files() {
+            if file.is_stored && !is_object(&name) && patterns.iter().any(|it| it.matches(&name)) {
+                let (content, is_program) = (file.blob, file.is_program);
+                self.files.insert(name.to_string(), FileState { content, is_program, stamp: None });
+            }
+        }
+        self
+    }
+
+    /// Classifies the files that the step has put.
+    pub fn roles(&self, start: &Start, put: &[DataFile], store: &Store) -> FileRoles {
+        let mut roles = FileRoles::default();
+        if !self.is_in_place {
+            // No earlier run has left anything in a workspace, so all that was there is an input.
+            roles.inputs = self.inputs(&roles);
+        }
+        let patterns: Vec<_> = declared(start).filter_map(|it| Pattern::new(it).ok()).collect();
+        let upstream = start.scope.files();
+        for file in put {
+            let name = file.path.to_string();
+            let stamp = fs::metadata(self.directory.join(&name)).and_then(|it| stamp_of(&it)).ok();
+            let before = self.files.get(&name);
+            let is_untouched = match before {
+                Some(before) => before.content == file.blob && before.stamp == stamp,
+                None if patterns.iter().any(|pattern| pattern.matches(&name)) => false,
+                // The step named this file while it ran, so the snapshot has missed it.
+                None => stamp.is_some_and(|(_, modified)| modified < self.taken),
+            };
+            if is_untouched {
+                roles.inputs.insert(name, fingerprint(file.blob, file.is_program));
+                continue;
+            }
+            let may_be_input = |content: &Digest| {
+                *content == file.blob || !store.has(*content) || upstream.contains_key(&*name)
+            };
+            let from = before.map(|before| before.content).filter(may_be_input);
+            let edited = from.map(|from| Written::Edited { from: from.to_string() });
+            roles.written.insert(name, edited.unwrap_or(Written::Created));
+        }
+        roles
+    }
+
+    /// The present inputs of a step that writes the same files as in an earlier result.
+    pub fn inputs(&self, earlier: &FileRoles) -> Inputs {
+        let is_output = |name: &str| self.is_in_place && earlier.written.contains_key(name);
+        let names = self.files.keys().filter(|name| !is_output(name));
+        let state = |name: &String| {
+            let state = self.state(name)?;
+            Some((name.clone(), fingerprint(state.content, state.is_program)))
+        };
+        names.chain(earlier.inputs.keys()).filter_map(state).collect()
+    }
+
+    /// The files that keep a result from being restored in place.
+    pub fn conflicts(&self, roles: &FileRoles, put: &[DataFile], store: &Store) -> Vec<String> {
+        if !self.is_in_place {
+            return Vec::new();
+        }
+        let may_restore = |file: &DataFile| {
+            let path = self.directory.join(&*file.path);
+            let now = self.state(&file.path).map(|state| state.content);
+            match (now, roles.written.get(&*file.path)) {
+                (Some(now), _) if now == file.blob => true,
+                (_, None) => false,
+                (None, _) => fs::symlink_metadata(&path)
+                    .is_err_and(|error| error.kind() == ErrorKind::NotFound),
+                (Some(now), Some(Written::Edited { from })) if *from != now.to_string() => false,
+                (Some(now), _) => !path.is_symlink() && store.read(now).is_ok(),
+            }
+        };
+        let blocked = put.iter().filter(|file| !may_restore(file)).map(|it| it.path.to_string());
+        // A result from a workspace lacks the files of the project, which are put in place.
+        let is_put = |name: &str| put.iter().any(|file| &*file.path == name);
+        blocked.chain(roles.inputs.keys().filter(|name| !is_put(name)).cloned()).collect()
+    }
+
+    /// Whether a file is there with this content already.
+    pub fn has(&self, file: &DataFile) -> bool {
+        self.state(&file.path).is_some_and(|state| state.content == file.blob)
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    fn state(&self, name: &str) -> Option<FileState> {
+        let read =
+            || can_be_path(name).then(|| FileState::read(&self.directory.join(name)).ok())?;
+        self.files.get(name).copied().or_else(read)
+    }
+}
+
+impl FileState {
+    fn read(path: &Path) -> io::Result<FileState> {
+        let file = regular::open(path)?;
+        let metadata = file.metadata()?;
+        let (is_program, stamp) = (metadata.mode() & 0o100 != 0, Some(stamp_of(&metadata)?));
+        Ok(FileState { content: hash(file)?, is_program, stamp })
+    }
+}
+
+fn stamp_of(metadata: &fs::Metadata) -> io::Result<Stamp> {
+    Ok((metadata.ino(), metadata.modified()?))
+}
+
+/// The patterns of `put`, without objects, which are in a directory of their own.
+fn declared(start: &Start) -> impl Iterator<Item = &String> {
+    start.task.catalog.put.iter().filter(|pattern| !is_object(pattern))
+}
