@@ -36,6 +36,7 @@ mod outages;
 mod output;
 mod pages;
 mod parcels;
+mod path_locks;
 mod pausing;
 mod pictures;
 mod placement;

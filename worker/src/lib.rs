@@ -5,6 +5,7 @@
 //! The agent runs on the thread that owns the worker. This crate starts:
 //! * `supervisor.rs`: `supervisor`, which reads events from the supervisor process
 //! * `stages/mod.rs`: two `stages`, which bring the files of trials and store what they hand on
+//! * `path_locks.rs`: `path-locks`, which waits for paths that steps of other runs hold
 //! * `stages/progress.rs`: `progress`, which stores the folders that running steps keep
 //! * `stages/left.rs`: one that helps to look for files which a step left behind
 //! * `container/client.rs` and `container/terminal.rs`: a task and a thread for what somebody types
@@ -25,6 +26,7 @@ pub mod inner;
 pub mod logs;
 pub mod mutexes;
 pub mod offer;
+pub mod path_locks;
 pub mod records;
 pub mod regular;
 pub mod shell;

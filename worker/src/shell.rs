@@ -221,6 +221,9 @@ impl Shell {
                 }
             }
         }
+        if let Some(locks) = self.stages.as_mut().and_then(|stages| stages.locks.as_mut()) {
+            self.inputs.iter().for_each(|input| locks.observe(input));
+        }
         self.agent.turn(now, &mut self.inputs, &mut self.outputs);
         for output in self.outputs.drain(..) {
             match output {

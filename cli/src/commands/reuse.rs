@@ -15,6 +15,7 @@ use dagmar_coordinator::history::blobs;
 use dagmar_coordinator::history::retry::{Differing, Projects, check_files, plan_changed, steps};
 use dagmar_coordinator_core::retry::Plan;
 use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
 
 use crate::local::live::Standing;
@@ -152,6 +153,14 @@ pub fn begin(
 pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Result<(), Problem> {
     let store = Store::open(&session.project.catalog())?;
     let files = restored(session, submission, plan)?;
+    if files.is_empty() {
+        return Ok(());
+    }
+    let (run, directories) = (&submission.run, session.project.lock_directories());
+    let paths = files.iter().map(|(file, directory)| (&**directory, &*file.path));
+    let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
+        session.hint(&escaped(&format!("{run}  waits for {step}, which holds `{pattern}`")));
+    })?;
     files.iter().try_for_each(|(file, directory)| place(&store, file, directory, Fence(0)))
 }
 

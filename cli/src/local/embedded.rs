@@ -1,7 +1,7 @@
 //! The cluster of one live run in this process: one replica and one worker, joined by a channel.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -24,12 +24,13 @@ use dagmar_worker::executor::process::Config;
 use dagmar_worker::logs::segments::Segments;
 use dagmar_worker::mutexes;
 use dagmar_worker::offer;
+use dagmar_worker::path_locks::{Blockers, PathLocks};
 use dagmar_worker::shell::{Shell, ShellOutput};
 use dagmar_worker::stages::Stages;
 use dagmar_worker_core::Identity;
 
 use super::live::{self, LOG};
-use super::{CATALOG, MUTEXES, damage, still};
+use super::{CATALOG, MUTEXES, damage, lock_directories, still};
 use crate::exported::Depot;
 use crate::wiring::{Engine, Opening};
 
@@ -97,6 +98,7 @@ pub struct Embedded {
     segments: Arc<Segments>,
     /// The directory of the mutexes that this run shares with others.
     mutexes: PathBuf,
+    blockers: Blockers,
     fault: HostFault,
     notices: Receiver<String>,
 }
@@ -129,10 +131,10 @@ impl Embedded {
             // Waking fails only if the driver has stopped.
             let _ = waker.wake();
         };
-        let (workspaces, blobs) = (place.directory.join(WORKSPACES), state.join(CATALOG));
+        let blockers = Blockers::default();
         let (stages, texts) = match &place.share {
             None => {
-                let stages = Stages::in_place(&place.project, &workspaces, &blobs, wake.clone());
+                let stages = stages_in_place(place, state, blockers.clone(), wake.clone());
                 let texts = stages.texts();
                 (stages, texts)
             }
@@ -170,7 +172,7 @@ impl Embedded {
         };
         let coordinator = Coordinator::start(config, (handle, inputs), links);
         let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
-        Ok(Embedded { coordinator, segments, mutexes, fault, notices })
+        Ok(Embedded { coordinator, segments, mutexes, blockers, fault, notices })
     }
 
     pub fn handle(&self) -> &Handle {
@@ -188,8 +190,8 @@ impl Embedded {
 
     fn live_runs(&self) -> Here {
         let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
-        let fault = self.fault.clone();
-        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, fault }))
+        let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
+        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
     }
 }
 
@@ -227,6 +229,20 @@ impl Engine for Embedded {
     fn close(mut self: Box<Self>) {
         self.stop();
     }
+}
+
+/// The stages of a run that shares its project and its `state` directory with other runs.
+fn stages_in_place(
+    place: &Place,
+    state: &Path,
+    blockers: Blockers,
+    wake: impl Fn() + Send + Sync + 'static,
+) -> Stages {
+    let (workspaces, blobs) = (place.directory.join(WORKSPACES), state.join(CATALOG));
+    let mut stages = Stages::in_place(&place.project, &workspaces, &blobs, wake);
+    let directories = lock_directories(&place.project, state);
+    stages.locks = Some(PathLocks::new(directories, place.directory.clone(), blockers));
+    stages
 }
 
 /// The worker's id is created with the log. Each start is a new incarnation, whose number becomes
@@ -391,6 +407,7 @@ impl Links for InProcess {
 struct WorkerLogs {
     segments: Arc<Segments>,
     mutexes: PathBuf,
+    blockers: Blockers,
     fault: HostFault,
 }
 
@@ -417,6 +434,10 @@ impl Logs for WorkerLogs {
 
     fn holder(&self, mutex: &str) -> Option<String> {
         mutexes::holder(&self.mutexes, mutex)
+    }
+
+    fn path_holder(&self, step: &str) -> Option<(String, String)> {
+        self.blockers.of(step).map(|blocker| (blocker.step, blocker.pattern))
     }
 }
 

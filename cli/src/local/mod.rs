@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_coordinator::files;
 use dagmar_coordinator::history::History;
+use dagmar_worker::path_locks::LockDirectories;
 
 pub use dagmar_common::ids::check_run_id;
 
@@ -31,6 +32,9 @@ const CATALOG: &str = "catalog";
 
 /// Name of the directory of mutexes in the state directory.
 const MUTEXES: &str = "mutexes";
+
+/// Name of the directory of path locks in the state directory.
+const PATH_LOCKS: &str = "path-locks";
 
 /// Name of the state directory, and beginning of every other name that it may have.
 const DAGMAR: &str = ".dagmar";
@@ -90,6 +94,10 @@ impl Project {
         self.dagmar().join(MUTEXES)
     }
 
+    pub fn lock_directories(&self) -> LockDirectories {
+        lock_directories(&self.root, &self.dagmar)
+    }
+
     /// Archives and index of ended runs.
     pub fn history(&self) -> History {
         History::at(self.dagmar())
@@ -127,6 +135,11 @@ impl Project {
         }
         Ok(())
     }
+}
+
+fn lock_directories(project: &Path, state: &Path) -> LockDirectories {
+    let (claims, mutexes) = (state.join(PATH_LOCKS), state.join(MUTEXES));
+    LockDirectories { project: project.to_owned(), claims, mutexes }
 }
 
 /// Checks a name from `DAGMAR_DIR`. The beginning keeps it from meaning a directory of the user's.

@@ -16,7 +16,7 @@ use dagmar_coordinator_core::retry::{Wanted, gathered};
 use dagmar_coordinator_core::{State, stored};
 
 use super::here::{Here, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary};
-use super::why::{self, Pace};
+use super::why::{self, Holders, Pace};
 use super::{Approval, NewCode, Runs, Story, explained, goes_on, reading, watching};
 use crate::clock;
 
@@ -267,8 +267,11 @@ impl Runs for Here {
             let story = self.story(run)?;
             return explained::why(&story.record, story.entries, path.as_deref());
         }
-        let holder = |mutex: &str| self.logs.holder(mutex);
-        let mut reasons = why::sentences(path.as_deref(), reasons, now, Pace::Moving, &holder);
+        let holders = Holders {
+            of_mutex: &|mutex| self.logs.holder(mutex),
+            of_paths: &|step| self.logs.path_holder(step),
+        };
+        let mut reasons = why::sentences(path.as_deref(), reasons, now, Pace::Moving, holders);
         reasons.splice(..0, self.host_faults()?);
         Ok(reasons)
     }

@@ -48,6 +48,12 @@ pub trait Logs: Send + Sync + 'static {
         None
     }
 
+    /// The step of another run that holds paths for which this step waits, as `RUN/STEP`, and the
+    /// pattern by which it holds them.
+    fn path_holder(&self, _step: &str) -> Option<(String, String)> {
+        None
+    }
+
     /// Why workers cannot work at the moment, such as `cannot start steps: …`. None is the worker
     /// in this process.
     fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {

@@ -115,6 +115,6 @@ impl Runs for Still {
         let number = self.look(run, |view| view.number())?;
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let reasons = ask::why(&state, &self.begun, number, path);
-        Ok(why::sentences(path, reasons, state.log_time(), Pace::AtRest, &|_| None))
+        Ok(why::sentences(path, reasons, state.log_time(), Pace::AtRest, why::Holders::NONE))
     }
 }

@@ -15,6 +15,18 @@ pub enum Pace {
     AtRest,
 }
 
+/// The holders of locks that local runs share beside their coordinators, as `RUN/STEP`.
+#[derive(Clone, Copy)]
+pub struct Holders<'a> {
+    pub of_mutex: &'a dyn Fn(&str) -> Option<String>,
+    /// Takes the waiting step, and also returns the pattern that is held.
+    pub of_paths: &'a dyn Fn(&str) -> Option<(String, String)>,
+}
+
+impl Holders<'static> {
+    pub const NONE: Self = Holders { of_mutex: &|_| None, of_paths: &|_| None };
+}
+
 /// Renders reasons; `now` is log time, for deadlines. Returns nothing for a step that does not
 /// exist.
 pub fn sentences(
@@ -22,7 +34,7 @@ pub fn sentences(
     reasons: Vec<Reason>,
     now: LogTime,
     pace: Pace,
-    holder: &dyn Fn(&str) -> Option<String>,
+    holders: Holders<'_>,
 ) -> Vec<follow::Reason> {
     let path: Arc<str> = path.unwrap_or_default().into();
     let is_paused = matches!(reasons.first(), Some(Reason::RunPaused { .. }));
@@ -39,7 +51,7 @@ pub fn sentences(
                 let sentence = "it is ready, and waits for the end of the pause".to_owned();
                 Some(follow::Reason { path, sentence, details: Vec::new(), asks: false })
             }
-            reason => Some(told(path, reason, now, pace, holder)),
+            reason => Some(told(path, reason, now, pace, holders)),
         }
     };
     reasons.into_iter().filter_map(tell).collect()
@@ -71,8 +83,16 @@ fn told(
     reason: Reason,
     now: LogTime,
     pace: Pace,
-    holder: &dyn Fn(&str) -> Option<String>,
+    holders: Holders<'_>,
 ) -> follow::Reason {
+    if let Reason::Running { attempt, has_begun: false, .. } | Reason::Mutex { attempt, .. } =
+        &reason
+        && let Some((holder, pattern)) = (holders.of_paths)(&path)
+    {
+        let sentence = format!("attempt {attempt} waits for files that another run uses");
+        let details = vec![format!("{holder} holds `{pattern}`")];
+        return follow::Reason { path, sentence, details, asks: false };
+    }
     let details = match &reason {
         Reason::Needs { workers, .. } => {
             let mut details: Vec<String> = workers
@@ -92,7 +112,7 @@ fn told(
         }
         Reason::Mutex { name, holder: known, .. } if pace == Pace::Moving => {
             // The lock's file knows the trials of other coordinators too.
-            let holder = holder(name).or_else(|| known.as_deref().map(str::to_owned));
+            let holder = (holders.of_mutex)(name).or_else(|| known.as_deref().map(str::to_owned));
             holder.map(|holder| format!("{holder} holds it")).into_iter().collect()
         }
         Reason::Running { worker, away_since: Some(since), .. } if pace == Pace::Moving => {
@@ -229,9 +249,10 @@ mod tests {
 
     #[track_caller]
     fn check(reason: Reason, expected: &str, details: &[&str]) {
-        let told = &sentences(Some("fit"), vec![reason], LogTime(5_000_000), Pace::Moving, &|_| {
-            Some("other-run/load".to_owned())
-        })[0];
+        let holders =
+            Holders { of_mutex: &|_| Some("other-run/load".to_owned()), of_paths: &|_| None };
+        let now = LogTime(5_000_000);
+        let told = &sentences(Some("fit"), vec![reason], now, Pace::Moving, holders)[0];
         assert_eq!((told.sentence.as_str(), &*told.path), (expected, "fit"));
         assert_eq!(told.details, details);
     }

@@ -11,3 +11,4 @@ mod words;
 
 pub use trials::Report;
 pub(crate) use trials::not_started;
+pub(crate) use unread::wait_for_writer;

@@ -35,6 +35,7 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use tracing::warn;
 
+use crate::path_locks::{PathLock, PathLocks};
 use crate::task::vault::Vault;
 use crate::tenant::Tenant;
 use copy::ProjectCopy;
@@ -93,6 +94,8 @@ pub struct Stages {
     publishing: HashMap<Fence, Publishing>,
     /// Whether the thread that stores folders of running trials has begun.
     keeps_progress: AtomicBool,
+    /// Set if other runs use the same directory.
+    pub locks: Option<PathLocks>,
 }
 
 /// A trial whose files are being stored.
@@ -136,19 +139,21 @@ pub enum Staged {
     Known(Outcome),
 }
 
+/// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
 enum Job {
-    Prepare(Start),
+    Prepare(Start, Result<Option<PathLock>, Problem>),
     Publish {
         outcome: Outcome,
         ended: Ended,
         is_wanted: Arc<AtomicBool>,
+        lock: Option<PathLock>,
     },
     /// Removes a workspace, unless it is a copy that can serve another trial.
     Remove(PathBuf, Option<Box<ProjectCopy>>),
 }
 
 enum Done {
-    Prepared(Start, Result<Option<Made>, Problem>),
+    Prepared(Start, Result<Option<Made>, Problem>, Option<PathLock>),
     Published(Outcome, Ended),
     Known(Outcome),
 }
@@ -157,8 +162,8 @@ impl Done {
     /// The project of a trial that is prepared; the next trial often has the same.
     fn code(&self) -> Option<Digest> {
         match self {
-            Done::Prepared(start, Ok(_)) => start.code,
-            Done::Prepared(_, Err(_)) | Done::Published(..) | Done::Known(_) => None,
+            Done::Prepared(start, Ok(_), _) => start.code,
+            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::Known(_) => None,
         }
     }
 }
@@ -228,6 +233,7 @@ impl Stages {
             preparing: HashSet::new(),
             publishing: HashMap::new(),
             keeps_progress: AtomicBool::new(false),
+            locks: None,
         }
     }
 
@@ -246,6 +252,7 @@ impl Stages {
         };
         start.task.cache
             || has_files
+            || self.locks.is_some() && PathLocks::is_needed(start)
             || self.site.vault.has_to_ask(&start.task)
             || self.site.lacks_texts(start)
     }
@@ -289,7 +296,15 @@ impl Stages {
         if !start.task.keep.is_empty() && !self.site.is_in_place(&start) {
             progress::watch(&self.site, &self.keeps_progress)?;
         }
-        self.order(Job::Prepare(start))
+        self.start_threads()?;
+        let jobs = self.jobs.clone();
+        // The threads end only after this sender.
+        let order = move |start, lock| drop(jobs.send(Job::Prepare(start, lock)));
+        if let Some(locks) = self.locks.as_mut().filter(|_| PathLocks::is_needed(&start)) {
+            return locks.acquire(start, Box::new(move |start, lock| order(start, lock.map(Some))));
+        }
+        order(start, Ok(None));
+        Ok(())
     }
 
     /// Stores the files that a trial hands on, and adds them to its outcome.
@@ -298,10 +313,13 @@ impl Stages {
         let (since, wanted) = (Instant::now(), is_wanted.clone());
         let publishing = Publishing { outcome: outcome.clone(), is_wanted: wanted, since };
         self.publishing.insert(outcome.fence, publishing);
-        self.order(Job::Publish { outcome, ended, is_wanted })
+        let lock = self.locks.as_mut().and_then(|locks| locks.take(outcome.fence));
+        self.start_threads()?;
+        let _ = self.jobs.send(Job::Publish { outcome, ended, is_wanted, lock });
+        Ok(())
     }
 
-    fn order(&mut self, job: Job) -> io::Result<()> {
+    fn start_threads(&mut self) -> io::Result<()> {
         if let Some((orders, done)) = self.idle.take() {
             for _ in 0..THREADS {
                 let (site, wake) = (self.site.clone(), self.wake.clone());
@@ -310,8 +328,6 @@ impl Stages {
                 std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
             }
         }
-        // The threads end only after this sender.
-        let _ = self.jobs.send(job);
         Ok(())
     }
 
@@ -319,6 +335,7 @@ impl Stages {
     /// it is in none.
     pub fn give_up(&mut self, fence: Fence) -> Option<AgentInput> {
         if self.preparing.remove(&fence) {
+            self.locks.iter().for_each(|locks| locks.withdraw(fence));
             return Some(AgentInput::ProcessNotStarted { fence });
         }
         let Publishing { outcome, is_wanted, .. } = self.publishing.remove(&fence)?;
@@ -330,11 +347,14 @@ impl Stages {
     pub fn take(&mut self) -> Option<Staged> {
         loop {
             match self.done.try_recv().ok()? {
-                Done::Prepared(start, made) => {
+                Done::Prepared(start, made, lock) => {
                     // The workspace of a trial that was given up is removed here.
                     let run = Some(start.name.run_id.clone());
                     let made = made.map(|made| made.map(|made| self.workspace(made, run)));
                     if self.preparing.remove(&start.fence) {
+                        if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
+                            locks.hold(start.fence, lock);
+                        }
                         return Some(Staged::Prepared(start, made));
                     }
                 }
@@ -390,7 +410,8 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
             }
             None
         }
-        Job::Prepare(start) => {
+        Job::Prepare(start, Err(problem)) => Some(Done::Prepared(start, Err(problem), None)),
+        Job::Prepare(start, Ok(lock)) => {
             let made = site.prepare(&start);
             if let Ok(workspace) = &made
                 && let Some(outcome) = site.known(&start, workspace.as_ref().map(|one| &*one.path))
@@ -398,9 +419,9 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
                 workspace.iter().for_each(|made| site.remove(&made.path));
                 return Some(Done::Known(outcome));
             }
-            Some(Done::Prepared(start, made))
+            Some(Done::Prepared(start, made, lock))
         }
-        Job::Publish { outcome, mut ended, is_wanted } => {
+        Job::Publish { outcome, mut ended, is_wanted, lock } => {
             let has_succeeded = outcome.ending == Ending::Succeeded;
             if let Err(problem) = site.keep_progress(outcome.fence, has_succeeded) {
                 warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
@@ -413,6 +434,7 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
                 warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
             }
             site.keep(&mut outcome, &ended);
+            drop(lock);
             // The processes of a container belong to its engine.
             let is_free = has_succeeded && ended.task.surroundings.container.is_none();
             ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);

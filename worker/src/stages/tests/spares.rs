@@ -32,7 +32,7 @@ fn spares_after(ending: Ending, tenant: Option<Tenant>) -> usize {
     let (directory, output) = (path.clone(), directory.path().join("output"));
     let ended = Ended { task, directory, output, workspace: Some(workspace), masks: None };
     let (outcome, is_wanted) = (outcome(start.fence, ending), Arc::default());
-    drop(perform(site, Job::Publish { outcome, ended, is_wanted }));
+    drop(perform(site, Job::Publish { outcome, ended, is_wanted, lock: None }));
     perform(site, orders.recv().unwrap());
     assert!(!path.exists());
     for spare in site.workspaces() {

@@ -1,0 +1,263 @@
+//! Locks on the paths that in-place steps `get` and `put`, shared by the runs of one directory.
+//!
+//! A step holds its paths from before `get` or the cache lookup until after `put`. The process of
+//! the run holds the lock, because it does both ends; the step's time limit starts later.
+
+mod area;
+mod claim;
+mod lineage;
+mod registry;
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::data::is_object;
+use dagmar_common::ids::{Fence, RunId};
+use dagmar_common::lease::Start;
+use dagmar_common::problem::{Code, Problem};
+use dagmar_worker_core::AgentInput;
+
+use crate::mutexes;
+use crate::stages::directory_of;
+use area::Area;
+pub use claim::Blocker;
+use claim::{Claim, Decision, Table};
+use lineage::Lineage;
+pub use registry::PathLock;
+use registry::Registry;
+
+/// The interval at which waiting steps try again. No one lock stands for overlapping patterns, so
+/// there is none to block on.
+const RETRY_EVERY: Duration = Duration::from_millis(25);
+
+/// The directories that the runs of a project share.
+#[derive(Clone)]
+pub struct LockDirectories {
+    pub project: PathBuf,
+    pub claims: PathBuf,
+    pub mutexes: PathBuf,
+}
+
+/// The path locks of one run.
+pub struct PathLocks {
+    directories: LockDirectories,
+    /// The directory of this run's worker.
+    worker: PathBuf,
+    /// None until a step needs the thread.
+    orders: Option<Sender<Order>>,
+    held: HashMap<Fence, PathLock>,
+    blockers: Blockers,
+}
+
+/// The reasons why steps of this run wait, by the path of the step.
+#[derive(Clone, Default)]
+pub struct Blockers(Arc<Mutex<HashMap<Arc<str>, Blocker>>>);
+
+type Answer = Box<dyn FnOnce(Start, Result<PathLock, Problem>) + Send>;
+
+enum Order {
+    Acquire(Box<Start>, Answer),
+    Withdraw(Fence),
+}
+
+/// A claim that is not granted yet.
+struct Request {
+    claim: Claim,
+    /// Shows the wait to other runs, which look for deadlocks.
+    published: Option<PathLock>,
+}
+
+enum Attempt {
+    Granted(PathLock),
+    Waiting(Option<Blocker>),
+}
+
+impl PathLocks {
+    pub fn new(directories: LockDirectories, worker: PathBuf, blockers: Blockers) -> PathLocks {
+        PathLocks { directories, worker, orders: None, held: HashMap::new(), blockers }
+    }
+
+    /// Whether a trial runs in place and declares paths.
+    pub fn is_needed(start: &Start) -> bool {
+        start.code.is_none() && declared(start).next().is_some()
+    }
+
+    /// Calls `answer` on another thread when the trial has all of its paths.
+    pub fn acquire(&mut self, start: Start, answer: Answer) -> io::Result<()> {
+        if self.orders.is_none() {
+            let (sender, orders) = unbounded();
+            let (directories, worker) = (self.directories.clone(), self.worker.clone());
+            let blockers = self.blockers.clone();
+            let work = move || serve(&directories, &worker, &orders, &blockers);
+            std::thread::Builder::new().name("path-locks".to_owned()).spawn(work)?;
+            self.orders = Some(sender);
+        }
+        self.send(Order::Acquire(Box::new(start), answer));
+        Ok(())
+    }
+
+    /// Ends the wait of a trial, if it still waits.
+    pub fn withdraw(&self, fence: Fence) {
+        self.send(Order::Withdraw(fence));
+    }
+
+    /// Keeps a lock while the process of its trial runs.
+    pub fn hold(&mut self, fence: Fence, lock: PathLock) {
+        self.held.insert(fence, lock);
+    }
+
+    /// Takes the lock of a trial whose process has ended, and whose files are yet to be put.
+    pub fn take(&mut self, fence: Fence) -> Option<PathLock> {
+        self.held.remove(&fence).inspect(PathLock::note_started)
+    }
+
+    /// Releases the paths of a trial that has left the executor, in whatever way.
+    pub fn observe(&mut self, input: &AgentInput) {
+        let fence = match input {
+            AgentInput::ProcessStarted { fence, .. } => {
+                return self.held.get(fence).into_iter().for_each(PathLock::note_started);
+            }
+            AgentInput::ProcessEnded(outcome) => outcome.fence,
+            AgentInput::ProcessNotStarted { fence } | AgentInput::ProcessStopped { fence } => {
+                *fence
+            }
+            _ => return,
+        };
+        self.held.remove(&fence);
+    }
+
+    fn send(&self, order: Order) {
+        if let Some(orders) = &self.orders {
+            // The thread ends only after this sender.
+            let _ = orders.send(order);
+        }
+    }
+}
+
+impl Blockers {
+    pub fn of(&self, step: &str) -> Option<Blocker> {
+        self.all().get(step).cloned()
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<Arc<str>, Blocker>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits for files that a run writes outside of its steps, each given by directory and name.
+/// `report` is told once for each step that it waits for.
+pub fn lock_files<'a>(
+    directories: &LockDirectories,
+    run: &RunId,
+    files: impl Iterator<Item = (&'a Path, &'a str)>,
+    report: impl Fn(&Blocker),
+) -> Result<PathLock, Problem> {
+    let areas = files.flat_map(|(directory, name)| Area::of(directory, name)).collect();
+    let (run, lineage) = (run.to_string(), Lineage::of_this_process());
+    let claim = Claim { step: run.clone(), run, lineage, areas, mutex: None, is_granted: false };
+    let (mut request, mut reported) = (Request { claim, published: None }, None);
+    loop {
+        match request.attempt(directories, None)? {
+            Attempt::Granted(lock) => return Ok(lock),
+            Attempt::Waiting(blocker) => {
+                blocker.iter().filter(|_| blocker != reported).for_each(&report);
+                reported = blocker;
+            }
+        }
+        std::thread::sleep(RETRY_EVERY);
+    }
+}
+
+/// The life of the thread.
+fn serve(directories: &LockDirectories, worker: &Path, orders: &Receiver<Order>, why: &Blockers) {
+    let lineage = Lineage::of_this_process();
+    let mut waiting: BTreeMap<Fence, (Request, Box<Start>, Answer)> = BTreeMap::new();
+    loop {
+        let patience = if waiting.is_empty() { Duration::MAX } else { RETRY_EVERY };
+        let first = match orders.recv_timeout(patience) {
+            Err(RecvTimeoutError::Disconnected) => return,
+            first => first.ok(),
+        };
+        for order in first.into_iter().chain(orders.try_iter()) {
+            match order {
+                Order::Acquire(start, answer) => {
+                    let request = Request::of(&start, &directories.project, lineage.clone());
+                    waiting.insert(start.fence, (request, start, answer))
+                }
+                Order::Withdraw(fence) => waiting.remove(&fence),
+            };
+        }
+        let mut blockers = HashMap::new();
+        for (fence, (mut request, start, answer)) in std::mem::take(&mut waiting) {
+            match request.attempt(directories, Some(worker)) {
+                Ok(Attempt::Waiting(blocker)) => {
+                    blockers.extend(blocker.map(|blocker| (start.name.path.clone(), blocker)));
+                    waiting.insert(fence, (request, start, answer));
+                }
+                Ok(Attempt::Granted(lock)) => answer(*start, Ok(lock)),
+                Err(problem) => answer(*start, Err(problem)),
+            }
+        }
+        *why.all() = blockers;
+    }
+}
+
+impl Request {
+    fn of(start: &Start, project: &Path, lineage: Lineage) -> Request {
+        let directory = directory_of(&start.task, project);
+        let claim = Claim {
+            run: start.name.run_id.to_string(),
+            step: format!("{}/{}", start.name.run_id, start.name.path),
+            lineage,
+            areas: declared(start).flat_map(|pattern| Area::of(&directory, pattern)).collect(),
+            mutex: start.task.mutex.clone(),
+            is_granted: false,
+        };
+        Request { claim, published: None }
+    }
+
+    fn attempt(
+        &mut self,
+        directories: &LockDirectories,
+        worker: Option<&Path>,
+    ) -> Result<Attempt, Problem> {
+        let fault = |error| Problem::storage("lock paths in", &directories.claims, &error);
+        let registry = Registry::lock(&directories.claims).map_err(fault)?;
+        let claims = registry.claims().map_err(fault)?;
+        let mutex_holder = &|name: &str| mutexes::holder(&directories.mutexes, name);
+        let blocker = match (Table { claims: &claims, mutex_holder }).decide(&self.claim) {
+            Decision::Wait(blocker) => Some(blocker),
+            Decision::WaitForMutex => None,
+            Decision::Grant => {
+                self.published = None;
+                let granted = Claim { is_granted: true, ..self.claim.clone() };
+                return registry.add(&granted, worker).map(Attempt::Granted).map_err(fault);
+            }
+            Decision::Deadlock(holder) => {
+                // Under the guard, so that no other step of the cycle fails, too.
+                self.published = None;
+                return Err(deadlock(&self.claim.step, &holder));
+            }
+        };
+        if self.published.is_none() {
+            self.published = Some(registry.add(&self.claim, None).map_err(fault)?);
+        }
+        Ok(Attempt::Waiting(blocker))
+    }
+}
+
+/// The patterns of files in the directory of a trial. Objects are in a directory of their own.
+fn declared(start: &Start) -> impl Iterator<Item = &String> {
+    let catalog = &start.task.catalog;
+    catalog.get.iter().chain(&catalog.put).filter(|pattern| !is_object(pattern))
+}
+
+fn deadlock(step: &str, holder: &str) -> Problem {
+    Problem::new(Code::Usage, format!("deadlock: {step} waits for {holder}"))
+        .because(format!("{holder} cannot end before the step that started this run does"))
+        .try_this("the paths of the nested run in the `catalog` of the step that starts it")
+}

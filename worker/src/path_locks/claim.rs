@@ -1,0 +1,156 @@
+//! A step's claim to its paths, and the decision whether it is granted. The decision does no I/O.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::area::Area;
+use super::lineage::Lineage;
+
+/// The paths that one step holds or waits for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Claim {
+    pub run: String,
+    /// `RUN/STEP`.
+    pub step: String,
+    pub lineage: Lineage,
+    pub areas: Vec<Area>,
+    /// The mutex that the step has yet to take.
+    pub mutex: Option<String>,
+    pub is_granted: bool,
+}
+
+/// The step of another run for which a step waits.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Blocker {
+    /// `RUN/STEP`.
+    pub step: String,
+    /// The pattern of that step which overlaps.
+    pub pattern: String,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Decision {
+    Grant,
+    Wait(Blocker),
+    /// Paths are not held during the wait for a mutex, so that other steps can use them.
+    WaitForMutex,
+    /// The holder, named as `RUN/STEP`, cannot end before the claiming step does.
+    Deadlock(String),
+}
+
+/// The claims of all runs of a directory.
+pub struct Table<'a> {
+    pub claims: &'a [Claim],
+    /// Names the step that holds a mutex.
+    pub mutex_holder: &'a dyn Fn(&str) -> Option<String>,
+}
+
+impl Table<'_> {
+    pub fn decide(&self, claim: &Claim) -> Decision {
+        if let Some(holder) = self.deadlock(claim) {
+            return Decision::Deadlock(holder);
+        }
+        match self.blockers(claim).next() {
+            Some(blocker) => Decision::Wait(blocker),
+            None if self.holder_of_mutex(claim).is_some() => Decision::WaitForMutex,
+            None => Decision::Grant,
+        }
+    }
+
+    fn blockers(&self, claim: &Claim) -> impl Iterator<Item = Blocker> {
+        let held = self.claims.iter().filter(|held| held.is_granted && !self.shares(claim, held));
+        held.filter_map(|held| {
+            let overlaps = |area: &&Area| claim.areas.iter().any(|own| own.overlaps(area));
+            let area = held.areas.iter().find(overlaps)?;
+            Some(Blocker { step: held.step.clone(), pattern: area.pattern.clone() })
+        })
+    }
+
+    /// Steps of one run do not exclude each other, and a nested run is part of the runs around it.
+    fn shares(&self, claim: &Claim, held: &Claim) -> bool {
+        let is_around = |it: &Claim| it.run == held.run && claim.lineage.steps.contains(&it.step);
+        claim.run == held.run
+            || claim.lineage.ancestors.contains(&held.lineage.process)
+            // From inside a container the processes around it are invisible.
+            || self.claims.iter().any(is_around)
+    }
+
+    fn holder_of_mutex(&self, claim: &Claim) -> Option<String> {
+        (self.mutex_holder)(claim.mutex.as_deref()?).filter(|holder| *holder != claim.step)
+    }
+
+    /// The steps that have to end before the step of a claim can start.
+    fn awaited(&self, claim: &Claim) -> Vec<String> {
+        let holders = self.blockers(claim).map(|blocker| blocker.step);
+        holders.take_while(|_| !claim.is_granted).chain(self.holder_of_mutex(claim)).collect()
+    }
+
+    /// A step takes all of its paths at once, so only a step that waits for a nested run can hold
+    /// some and wait for more. Returns the holder through which the claim would wait for itself.
+    fn deadlock(&self, claim: &Claim) -> Option<String> {
+        if claim.lineage.steps.is_empty() {
+            return None;
+        }
+        let mut seen = BTreeSet::new();
+        self.awaited(claim).into_iter().find(|holder| {
+            let mut open = vec![holder.clone()];
+            while let Some(step) = open.pop() {
+                if claim.lineage.steps.contains(&step) {
+                    return true;
+                }
+                if seen.insert(step.clone()) {
+                    let is_part = |it: &&Claim| it.step == step || it.lineage.steps.contains(&step);
+                    open.extend(self.claims.iter().filter(is_part).flat_map(|it| self.awaited(it)));
+                }
+            }
+            false
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// The claim of a step whose run was started by the steps `around` it.
+    fn claim(step: &str, pattern: &str, around: &[&str]) -> Claim {
+        let run = step.split('/').next().unwrap().to_owned();
+        let steps = around.iter().map(|step| step.to_string()).collect();
+        let lineage = Lineage { process: run.clone(), ancestors: Vec::new(), steps };
+        let areas = Area::of(Path::new("/project"), pattern);
+        Claim { run, step: step.to_owned(), lineage, areas, mutex: None, is_granted: false }
+    }
+
+    fn held(step: &str, pattern: &str) -> Claim {
+        Claim { is_granted: true, ..claim(step, pattern, &[]) }
+    }
+
+    /// The step `m/s` holds every mutex.
+    fn decide(claims: &[Claim], claim: &Claim) -> Decision {
+        Table { claims, mutex_holder: &|_| Some("m/s".to_owned()) }.decide(claim)
+    }
+
+    #[test]
+    fn only_granted_claims_of_unrelated_runs_block() {
+        let claims = [held("a/s", "x"), claim("b/s", "y", &[])];
+        let wait = Decision::Wait(Blocker { step: "a/s".to_owned(), pattern: "x".to_owned() });
+        assert_eq!(decide(&claims, &claim("c/s", "x", &[])), wait);
+        assert_eq!(decide(&claims, &claim("c/s", "x", &["other/s"])), wait);
+        assert_eq!(decide(&claims, &claim("c/s", "y", &[])), Decision::Grant);
+        assert_eq!(decide(&claims, &claim("a/t", "x", &[])), Decision::Grant);
+        assert_eq!(decide(&claims, &claim("c/s", "x", &["b/t", "a/s"])), Decision::Grant);
+    }
+
+    #[test]
+    fn a_cycle_through_a_mutex_is_a_deadlock() {
+        let mutex = Some("db".to_owned());
+        let nested = claim("n/s", "x", &["m/s"]);
+        assert!(matches!(decide(&[held("a/s", "x")], &nested), Decision::Wait(_)));
+        let holder = Claim { mutex: mutex.clone(), ..held("a/s", "x") };
+        assert_eq!(decide(&[holder], &nested), Decision::Deadlock("a/s".to_owned()));
+        assert_eq!(decide(&[], &Claim { mutex, ..claim("a/s", "x", &[]) }), Decision::WaitForMutex);
+    }
+}

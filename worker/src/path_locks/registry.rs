@@ -1,0 +1,119 @@
+//! The claims of all runs on disk: one file each, which counts while its process has it locked.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+use super::claim::Claim;
+use crate::executor::wait_for_writer;
+
+const EXTENSION: &str = "claim";
+/// The file that is locked while claims are read and added.
+const GUARD: &str = "guard";
+
+/// Exclusive access to the claims, so that no two runs see the same paths as free.
+pub struct Registry<'a> {
+    directory: &'a Path,
+    _guard: File,
+}
+
+/// The first line of a claim's file. A second line means that the step's process has started.
+#[derive(Serialize, Deserialize)]
+struct Entry {
+    claim: Claim,
+    /// The directory of the worker whose supervisor runs the step.
+    worker: Option<PathBuf>,
+}
+
+/// A claim of this process. Dropping it releases the paths, and so does the end of the process.
+#[derive(Debug)]
+pub struct PathLock {
+    path: PathBuf,
+    file: File,
+}
+
+impl<'a> Registry<'a> {
+    pub fn lock(directory: &'a Path) -> io::Result<Registry<'a>> {
+        if directory.is_symlink() {
+            return Err(io::Error::other("it is a symbolic link"));
+        }
+        fs::create_dir_all(directory)?;
+        let guard = open(&directory.join(GUARD), OFlags::RDWR | OFlags::CREATE)?;
+        guard.lock()?;
+        Ok(Registry { directory, _guard: guard })
+    }
+
+    /// Reads the claims of living processes, and removes the others.
+    pub fn claims(&self) -> io::Result<Vec<Claim>> {
+        let mut claims = Vec::new();
+        for entry in fs::read_dir(self.directory)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == EXTENSION) {
+                match read(&path) {
+                    Ok(claim) => claims.extend(claim),
+                    // Claims are released without the guard.
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(claims)
+    }
+
+    pub fn add(&self, claim: &Claim, worker: Option<&Path>) -> io::Result<PathLock> {
+        let name = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let path = self.directory.join(format!("{name:016x}.{EXTENSION}"));
+        let file = open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        let mut lock = PathLock { path, file };
+        lock.file.lock()?;
+        // JSON has no form for a path that is not UTF-8.
+        let worker = worker.filter(|path| path.to_str().is_some()).map(Path::to_owned);
+        lock.file.write_all(&serde_json::to_vec(&Entry { claim: claim.clone(), worker })?)?;
+        Ok(lock)
+    }
+}
+
+impl PathLock {
+    /// Notes that the step no longer waits for its mutex.
+    pub fn note_started(&self) {
+        // Only the search for deadlocks reads this.
+        let _ = (&self.file).write_all(b"\n");
+    }
+}
+
+impl Drop for PathLock {
+    fn drop(&mut self) {
+        // A file that stays is unlocked, so the next reader removes it.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<Claim>> {
+    let (mut file, mut text) = (open(path, OFlags::RDONLY)?, Vec::new());
+    file.read_to_end(&mut text)?;
+    let entry = serde_json::from_slice::<Entry>(&text);
+    match file.try_lock_shared() {
+        Err(TryLockError::WouldBlock) => {
+            let claim = entry?.claim;
+            Ok(Some(if text.ends_with(b"\n") { Claim { mutex: None, ..claim } } else { claim }))
+        }
+        Err(TryLockError::Error(error)) => Err(error),
+        Ok(()) => {
+            // This fails if the claim was released since it was opened.
+            fs::remove_file(path)?;
+            if let Ok(Entry { worker: Some(worker), .. }) = entry {
+                // The step of a killed run may write until its supervisor has killed it, too.
+                wait_for_writer(&worker);
+            }
+            Ok(None)
+        }
+    }
+}
+
+fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+    let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+    Ok(File::from(rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)?))
+}
