@@ -40,8 +40,6 @@ pub mod wiring;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use arguments::{Arguments, ColorChoice, Command};
 use commands::Session;
 use failure::Failure;
@@ -56,7 +54,7 @@ pub fn main(wires: Wires) -> ExitCode {
         return exit;
     }
     commands::answer_shell();
-    let arguments = match Arguments::try_parse() {
+    let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
         Err(error) => return usage::tell(&error),
     };

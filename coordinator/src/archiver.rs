@@ -12,8 +12,8 @@ use dagmar_common::record::{Folder, RunSummary};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
-use serde_json::Value as Json;
 
+use crate::announcer;
 use crate::handle::{Handle, Stopped};
 use crate::history::archive::{self, Extras};
 use crate::history::{History, Mirror, index};
@@ -31,15 +31,14 @@ pub struct Archiver {
 }
 
 impl Archiver {
-    /// `mirror` brings each archive to the other coordinators, if there are any, and `notifier` is
-    /// told of all ended runs.
+    /// `mirror` brings each archive to the other coordinators, if there are any.
     pub fn start(
         (history, mirror): (History, Option<Arc<Mirror>>),
-        notifier: Json,
+        messenger: Messenger,
         driver: Handle,
     ) -> io::Result<Archiver> {
         let (ended, runs) = unbounded();
-        let messenger = Messenger::start(history.clone(), notifier)?;
+        let ended = announcer::start(driver.clone(), messenger.clone(), ended)?;
         let written = BTreeSet::new();
         let work = move || Work { history, mirror, driver, messenger, written }.serve(&runs);
         std::thread::Builder::new().name("archiver".to_owned()).spawn(work)?;
@@ -123,7 +122,7 @@ impl Work {
         if let Some(mirror) = &self.mirror {
             mirror.send(&summary)?;
         }
-        self.messenger.tell(&manifest.record);
+        self.messenger.export(&self.history, &manifest.record);
         Ok(())
     }
 }

@@ -12,7 +12,6 @@ use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_member::{Member, MemberConfig, SnapshotRule};
 use dagmar_replica::{ELECT_AFTER, ReplicaConfig};
-use serde_json::Value as Json;
 
 use crate::archiver::Archiver;
 use crate::clock;
@@ -22,6 +21,7 @@ use crate::driver::{Driver, DriverError, Parts, Snapshotting};
 use crate::handle::{DriverInput, Handle};
 use crate::history::{History, Mirror};
 use crate::links::Links;
+use crate::messenger::Messenger;
 use crate::opening::OpenLog;
 use crate::peers::{Network, Newcomer, Peers, Roster};
 use crate::services::{AllRuns, Here, Logs};
@@ -52,8 +52,8 @@ pub struct CoordinatorConfig {
     pub history: Option<History>,
     /// Shares the archives with other coordinators.
     pub mirror: Option<Arc<Mirror>>,
-    /// Told of all archived runs; null if nobody is.
-    pub notifier: Json,
+    /// Delivers notifications and ended runs.
+    pub messenger: Messenger,
     /// Reads the texts of large values.
     pub texts: large::Read,
 }
@@ -156,7 +156,7 @@ fn drive<L: Links>(
         lost_after,
         history,
         mirror,
-        notifier,
+        messenger,
         texts,
     } = config;
     let log = match begin {
@@ -183,9 +183,9 @@ fn drive<L: Links>(
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     let disk = Disk::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let decider = Decider::new(handle.clone(), texts, notifier.clone());
+    let decider = Decider::new(handle.clone(), texts, messenger.clone());
     let archiver =
-        history.map(|history| Archiver::start((history, mirror), notifier, handle.clone()));
+        history.map(|history| Archiver::start((history, mirror), messenger, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
     let peers = peers.map(|(roster, network, log)| {
         roster.belongs_to(owner.cluster);

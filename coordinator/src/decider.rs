@@ -5,7 +5,6 @@ use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::graph::{self, SecretSource};
-use dagmar_common::ids::RunNo;
 use dagmar_common::large;
 use dagmar_common::limits::WRITTEN_SECTION_BYTES_MAX;
 use dagmar_common::value::Value;
@@ -18,6 +17,7 @@ use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
 use crate::history::notify;
+use crate::messenger::Messenger;
 use crate::notes;
 use crate::services::stage;
 
@@ -28,15 +28,14 @@ const ASKED: &str = "asked ";
 pub struct Decider {
     driver: Handle,
     texts: large::Read,
-    /// The notifier of all runs of this coordinator; null if there is none.
-    notifier: Json,
+    messenger: Messenger,
     open: Option<Sender<Box<Question>>>,
 }
 
 impl Decider {
     /// Reads large values with `texts`.
-    pub fn new(driver: Handle, texts: large::Read, notifier: Json) -> Self {
-        Decider { driver, texts, notifier, open: None }
+    pub fn new(driver: Handle, texts: large::Read, messenger: Messenger) -> Self {
+        Decider { driver, texts, messenger, open: None }
     }
 
     pub fn decide(&mut self, question: Box<Question>) -> io::Result<()> {
@@ -45,8 +44,8 @@ impl Decider {
             None => {
                 let (open, questions) = unbounded();
                 let (driver, texts) = (self.driver.clone(), self.texts.clone());
-                let (notifier, conditions) = (self.notifier.clone(), Conditions::default());
-                let mut work = Work { driver, texts, notifier, conditions };
+                let (messenger, conditions) = (self.messenger.clone(), Conditions::default());
+                let mut work = Work { driver, texts, messenger, conditions };
                 let work = move || work.serve(&questions).unwrap_or_default();
                 std::thread::Builder::new().name("decider".to_owned()).spawn(work)?;
                 self.open.insert(open)
@@ -61,7 +60,7 @@ impl Decider {
 struct Work {
     driver: Handle,
     texts: large::Read,
-    notifier: Json,
+    messenger: Messenger,
     conditions: Conditions,
 }
 
@@ -97,24 +96,18 @@ impl Work {
             Some((record, path, question.approval.unwrap_or_default(), subject))
         };
         let Some((record, path, message, subject)) = self.driver.read(look)? else { return Ok(()) };
-        let own = record.context.to_json()[notify::NOTIFIER].clone();
-        let notifiers: Vec<Json> =
-            [own, self.notifier.clone()].into_iter().filter(Json::is_object).collect();
+        let notifiers = self.messenger.notifiers(&record.run_id, &record.context.to_json());
         if notifiers.is_empty() {
             return Ok(());
         }
-        self.driver.propose_all(self.driver.read(outdated)?)?;
+        self.driver.propose_all(self.driver.read(|state| notes::outdated(state, ASKED))?)?;
+        let message = notify::approval(&record.run_id, &path, &message);
         let driver = self.driver.clone();
-        let tell = move || {
-            if notify::approval(&record.run_id, &path, &message, &notifiers)
-                && let Err(problem) = notes::write(&driver, &subject, &Json::Null)
-            {
+        self.messenger.notify(&record.run_id, notifiers, message, move || {
+            if let Err(problem) = notes::write(&driver, &subject, &Json::Null) {
                 tracing::debug!("the next leader tells of {path} again: {problem}");
             }
-        };
-        if let Err(error) = std::thread::Builder::new().name("asker".to_owned()).spawn(tell) {
-            tracing::warn!(%error, "nobody was told of an approval: no thread");
-        }
+        });
         Ok(())
     }
 
@@ -135,15 +128,6 @@ impl Work {
         };
         Ok(Command::Decided { run, node, ticket, verdict })
     }
-}
-
-/// The commands that remove the notes on questions of runs that have left the state.
-fn outdated(state: &State) -> Vec<Command> {
-    let removal = |(subject, _): (&str, &[u8])| {
-        let (run, _) = subject.strip_prefix(ASKED)?.split_once(' ')?;
-        state.run(RunNo(run.parse().ok()?)).is_none().then(|| notes::removal(subject))
-    };
-    notes::all(state).filter_map(removal).collect()
 }
 
 /// Whether the answer is that of a person, because the condition of an approval is true.

@@ -4,10 +4,10 @@
 //!
 //! * `coordinator.rs`: `driver`, which owns the member
 //! * `archiver.rs`: `archiver`, which writes the archives of ended runs
-//! * `messenger.rs`: `messenger`, which tells MLflow and others of ended runs
+//! * `announcer.rs`: `announcer`, which queues the notifications of ended runs
+//! * `messenger/queues.rs`: `delivery`, one for each destination that has deliveries
 //! * `backup.rs`: `backup`, which stores one backup after another
-//! * `decider.rs`: `decider`, which evaluates conditions, once there was one,
-//!   and `asker` for a moment, which tells others that a step waits for an approval
+//! * `decider.rs`: `decider`, which evaluates conditions, once there was one
 //! * `disk.rs`: `disk`, which makes one write after another durable
 //! * `driver/snapshotting.rs`: `snapshot`, which writes one, and a helper that packs it meanwhile
 //! * `files.rs`: up to eight for a moment, which fsync files in parallel
@@ -40,6 +40,7 @@
 //! * `daemon/observe.rs`: blocking tasks, which ask the driver for its figures
 //! * `daemon/connections.rs`: a task that accepts connections, and one for each handshake
 
+mod announcer;
 mod archiver;
 pub mod authority;
 pub mod backup;
@@ -47,13 +48,14 @@ pub mod clock;
 mod coordinator;
 pub mod daemon;
 pub mod decider;
+pub mod destinations;
 pub mod disk;
 pub mod driver;
 pub mod files;
 pub mod handle;
 pub mod history;
 pub mod links;
-mod messenger;
+pub mod messenger;
 mod notes;
 mod notices;
 pub mod opening;

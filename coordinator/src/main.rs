@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dagmar_coordinator::daemon::{self, CoordinatorArguments};
+use dagmar_daemon::config;
 
 /// Holds the runs of a cluster and leases their steps to workers
 #[derive(Parser)]
@@ -15,7 +16,8 @@ struct Arguments {
 
 fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
-    match daemon::run(&Arguments::parse().coordinator) {
+    let arguments = config::parse::<Arguments>(std::env::args_os());
+    match daemon::run(&arguments.unwrap_or_else(|error| error.exit()).coordinator) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
             eprintln!("{}", problem.report());

@@ -1,117 +1,111 @@
-//! The messenger: tells other services that a run has ended, and tries again while they are away.
+//! The messenger: delivers notifications and ended runs to other services, in the background.
 
-use std::io;
-use std::time::{Duration, Instant};
+mod queues;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use dagmar_common::ids::RunId;
+use dagmar_common::problem::Problem;
 use dagmar_common::record::RunRecord;
 use serde_json::Value as Json;
 
+use crate::destinations::{Destination, Destinations, Notifier, Origin, Refusal, Target};
 use crate::history::{History, notify, tables, traces, track};
+use crate::quarantine::Quarantine;
 
-/// The pauses before further tries.
-const PAUSES: [Duration; 5] = [
-    Duration::from_secs(1),
-    Duration::from_secs(10),
-    Duration::from_secs(60),
-    Duration::from_secs(600),
-    Duration::from_secs(3600),
-];
+use queues::{Address, Delivery, Queues};
 
-/// A queue of archived runs, served by a thread that ends with it.
+/// A handle to the queues of all destinations. No method waits for a destination.
+#[derive(Clone)]
 pub struct Messenger {
-    archived: Sender<Message>,
-    /// The notifier of all runs of this coordinator; null if there is none.
-    own: Json,
-}
-
-/// One service that wants to know of one run.
-struct Message {
-    run: RunId,
-    service: Service,
-    tries: usize,
-    next: Instant,
-}
-
-enum Service {
-    Tracker,
-    Notifier(Json),
-    /// The collector of traces.
-    Collector,
-    Database,
+    destinations: Arc<Destinations>,
+    quarantine: Quarantine,
+    queues: Queues,
 }
 
 impl Messenger {
-    pub fn start(history: History, own: Json) -> io::Result<Messenger> {
-        let (archived, messages) = unbounded();
-        let work = move || serve(&history, &messages);
-        std::thread::Builder::new().name("messenger".to_owned()).spawn(work)?;
-        Ok(Messenger { archived, own })
+    pub fn new(destinations: Destinations, quarantine: Quarantine) -> Messenger {
+        Messenger { destinations: Arc::new(destinations), quarantine, queues: Queues::default() }
     }
 
-    /// Tells everybody who wants to know of an archived run.
-    pub fn tell(&self, record: &RunRecord) {
-        let context = record.context.to_json();
-        let send = |service| {
-            let (run, next) = (record.run_id.clone(), Instant::now());
-            let message = Message { run, service, tries: 0, next };
-            // The thread ends only with this queue.
-            let _ = self.archived.send(message);
-        };
-        if track::is_wanted(&context) {
-            send(Service::Tracker);
+    pub fn destinations(&self) -> &Arc<Destinations> {
+        &self.destinations
+    }
+
+    /// The notifier of a run with this context, and that of the coordinator.
+    pub fn notifiers(&self, run: &RunId, context: &Json) -> Vec<Destination<Notifier>> {
+        let own = permitted(run, self.destinations.notifier(context));
+        own.into_iter().chain(self.destinations.default_notifier()).collect()
+    }
+
+    /// Sends a notification about a run, and calls `delivered` when all notifiers have taken it.
+    pub fn notify(
+        &self,
+        run: &RunId,
+        notifiers: Vec<Destination<Notifier>>,
+        message: Json,
+        delivered: impl Fn() + Send + Sync + 'static,
+    ) {
+        let shared = Arc::new((message, AtomicUsize::new(notifiers.len()), delivered));
+        for notifier in notifiers {
+            let shared = shared.clone();
+            self.send(Some(run), address(&notifier), move || {
+                let (message, missing, delivered) = &*shared;
+                notify::send(&notifier.target, message)?;
+                if missing.fetch_sub(1, Ordering::AcqRel) == 1 {
+                    delivered();
+                }
+                Ok(())
+            });
+        }
+    }
+
+    /// Notifies the coordinator's notifier of an event that belongs to no run.
+    pub fn event(&self, event: &str, text: &str) {
+        let Some(notifier) = self.destinations.default_notifier() else { return };
+        let message = notify::event(event, text);
+        self.send(None, address(&notifier), move || notify::send(&notifier.target, &message));
+    }
+
+    /// Sends a run from its archive to its tracker, its database and the collector of traces.
+    pub fn export(&self, history: &History, record: &RunRecord) {
+        let (run, context) = (&record.run_id, record.context.to_json());
+        let owned = || (history.clone(), run.clone());
+        if let Some(tracker) = permitted(run, self.destinations.tracker(&context)) {
+            let (history, id) = owned();
+            self.send(Some(run), address(&tracker), move || track::end(&history, &id, &tracker));
+        }
+        if let Some(database) = permitted(run, self.destinations.database(&context)) {
+            let ((history, id), address) = (owned(), address(&database));
+            self.send(Some(run), address, move || tables::end(&history, &id, &database.target));
         }
         if traces::is_wanted() {
-            send(Service::Collector);
+            let (history, id) = owned();
+            let address = Address { queue: "traces".to_owned(), shared: None };
+            self.send(Some(run), address, move || traces::end(&history, &id));
         }
-        if tables::is_wanted(&context) {
-            send(Service::Database);
-        }
-        for notifier in [&context[notify::NOTIFIER], &self.own] {
-            if notify::is_wanted(record.status, notifier) {
-                send(Service::Notifier(notifier.clone()));
-            }
+    }
+
+    fn send(
+        &self,
+        run: Option<&RunId>,
+        address: Address,
+        attempt: impl Fn() -> Result<(), Problem> + Send + 'static,
+    ) {
+        if !run.is_some_and(|run| self.quarantine.contains(run)) {
+            self.queues.push(address, Delivery::new(run.cloned(), Box::new(attempt)));
         }
     }
 }
 
-fn serve(history: &History, archived: &Receiver<Message>) {
-    let mut waiting: Vec<Message> = Vec::new();
-    loop {
-        let next = match waiting.iter().map(|message| message.next).min() {
-            Some(next) => archived.recv_deadline(next),
-            None => archived.recv().map_err(RecvTimeoutError::from),
-        };
-        match next {
-            Ok(message) => waiting.push(message),
-            Err(RecvTimeoutError::Timeout) => {}
-            Err(RecvTimeoutError::Disconnected) => return,
-        }
-        let now = Instant::now();
-        let due = waiting.extract_if(.., |message| message.next <= now).collect::<Vec<_>>();
-        waiting.extend(due.into_iter().filter_map(|message| message.deliver(history)));
-    }
+fn permitted<T>(run: &RunId, selected: Result<Option<T>, Refusal>) -> Option<T> {
+    selected.inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}")).ok()?
 }
 
-impl Message {
-    /// Returns the message if it has to be tried again.
-    fn deliver(mut self, history: &History) -> Option<Message> {
-        let told = match &self.service {
-            Service::Tracker => track::end(history, &self.run),
-            Service::Collector => traces::end(history, &self.run),
-            Service::Database => tables::end(history, &self.run),
-            Service::Notifier(notifier) => notify::end(history, &self.run, notifier),
-        };
-        let problem = told.err()?;
-        let run = &self.run;
-        let Some(pause) = PAUSES.get(self.tries) else {
-            tracing::warn!(%run, "gives up: {problem}");
-            return None;
-        };
-        tracing::warn!(%run, "{problem}; tries again after {} s", pause.as_secs());
-        self.next = Instant::now() + *pause;
-        self.tries += 1;
-        Some(self)
-    }
+fn address<T: Target>(destination: &Destination<T>) -> Address {
+    let Destination { target, origin } = destination;
+    let key = |place: String| format!("{origin:?} {} {place}", T::KIND);
+    let shared = (*origin != Origin::Operator).then(|| key(target.host()));
+    Address { queue: key(target.identity()), shared }
 }

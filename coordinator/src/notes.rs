@@ -6,6 +6,7 @@
 //! Notes and schedules share a command of level 5. A leader refuses that command while a member has
 //! a lower level, so no program of such a level meets a note.
 
+use dagmar_common::ids::RunNo;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -43,4 +44,14 @@ pub fn write(driver: &Handle, subject: &str, note: &Json) -> Result<(), Problem>
 
 pub fn removal(subject: &str) -> Command {
     Command::Recur { name: format!("{MARK}{subject}"), kept: None }
+}
+
+/// The commands that remove notes on runs that have left the state. Their subjects start with
+/// `prefix` and the number of the run.
+pub fn outdated(state: &State, prefix: &str) -> Vec<Command> {
+    let outdated = |(subject, _): (&str, &[u8])| {
+        let run = subject.strip_prefix(prefix)?.split(' ').next()?;
+        state.run(RunNo(run.parse().ok()?)).is_none().then(|| removal(subject))
+    };
+    all(state).filter_map(outdated).collect()
 }

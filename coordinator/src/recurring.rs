@@ -28,7 +28,7 @@ use serde_json::Value as Json;
 use crate::clock;
 use crate::handle::Handle;
 use crate::history::blobs;
-use crate::history::notify;
+use crate::messenger::Messenger;
 use crate::notes;
 use crate::peers::{Leader, Roster};
 use crate::services::Runs;
@@ -60,8 +60,7 @@ pub struct Needs {
     pub runs: Arc<dyn Runs>,
     /// The coordinators of the cluster; None if this one is alone.
     pub roster: Option<Arc<Roster>>,
-    /// The notifier of all runs of this coordinator; null if there is none.
-    pub notifier: Json,
+    pub messenger: Messenger,
 }
 
 impl Scheduler {
@@ -303,7 +302,7 @@ impl Needs {
 
     fn tell(&self, event: &str, text: &str) {
         tracing::warn!("{text}");
-        notify::event(&self.notifier, event, text);
+        self.messenger.event(event, text);
     }
 }
 

@@ -31,6 +31,8 @@ pub struct Settings {
     pub store: Option<String>,
     /// The coordinator's `--keep-runs`.
     pub keep_runs: Option<String>,
+    /// The coordinator's `--config`.
+    pub config: Option<String>,
     /// Environment variables of both daemons.
     pub variables: Vec<(String, String)>,
 }
@@ -60,6 +62,8 @@ impl Cluster {
         command.args(store.flat_map(|store| ["--store", store.as_str()]));
         let keep_runs = self.settings.keep_runs.iter();
         command.args(keep_runs.flat_map(|time| ["--keep-runs", time.as_str()]));
+        let config = self.settings.config.iter();
+        command.args(config.flat_map(|file| ["--config", file.as_str()]));
         command.envs(self.settings.variables.clone());
         self.coordinator = Some(Working::start(command));
         self.address = until("the coordinator listens", || {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::clients::python;
-use crate::cluster::{Cluster, Settings};
+use crate::destinations::configured;
 use crate::room::{Room, until};
 use crate::servers::Server;
 use crate::trace::skip;
@@ -134,8 +134,8 @@ fn postgres_gets_the_runs_of_laptops_and_clusters() {
         assert_eq!(postgres.ask(question), answer, "{question}");
     }
 
-    let variables = vec![("RUNS_URL".to_owned(), postgres.url.clone())];
-    let cluster = Cluster::with_settings(room, Settings { variables, ..Settings::default() });
+    room.write("config.yaml", "run_log_store: {type: database, name: runs}\n");
+    let cluster = configured(room, &format!("database.runs = '{}'", postgres.url), &[]);
     let run = cluster.dagmar(&["run", "-c", "config.yaml", "--run-id", "there"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let both = "SELECT run, count(*) FROM steps GROUP BY run ORDER BY run";

@@ -3,7 +3,7 @@
 use serde_json::{Value as Json, json};
 
 use crate::clients::{has, interpreter, python};
-use crate::cluster::Cluster;
+use crate::destinations::configured;
 use crate::room::Room;
 use crate::servers::Server;
 
@@ -80,7 +80,7 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
     let ran = room.dagmar(&[&run[..], &["here"]].concat());
     assert_eq!(ran.code, Some(0), "{}", ran.err);
     assert_eq!(look(&room, "here"), expected);
-    let cluster = Cluster::within(room);
+    let cluster = configured(room, &format!("allow-url = ['{url}']"), &[]);
     let ran = cluster.dagmar(&[&run[..], &["there"]].concat());
     assert_eq!(ran.code, Some(0), "{}", ran.err);
     crate::room::until("the coordinator has told MLflow", || {

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
+use dagmar_daemon::config;
 use dagmar_worker::daemon::{self, WorkerArguments};
 
 /// Joins a coordinator and runs the steps that it leases
@@ -19,7 +20,8 @@ fn main() -> ExitCode {
     if let Some(exit) = dagmar_worker::inner::program() {
         return exit;
     }
-    match daemon::run(Arguments::parse().worker) {
+    let arguments = config::parse::<Arguments>(std::env::args_os());
+    match daemon::run(arguments.unwrap_or_else(|error| error.exit()).worker) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
             eprintln!("{}", problem.report());

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dagmar_common::ids::RunId;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::{RunSummary, pipeline_of};
+use dagmar_coordinator::destinations::Destinations;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
-use dagmar_coordinator::history::notify::{self, NOTIFIER};
-use dagmar_coordinator::history::{index, tables, traces, track};
+use dagmar_coordinator::history::{History, index, notify, tables, traces, track};
 use dagmar_coordinator::services::Story;
 use serde_json::Value as Json;
 
@@ -81,9 +81,10 @@ pub fn archive_run(
 fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), Problem> {
     let history = project.history();
     let told = [
+        // First, so that no upload delays it.
+        notify::end(&history, run, &Destinations::unrestricted()),
         copies::write(project, run, context),
-        track::end(&history, run),
-        notify::end(&history, run, &context[NOTIFIER]),
+        write_metrics(&history, run, context),
         traces::end(&history, run),
         tell_database(project, run, context),
     ];
@@ -93,13 +94,26 @@ fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), P
     told.into_iter().collect()
 }
 
+fn write_metrics(history: &History, run: &RunId, context: &Json) -> Result<(), Problem> {
+    let tracker = Destinations::unrestricted().tracker(context)?;
+    tracker.map_or(Ok(()), |tracker| track::end(history, run, &tracker))
+}
+
+/// Writes a run into the database that its own configuration names.
+fn write_tables(history: &History, run: &RunId) -> Result<(), Problem> {
+    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
+    let context = archive.manifest.record.context.to_json();
+    let database = Destinations::unrestricted().database(&context)?;
+    database.map_or(Ok(()), |database| tables::end(history, run, &database.target))
+}
+
 /// Writes a run into its database, and with it earlier ones that had found the database away.
 fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), Problem> {
-    if !tables::is_wanted(context) {
+    if matches!(Destinations::unrestricted().database(context), Ok(None)) {
         return Ok(());
     }
     let (history, waiting) = (project.history(), project.dagmar().join(WAITING));
-    if let Err(problem) = tables::end(&history, run) {
+    if let Err(problem) = write_tables(&history, run) {
         let noted = fs::create_dir_all(&waiting);
         let noted = noted.and_then(|()| fs::write(waiting.join(run.as_str()), ""));
         noted.map_err(|error| Problem::storage("write", &waiting, &error))?;
@@ -108,7 +122,7 @@ fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), P
     for entry in fs::read_dir(&waiting).into_iter().flatten().flatten() {
         let earlier =
             entry.file_name().into_string().ok().and_then(|name| check_run_id(&name).ok());
-        if earlier.is_some_and(|earlier| tables::end(&history, &earlier).is_ok()) {
+        if earlier.is_some_and(|earlier| write_tables(&history, &earlier).is_ok()) {
             let _ = fs::remove_file(entry.path());
         }
     }

@@ -127,7 +127,7 @@ impl Home {
         let _ = fs::remove_file(&noted);
         let listen = if address.is_empty() { "127.0.0.1:0" } else { address };
         let store = format!("file://{}", self.0.join(STORE).display());
-        let alone = ["coordinator", "--listen", listen];
+        let alone = ["coordinator", "--listen", listen, "--allow-any-url"];
         let several = ["--members", members, "--store", &store];
         let several = if members.contains(',') { &several[..] } else { &[] };
         let mut child = self.start(name, &[&alone, several].concat())?;

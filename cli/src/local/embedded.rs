@@ -13,8 +13,10 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail, LogText};
 use dagmar_common::time::{BootTime, Span};
+use dagmar_coordinator::destinations::Destinations;
 use dagmar_coordinator::handle::Handle;
 use dagmar_coordinator::links::Links;
+use dagmar_coordinator::messenger::Messenger;
 use dagmar_coordinator::opening::OpenLog;
 use dagmar_coordinator::services::{Here, Live, Logs, Runs};
 use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig, clock};
@@ -164,8 +166,8 @@ impl Embedded {
             lost_after: None,
             history: None,
             mirror: None,
-            // The process that owns the run tells of its end.
-            notifier: Default::default(),
+            // For approvals: the process that owns the run notifies of its end.
+            messenger: Messenger::new(Destinations::unrestricted(), Default::default()),
             texts,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), links);

@@ -2,9 +2,16 @@
 //!
 //! Values are text in both. SQLite converts them by the type of their column, and Postgres reads
 //! them with `COPY`, which is also its fastest way in.
+//!
+//! # Threads
+//!
+//! * `server.rs`: a task on the caller's thread, which drives the connection
 
+mod database;
 mod here;
 mod server;
+
+pub use database::{Database, InvalidDatabase};
 
 /// A table whose first column is the key.
 #[derive(Clone, Copy, Debug)]
@@ -33,15 +40,17 @@ pub type Rows<'a> = &'a dyn Fn(&Table, Take<'_>) -> Result<(), String>;
 
 /// Replaces the rows of a key in all tables, which are made if they are not there. Others see all
 /// of that at once, or nothing.
-pub fn replace(url: &str, tables: &[Table], key: &str, rows: Rows<'_>) -> Result<(), String> {
-    if let Some(path) = url.strip_prefix(SQLITE) {
-        return here::replace(path, tables, key, rows);
+pub fn replace(
+    database: &Database,
+    tables: &[Table],
+    key: &str,
+    rows: Rows<'_>,
+) -> Result<(), String> {
+    match database {
+        Database::Sqlite(path) => here::replace(path, tables, key, rows),
+        Database::Postgres(config) => server::replace(config, tables, key, rows),
     }
-    server::replace(url, tables, key, rows)
 }
-
-/// The beginning of the URL of a file.
-const SQLITE: &str = "sqlite:";
 
 impl Table {
     /// The statement that makes the table, with the types of one kind of database.

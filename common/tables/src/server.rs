@@ -1,13 +1,16 @@
 //! A server of Postgres.
 
-use std::io::Write as _;
-use std::str::FromStr as _;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use postgres::config::SslMode;
-use postgres::{Config, NoTls, Transaction};
+use bytes::Bytes;
+use futures_util::SinkExt as _;
 use rustls::crypto::aws_lc_rs;
 use rustls::{ClientConfig, RootCertStore};
+use tokio::runtime::{Builder, Runtime};
+use tokio_postgres::config::SslMode;
+use tokio_postgres::{Client, Config, Error, NoTls, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::{Kind, Row, Rows, Table};
@@ -15,18 +18,50 @@ use crate::{Kind, Row, Rows, Table};
 /// The lock under which tables are made: two programs that make one at a time disturb each other.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";
 
-pub fn replace(url: &str, tables: &[Table], key: &str, rows: Rows<'_>) -> Result<(), String> {
-    let config = Config::from_str(url).map_err(|error| reason(&error))?;
-    // Only `sslmode=require` asks for encryption; the certificate then has to be valid.
-    let client = match config.get_ssl_mode() {
-        SslMode::Require => config.connect(encryption()?),
-        _ => config.connect(NoTls),
-    };
-    let mut client = client.map_err(|error| reason(&error))?;
-    let mut change = client.transaction().map_err(|error| reason(&error))?;
-    change.batch_execute(LOCK).map_err(|error| reason(&error))?;
-    tables.iter().try_for_each(|table| fill(&mut change, table, key, rows))?;
-    change.commit().map_err(|error| reason(&error))
+/// A server that is silent for longer fails the write.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// So does one that answers, but is too slow for all rows.
+const DONE_WITHIN: Duration = Duration::from_secs(600);
+
+pub fn replace(config: &Config, tables: &[Table], key: &str, rows: Rows<'_>) -> Result<(), String> {
+    let runtime = Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| error.to_string())?;
+    let session = Session { runtime, deadline: Instant::now() + DONE_WITHIN };
+    let mut client = session.connect(config)?;
+    let change = session.wait(client.transaction())?;
+    session.wait(change.batch_execute(LOCK))?;
+    tables.iter().try_for_each(|table| fill(&session, &change, table, key, rows))?;
+    session.wait(change.commit())
+}
+
+/// One connection with its time limits. Dropping it closes the socket.
+struct Session {
+    runtime: Runtime,
+    deadline: Instant,
+}
+
+impl Session {
+    fn connect(&self, config: &Config) -> Result<Client, String> {
+        // Only `sslmode=require` asks for encryption; the certificate then has to be valid.
+        if config.get_ssl_mode() == SslMode::Require {
+            let (client, connection) = self.wait(config.connect(encryption()?))?;
+            self.runtime.spawn(connection);
+            return Ok(client);
+        }
+        let (client, connection) = self.wait(config.connect(NoTls))?;
+        self.runtime.spawn(connection);
+        Ok(client)
+    }
+
+    fn wait<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+        if Instant::now() > self.deadline {
+            return Err(format!("not done within {} s", DONE_WITHIN.as_secs()));
+        }
+        match self.runtime.block_on(async { tokio::time::timeout(ANSWER_WITHIN, work).await }) {
+            Ok(answer) => answer.map_err(|error| reason(&error)),
+            Err(_) => Err(format!("no answer within {} s", ANSWER_WITHIN.as_secs())),
+        }
+    }
 }
 
 fn encryption() -> Result<MakeRustlsConnect, String> {
@@ -40,20 +75,20 @@ fn encryption() -> Result<MakeRustlsConnect, String> {
 }
 
 fn fill(
-    change: &mut Transaction<'_>,
+    session: &Session,
+    change: &Transaction<'_>,
     table: &Table,
     key: &str,
     rows: Rows<'_>,
 ) -> Result<(), String> {
-    let told = |error: postgres::Error| reason(&error);
-    change.batch_execute(&table.creation(kind)).map_err(told)?;
-    change.batch_execute(&table.index()).map_err(told)?;
-    change.execute(&table.deletion("$1"), &[&key]).map_err(told)?;
+    session.wait(change.batch_execute(&table.creation(kind)))?;
+    session.wait(change.batch_execute(&table.index()))?;
+    session.wait(change.execute(&table.deletion("$1"), &[&key]))?;
     let names: Vec<_> = table.columns.iter().map(|(name, _)| format!("\"{name}\"")).collect();
     let copy = format!("COPY \"{}\" ({}) FROM STDIN", table.name, names.join(", "));
-    let mut copy = change.copy_in(&copy).map_err(told)?;
-    rows(table, &mut |row| copy.write_all(line(row).as_bytes()).map_err(|e| e.to_string()))?;
-    copy.finish().map(|_| ()).map_err(told)
+    let mut copy = pin!(session.wait(change.copy_in::<_, Bytes>(&copy))?);
+    rows(table, &mut |row| session.wait(copy.feed(Bytes::from(line(row)))))?;
+    session.wait(copy.finish()).map(|_| ())
 }
 
 /// A row in the text form of `COPY`.
@@ -73,7 +108,7 @@ fn line(row: Row) -> String {
 }
 
 /// The words of the server, without the statement and its values.
-fn reason(error: &postgres::Error) -> String {
+pub fn reason(error: &Error) -> String {
     match error.as_db_error() {
         Some(said) => said.message().to_owned(),
         None => {

@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use http::Request;
-use object_store::ClientOptions;
-use object_store::client::{HttpClient, HttpConnector, HttpRequest, ReqwestConnector};
+use http_body_util::{BodyExt as _, Limited};
+use object_store::client::{HttpClient, HttpRequest};
+use reqwest::redirect::Policy;
 use serde_json::Value as Json;
 use tokio::runtime::{Builder, Runtime};
 
+use crate::WebUrl;
+
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// A longer answer is an error.
+const ANSWER_BYTES_MAX: usize = 4 << 20;
 
 /// A client that blocks its thread until the answer is there.
 pub(crate) struct Http {
@@ -27,11 +32,14 @@ pub(crate) struct Fault {
 
 impl Http {
     pub fn new() -> Result<Self, Fault> {
-        let options = ClientOptions::new()
-            .with_allow_http(true)
-            .with_connect_timeout(CONNECT_WITHIN)
-            .with_timeout(ANSWER_WITHIN);
-        let client = ReqwestConnector::default().connect(&options).map_err(|it| Fault::of(&it))?;
+        let client = reqwest::Client::builder()
+            .user_agent(concat!("dagmar/", env!("CARGO_PKG_VERSION")))
+            .http1_only()
+            // A redirect would lead to a URL that nobody has checked.
+            .redirect(Policy::none())
+            .connect_timeout(CONNECT_WITHIN)
+            .timeout(ANSWER_WITHIN);
+        let client = HttpClient::new(client.build().map_err(|it| Fault::of(&it))?);
         let runtime = Builder::new_current_thread().enable_all().build();
         Ok(Http { runtime: runtime.map_err(|error| Fault::of(&error))?, client })
     }
@@ -54,7 +62,8 @@ impl Http {
         self.wait(async {
             let answer = self.client.execute(request).await.map_err(|error| Fault::of(&error))?;
             let status = answer.status();
-            let body = answer.into_body().bytes().await.map_err(|error| Fault::of(&error))?;
+            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let body = body.map_err(|error| Fault::of(&*error))?.to_bytes();
             let json = match body.is_empty() {
                 true => Ok(Json::Null),
                 false => serde_json::from_slice(&body),
@@ -85,7 +94,8 @@ impl Fault {
 
 /// Builds a POST request with JSON.
 pub(crate) fn post(url: &str, headers: &[(&str, &str)], body: &Json) -> Result<HttpRequest, Fault> {
-    let request = Request::post(url);
+    let url = WebUrl::parse(url).map_err(|error| Fault::of(&error))?;
+    let request = Request::post(url.as_str());
     let request =
         headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     request.body(body.to_string().into()).map_err(|error| Fault::of(&error))

@@ -1,13 +1,17 @@
 //! The tracking server of MLflow, over its REST interface.
 
 use std::env;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value as Json, json};
 
+use crate::WebUrl;
 use crate::http::{Fault, Http, post};
 
+/// The time for all requests of one client. Later ones fail.
+const DONE_WITHIN: Duration = Duration::from_secs(300);
 /// The largest batches that the server takes.
 const METRICS_MAX: usize = 1_000;
 const PARAMETERS_MAX: usize = 100;
@@ -21,6 +25,15 @@ pub struct Mlflow {
     http: Http,
     url: String,
     authorization: Option<String>,
+    deadline: Instant,
+}
+
+/// The credentials that a server gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Credentials {
+    /// The user or token in the MLflow variables of this process.
+    FromEnvironment,
+    None,
 }
 
 /// One value of a metric.
@@ -42,8 +55,8 @@ pub enum Ended {
 }
 
 impl Mlflow {
-    /// A client with the user or token that the variables of MLflow name.
-    pub fn at(url: &str) -> Result<Self, String> {
+    /// A client for one delivery.
+    pub fn at(url: &WebUrl, credentials: Credentials) -> Result<Self, String> {
         let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
         let token = variable("MLFLOW_TRACKING_TOKEN").map(|token| format!("Bearer {token}"));
         let authorization = token.or_else(|| {
@@ -51,8 +64,10 @@ impl Mlflow {
             let password = variable("MLFLOW_TRACKING_PASSWORD").unwrap_or_default();
             Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}"))))
         });
+        let authorization = authorization.filter(|_| credentials == Credentials::FromEnvironment);
         let http = Http::new().map_err(|fault| fault.message)?;
-        Ok(Mlflow { http, url: url.trim_end_matches('/').to_owned(), authorization })
+        let url = url.as_str().trim_end_matches('/').to_owned();
+        Ok(Mlflow { http, url, authorization, deadline: Instant::now() + DONE_WITHIN })
     }
 
     /// Creates a run, and its experiment if there is none, and returns its id.
@@ -116,6 +131,10 @@ impl Mlflow {
     }
 
     fn post(&self, path: &str, body: &Json) -> Result<Json, Fault> {
+        if Instant::now() > self.deadline {
+            let message = format!("not done within {} s", DONE_WITHIN.as_secs());
+            return Err(Fault { message, answer: Json::Null });
+        }
         let mut headers = vec![("content-type", "application/json")];
         headers.extend(self.authorization.as_deref().map(|value| ("authorization", value)));
         let url = format!("{}/api/2.0/mlflow/{path}", self.url);

@@ -8,13 +8,16 @@ use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_daemon::log::LogArguments;
 use dagmar_proto::client::{Address, PORT};
 use dagmar_replica::ELECT_AFTER_WITHIN;
-use serde_json::Value as Json;
 
-use crate::history::notify;
+use crate::destinations::Destinations;
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]
 pub struct CoordinatorArguments {
+    /// TOML file with any of these flags as keys; the command line wins
+    #[arg(id = dagmar_daemon::config::ARGUMENT, long = "config", value_name = "FILE")]
+    #[arg(global = true)]
+    pub config: Option<PathBuf>,
     /// Directory of the log, the runs and the token; created if it is not there
     #[arg(long, global = true, value_name = "DIR", default_value = "dagmar-coordinator")]
     pub data: PathBuf,
@@ -33,10 +36,8 @@ pub struct CoordinatorArguments {
     /// a directory in --data unless given
     #[arg(long, value_name = "URL", global = true)]
     pub store: Option<String>,
-    /// A URL that is told of every ended run, or exec:NAME for the program dagmar-NAME
-    #[arg(long, value_name = "TARGET", value_parser = notifier, global = true)]
-    #[arg(env = "DAGMAR_NOTIFY", hide_env_values = true)]
-    pub notify: Option<Json>,
+    #[command(flatten)]
+    pub destinations: Destinations,
     /// All coordinators of the cluster, the same list on each of their hosts: HOST:PORT,HOST:PORT,…
     /// Without it, this one is alone
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', value_parser = place)]
@@ -91,10 +92,6 @@ fn duration(text: &str) -> Result<Span, String> {
 fn elect_after(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text).filter(|span| ELECT_AFTER_WITHIN.contains(span));
     span.ok_or_else(|| "from 300ms to 10s".to_owned())
-}
-
-fn notifier(text: &str) -> Result<Json, String> {
-    notify::parse(text).ok_or_else(|| "such as https://HOST/PATH or exec:mail".to_owned())
 }
 
 /// Reads an address of this machine. Without a port it is the usual one, without a host all.

@@ -36,6 +36,7 @@ use tonic::transport::Server;
 use crate::authority::Authority;
 use crate::handle::Handle;
 use crate::history::History;
+use crate::messenger::Messenger;
 use crate::opening::OpenLog;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
@@ -123,6 +124,7 @@ fn work(
     let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
+    let messenger = Messenger::new(arguments.destinations.clone(), driver.quarantine().clone());
     let config = CoordinatorConfig {
         begin,
         peers: members.as_ref().map(Members::parts),
@@ -131,17 +133,17 @@ fn work(
         lost_after: None,
         history: Some(history.clone()),
         mirror: mirror.clone(),
-        notifier: arguments.notify.clone().unwrap_or_default(),
+        messenger: messenger.clone(),
         texts: blobs.texts(),
     };
     let coordinator =
         Coordinator::start(config, (handle, inputs), links).map_err(|error| no_thread(&error))?;
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
     let runs = coordinator.all_runs(history.clone(), mirror.clone(), output.clone());
-    let runs: Arc<dyn Runs> = Arc::new(runs.reading(blobs.clone()));
+    let runs: Arc<dyn Runs> = Arc::new(runs.reading(blobs.clone()).allowing(&messenger));
     let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &runs, &blobs));
     let roster = members.as_ref().map(|members| members.roster.clone());
-    let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), arguments)?;
+    let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &messenger, arguments)?;
     let expelled = Expelled::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
     let pages = observe::routes(driver, data, figures, roster);
@@ -150,7 +152,7 @@ fn work(
     let admission = services::Access::server(keys, list, elsewhere(public, address), used);
     let routes = Routes::new(RunDoor::server(runs.clone(), Some(kept)))
         .add_service(RunDoor::pictures(runs.clone()))
-        .add_service(Schedules::server(coordinator.handle().clone(), runs))
+        .add_service(Schedules::server(coordinator.handle().clone(), runs, &messenger))
         .add_service(Workers::server(door, output.clone()))
         .add_service(WorkerList::server(coordinator.live_runs(output), expelled.clone()))
         .add_service(blobs.server())
@@ -176,13 +178,13 @@ fn work(
 fn work_by_itself(
     kept: Arc<Kept>,
     (driver, runs, roster): (&Handle, &Arc<dyn Runs>, &Option<Arc<Roster>>),
+    messenger: &Messenger,
     arguments: &CoordinatorArguments,
 ) -> Result<(Sweeper, Scheduler), Problem> {
     let sweeper = Sweeper::start(kept, arguments.keep_runs, roster.clone());
     let sweeper = sweeper.map_err(|error| no_thread(&error))?;
-    let notifier = arguments.notify.clone().unwrap_or_default();
     let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
-    let scheduler = Scheduler::start(Needs { driver, runs, roster, notifier });
+    let scheduler = Scheduler::start(Needs { driver, runs, roster, messenger: messenger.clone() });
     Ok((sweeper, scheduler.map_err(|error| no_thread(&error))?))
 }
 

@@ -1,7 +1,5 @@
 //! Ended runs as tables of a database, so that people ask with SQL and draw their own dashboards.
 
-use std::env;
-
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
@@ -10,14 +8,10 @@ use dagmar_common::record::{NodeRecord, RunRecord, StoryEntry, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_tables::Kind::{Real, Text, Time, Whole};
-use dagmar_tables::{Row, Table, Take};
-use serde_json::Value as Json;
+use dagmar_tables::{Database, Row, Table, Take};
 
 use super::History;
 use super::archive::Archive;
-
-/// The field of a run's context with the store, as Magnus names it.
-const STORE: &str = "run_log_store";
 
 /// The tables, as docs/configuration.md describes them. Columns are only ever added at the end.
 const TABLES: [Table; 6] = [
@@ -86,25 +80,11 @@ const TABLES: [Table; 6] = [
     },
 ];
 
-pub fn is_wanted(context: &Json) -> bool {
-    let store = &context[STORE];
-    store["service_name"] == "database"
-}
-
-/// Writes an archived run into the database that its configuration names.
-pub fn end(history: &History, run: &RunId) -> Result<(), Problem> {
+/// Writes an archived run into a database.
+pub fn end(history: &History, run: &RunId, database: &Database) -> Result<(), Problem> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let context = archive.manifest.record.context.to_json();
-    if !is_wanted(&context) {
-        return Ok(());
-    }
-    let store = &context[STORE];
-    let url = match store["url_variable"].as_str() {
-        Some(name) => env::var(name).map_err(|_| format!("the variable `{name}` is not set")),
-        None => Ok(store["url"].as_str().unwrap_or_default().to_owned()),
-    };
     let rows = |table: &Table, take: Take<'_>| rows(&archive, table.name, take);
-    let written = url.and_then(|url| dagmar_tables::replace(&url, &TABLES, run.as_str(), &rows));
+    let written = dagmar_tables::replace(database, &TABLES, run.as_str(), &rows);
     written.map_err(|why| {
         Problem::new(Code::Unreachable, format!("the database does not take the run: {why}"))
             .because("its run log is complete all the same")

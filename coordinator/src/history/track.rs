@@ -6,30 +6,28 @@ use dagmar_common::metrics;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{NodeRecord, RunRecord, RunStatus, StoryEntry, spread};
 use dagmar_common::time::WallTime;
-use dagmar_web::mlflow::{Ended, Mlflow, Point};
+use dagmar_web::WebUrl;
+use dagmar_web::mlflow::{Credentials, Ended, Mlflow, Point};
 use serde_json::Value as Json;
 
 use super::History;
 use super::archive::Archive;
 use crate::clock;
+use crate::destinations::{Destination, Origin, TRACKER};
 
-/// The field of a run's context with the tracker, as Magnus names it.
-const TRACKER: &str = "experiment_tracker";
-/// The field in it with the run of MLflow.
+/// The field of the tracker in a run's context with the run of MLflow.
 const RUN: &str = "run_id";
 /// The experiment of runs without a tag.
 const EXPERIMENT: &str = "Default";
 
-/// The tracking server in the context of a run.
-fn server(context: &Json) -> Option<&str> {
-    context[TRACKER]["server_url"].as_str()
-}
-
 /// Creates a run of MLflow, and notes it in the context. Returns the variables with which steps
 /// find it: the client of MLflow reads them.
 pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, String)>, Problem> {
-    let Some(url) = server(context).map(str::to_owned) else { return Ok(Vec::new()) };
-    let run = Mlflow::at(&url)
+    // Only a coordinator knows the URL of a named tracker.
+    let url = context[TRACKER]["server_url"].as_str().map(str::to_owned);
+    let Some(url) = url else { return Ok(Vec::new()) };
+    let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
+    let run = Mlflow::at(&server, Credentials::FromEnvironment)
         .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
         .map_err(|why| unreachable(&why))?;
     context[TRACKER][RUN] = run.as_str().into();
@@ -45,16 +43,18 @@ pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, S
     Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-pub fn is_wanted(context: &Json) -> bool {
-    server(context).is_some()
-}
-
 /// Tells MLflow the metrics and the end of an archived run.
-pub fn end(history: &History, run: &RunId) -> Result<(), Problem> {
+pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Problem> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let record = &archive.manifest.record;
     let context = record.context.to_json();
-    let Some(url) = server(&context) else { return Ok(()) };
+    let begun = context[TRACKER][RUN].as_str();
+    let (credentials, begun) = match tracker.origin {
+        // A submitter must not choose the run of MLflow that the operator's credentials change.
+        Origin::Operator => (Credentials::FromEnvironment, None),
+        Origin::TrustedRun => (Credentials::FromEnvironment, begun),
+        Origin::Run => (Credentials::None, begun),
+    };
     let (mut points, mut others) = (Vec::new(), Vec::new());
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
@@ -64,21 +64,22 @@ pub fn end(history: &History, run: &RunId) -> Result<(), Problem> {
             Ok::<(), Problem>(())
         })?;
     }
-    let told = Mlflow::at(url).and_then(|mlflow| tell(&mlflow, record, &context, &points, &others));
+    let told = Mlflow::at(&tracker.target, credentials)
+        .and_then(|mlflow| tell(&mlflow, record, begun, &points, &others));
     told.map_err(|why| unreachable(&why))
 }
 
 fn tell(
     mlflow: &Mlflow,
     record: &RunRecord,
-    context: &Json,
+    begun: Option<&str>,
     points: &[Point],
     others: &[(String, String)],
 ) -> Result<(), String> {
     let name = record.run_id.as_str();
-    let run = match context[TRACKER][RUN].as_str() {
+    let run = match begun {
         Some(run) => run.to_owned(),
-        // The server did not answer when the run began.
+        // The tracker has a name, or did not answer when the run began.
         None => mlflow.begin(experiment(&record.tag), name, milliseconds(record.submitted))?,
     };
     // The run ends also if the server refuses a metric.

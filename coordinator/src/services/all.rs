@@ -20,10 +20,12 @@ use dagmar_coordinator_core::retry::Wanted;
 
 use super::blobs::Beginning;
 use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
+use crate::destinations::Destinations;
 use crate::history::archive::Archive;
 use crate::history::images::Images;
 use crate::history::retry::{Differing, Projects};
 use crate::history::{Ended, History, Mirror, blobs, mended, retry};
+use crate::messenger::Messenger;
 use crate::room;
 
 /// How often, and for how long, the archive of an ended run is waited for.
@@ -41,6 +43,7 @@ pub struct AllRuns {
     logs: Arc<dyn Logs>,
     /// Has the projects of runs.
     blobs: Option<Blobs>,
+    destinations: Arc<Destinations>,
 }
 
 impl AllRuns {
@@ -49,12 +52,17 @@ impl AllRuns {
         (history, mirror): (History, Option<Arc<Mirror>>),
         logs: Arc<dyn Logs>,
     ) -> Self {
-        AllRuns { live, history, mirror, logs, blobs: None }
+        AllRuns { live, history, mirror, logs, blobs: None, destinations: Arc::default() }
     }
 
     /// Lets runs take the results of others, which needs the files of their projects.
     pub fn reading(self, blobs: Blobs) -> Self {
         AllRuns { blobs: Some(blobs), ..self }
+    }
+
+    /// Accepts runs with the destinations that this messenger delivers to.
+    pub fn allowing(self, messenger: &Messenger) -> Self {
+        AllRuns { destinations: messenger.destinations().clone(), ..self }
     }
 
     /// The files of a project, by its place in the context of a run.
@@ -64,8 +72,10 @@ impl AllRuns {
         Ok(sources.unwrap_or_default())
     }
 
-    /// Keeps removals of files away until a run is in the state.
-    fn turn_of(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Problem> {
+    /// Checks the destinations of a run, and keeps removals of files away until it is in the state.
+    /// Every way to start a run comes through here.
+    fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Problem> {
+        self.destinations.check(&submission.context.to_json())?;
         self.blobs.as_ref().map(|blobs| blobs.turn_to_begin(&submission.context)).transpose()
     }
 
@@ -111,7 +121,7 @@ impl AllRuns {
 impl Runs for AllRuns {
     fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
         room::check(self.history.directory())?;
-        let _turn = self.turn_of(&submission)?;
+        let _turn = self.admit(&submission)?;
         self.live.submit(submission)
     }
 
@@ -119,7 +129,7 @@ impl Runs for AllRuns {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
-        let _turn = self.turn_of(&submission)?;
+        let _turn = self.admit(&submission)?;
         let archive = match earlier.goes_on && earlier.only_plan {
             // A paused run is ended only for a plan that is accepted.
             true => Some(Archive::draft(self.history()?, self.story(run)?, Sources::default())?),
@@ -176,7 +186,7 @@ impl Runs for AllRuns {
             return Err(Problem::new(Code::RunIdTaken, message)
                 .try_this(format!("dagmar show {run} --on ADDRESS")));
         }
-        let _turn = self.turn_of(&submission)?;
+        let _turn = self.admit(&submission)?;
         if let Some(blobs) = &self.blobs {
             blobs.take_kept(&mut submission)?;
         }
@@ -307,7 +317,7 @@ impl Runs for AllRuns {
         }
         mended::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;
-        let _turn = self.turn_of(&submission)?;
+        let _turn = self.admit(&submission)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.
             Err(problem) if problem.code == Code::RunIdTaken => {

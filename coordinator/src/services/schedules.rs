@@ -22,7 +22,9 @@ use super::here::{TRIES_MAX, deposed, refused};
 use super::worker::blocking;
 use super::{Runs, source};
 use crate::clock;
+use crate::destinations::Destinations;
 use crate::handle::Handle;
+use crate::messenger::Messenger;
 use crate::notes;
 use crate::recurring::{self, LATE_AFTER, Past, RECENT_MAX, run_at, times_of};
 
@@ -34,11 +36,17 @@ pub struct Schedules(Arc<Kept>);
 struct Kept {
     driver: Handle,
     runs: Arc<dyn Runs>,
+    destinations: Arc<Destinations>,
 }
 
 impl Schedules {
-    pub fn server(driver: Handle, runs: Arc<dyn Runs>) -> ScheduleServiceServer<Schedules> {
-        ScheduleServiceServer::new(Schedules(Arc::new(Kept { driver, runs })))
+    pub fn server(
+        driver: Handle,
+        runs: Arc<dyn Runs>,
+        messenger: &Messenger,
+    ) -> ScheduleServiceServer<Schedules> {
+        let destinations = messenger.destinations().clone();
+        ScheduleServiceServer::new(Schedules(Arc::new(Kept { driver, runs, destinations })))
     }
 }
 
@@ -71,7 +79,8 @@ impl Kept {
         }
         let request = source::compiled(wanted.submission.unwrap_or_default())?;
         let malformed = |why: String| Problem::new(Code::Usage, format!("its run: {why}"));
-        submission(request.clone()).map_err(|fault| malformed(fault.to_string()))?;
+        let run = submission(request.clone()).map_err(|fault| malformed(fault.to_string()))?;
+        self.destinations.check(&run.context.to_json())?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
         let now = clock::wall();
         // With the same times, a schedule keeps its past.

@@ -120,7 +120,7 @@ const OWNERS: [(&str, &[&str], &str); 9] = [
     ),
     (
         "tokio",
-        &["common/catalog", "common/web", "proto", "coordinator", "worker", "cli"],
+        &["common/catalog", "common/tables", "common/web", "proto", "coordinator", "worker", "cli"],
         "cores think, and the supervisor stays small",
     ),
     ("object_store", &["common/catalog", "common/web"], "they know buckets and web services"),

@@ -60,6 +60,9 @@ const KEPT_FOR: Duration = Duration::from_secs(24 * 3_600);
 /// How a worker daemon is started.
 #[derive(Clone, Debug, clap::Args)]
 pub struct WorkerArguments {
+    /// TOML file with any of these flags as keys; the command line wins
+    #[arg(id = dagmar_daemon::config::ARGUMENT, long = "config", value_name = "FILE")]
+    pub config: Option<PathBuf>,
     /// The coordinator: HOST or HOST:PORT. Of several, one is enough, and HOST,HOST,… names more
     #[arg(long, value_name = "ADDRESS", required = true)]
     pub join: Option<String>,

@@ -83,6 +83,8 @@ struct Store {
 /// The place of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Database {
+    /// One that the operator of a cluster has defined.
+    Named(String),
     Url(String),
     /// The URL has a password, so the run log names only its variable.
     UrlVariable(String),
@@ -90,10 +92,14 @@ enum Database {
 
 /// A tracking server of MLflow.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Tracker {
-    server_url: String,
-    /// Libraries for machine learning log by themselves.
-    is_automatic: bool,
+enum Tracker {
+    /// One that the operator of a cluster has defined.
+    Named(String),
+    Server {
+        url: String,
+        /// Libraries for machine learning log by themselves.
+        is_automatic: bool,
+    },
 }
 
 /// The one who is told of the end of a run.
@@ -106,6 +112,8 @@ struct Notifier {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NoticeWay {
+    /// One that the operator of a cluster has defined.
+    Named(String),
     Url(String),
     /// The environment variable with the URL, which then is in no run log.
     UrlVariable(String),
@@ -178,6 +186,7 @@ impl Configuration {
                 recorded[folder] = own.as_str().into();
             }
             match store.as_ref().and_then(|store| store.database.as_ref()) {
+                Some(Database::Named(name)) => recorded["name"] = name.as_str().into(),
                 Some(Database::Url(url)) => recorded["url"] = url.as_str().into(),
                 Some(Database::UrlVariable(name)) => {
                     recorded["url_variable"] = name.as_str().into()
@@ -199,10 +208,8 @@ impl Configuration {
             secrets["location"] = place.into();
         }
         let mut tracker = service("experiment_tracker", "do-nothing");
-        if let Some(Tracker { server_url, is_automatic }) = &self.tracker {
-            tracker["service_name"] = "mlflow".into();
-            tracker["server_url"] = server_url.as_str().into();
-            tracker["autolog"] = (*is_automatic).into();
+        if let Some(selected) = &self.tracker {
+            selected.record(&mut tracker);
         }
         json!({
             "executor": executor,
@@ -217,6 +224,7 @@ impl Configuration {
     /// `copies` says where run logs are without a database.
     fn explain_logs(&self, copies: String) -> String {
         match self.run_log_store.as_ref().and_then(|store| store.database.as_ref()) {
+            Some(Database::Named(name)) => format!("in the cluster, and its database `{name}`"),
             Some(Database::Url(url)) => format!(".dagmar, and tables in {url}"),
             Some(Database::UrlVariable(name)) => {
                 format!(".dagmar, and tables in the database that `{name}` names")
@@ -274,7 +282,8 @@ impl Configuration {
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
         };
         let metrics = match &self.tracker {
-            Some(tracker) => format!("in the run log, and at {}", tracker.server_url),
+            Some(Tracker::Named(name)) => format!("in the run log, and in the tracker `{name}`"),
+            Some(Tracker::Server { url, .. }) => format!("in the run log, and at {url}"),
             None => "in the run log".to_owned(),
         };
         let notices = match &self.notifier {
@@ -292,9 +301,23 @@ impl Configuration {
     }
 }
 
+impl Tracker {
+    fn record(&self, service: &mut Json) {
+        service["service_name"] = "mlflow".into();
+        match self {
+            Tracker::Named(name) => service["name"] = name.as_str().into(),
+            Tracker::Server { url, is_automatic } => {
+                service["server_url"] = url.as_str().into();
+                service["autolog"] = (*is_automatic).into();
+            }
+        }
+    }
+}
+
 impl Notifier {
     fn record(&self) -> Json {
         let (key, value) = match &self.way {
+            NoticeWay::Named(name) => ("name", name),
             NoticeWay::Url(url) => ("url", url),
             NoticeWay::UrlVariable(name) => ("url_variable", name),
             NoticeWay::Program(name) => ("program", name),
@@ -304,6 +327,7 @@ impl Notifier {
 
     fn explain(&self) -> String {
         let told = match &self.way {
+            NoticeWay::Named(name) => format!("the cluster's notifier `{name}`"),
             NoticeWay::Url(url) => url.clone(),
             NoticeWay::UrlVariable(name) => format!("the URL in `{name}`"),
             NoticeWay::Program(name) => format!("the program dagmar-{name}"),

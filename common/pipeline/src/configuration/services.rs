@@ -28,6 +28,13 @@ const ELSEWHERE: [(&[&str], &str); 4] = [
     (&["db"], "use `type: database` with a `url`"),
 ];
 
+/// Services that a `name` selects on a cluster, and the type that they then have unless given.
+const NAMED: [(&[&str], &str); 3] = [
+    (&["notifier"], "webhook"),
+    (&["experiment-tracker", "experiment_tracker"], "mlflow"),
+    (&["run-log-store", "run_log_store"], DATABASE),
+];
+
 /// One service with its type and options.
 pub(super) struct Service<'t> {
     pub kind: Spanned<&'t str>,
@@ -105,6 +112,11 @@ impl<'t> Service<'t> {
     fn read(block: Field<'t>, report: &mut Report<'_>) -> Option<Self> {
         let fields = Fields::read(block.map(report)?, keys::SERVICE, "a service", report);
         let Some(kind) = fields.get("type") else {
+            let named = NAMED.iter().find(|(services, _)| services.contains(&block.key.value));
+            if let (Some((_, kind)), Some(name)) = (named, fields.get("name")) {
+                let kind = Spanned { value: *kind, span: name.key.span };
+                return Some(Service { kind, options: Some(block), block });
+            }
             let message = format!("`{}` has no `type`", block.key.value);
             let finding = Finding::error(Code::MissingKey, block.key.span, message);
             report.add(finding.help("such as `type: file-system`"));
@@ -239,6 +251,9 @@ fn store(
 /// Reads where a database is: its URL, or the variable that has it.
 fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Database> {
     let options = service.options(keys::DATABASE, report);
+    if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
+        return Some(Database::Named(name));
+    }
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
     match (text("url"), text("url_variable")) {
         (_, Some(name)) => Some(Database::UrlVariable(name.value.to_owned())),
@@ -276,16 +291,19 @@ fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
         return None;
     }
     let options = service.options(keys::TRACKER, report);
+    if let Some(name) = name(options.as_ref(), &["server_url", "autolog"], report) {
+        return Some(Tracker::Named(name));
+    }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
         let message = "the experiment tracker has no `server_url`";
         let finding = Finding::error(Code::MissingKey, service.kind.span, message);
         report.add(finding.help("such as `server_url: http://127.0.0.1:5000`"));
         return None;
     };
-    let server_url = web_address(url.text(report)?, "MLflow", report)?;
+    let url = web_address(url.text(report)?, "MLflow", report)?;
     let autolog = options.and_then(|options| options.get("autolog"));
     let is_automatic = autolog.and_then(|autolog| autolog.boolean(report)) == Some(true);
-    Some(Tracker { server_url, is_automatic })
+    Some(Tracker::Server { url, is_automatic })
 }
 
 fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
@@ -307,6 +325,9 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
             return None;
         }
     };
+    if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
+        return Some(Notifier { way: NoticeWay::Named(name), is_for_failures });
+    }
     let way = match (program, url, variable) {
         (Some(name), _, _) => NoticeWay::Program(name.to_owned()),
         (None, _, Some(name)) => NoticeWay::UrlVariable(name.value.to_owned()),
@@ -323,14 +344,32 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     Some(Notifier { way, is_for_failures })
 }
 
+/// Reads the name of a service that a cluster's operator has defined, which replaces `others`.
+fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) -> Option<String> {
+    let options = options?;
+    let name = options.get("name")?.text(report)?;
+    for other in others.iter().filter_map(|other| options.get(other)) {
+        let message = format!("`{}` cannot be combined with `name`", other.key.value);
+        let finding = Finding::error(Code::Service, other.key.span, message);
+        report.add(finding.help("`name` selects a service that the cluster's operator defines"));
+    }
+    Some(name.value.to_owned())
+}
+
 /// Checks that a text is the address of a server.
 fn web_address(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<String> {
-    if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
-        return Some(url.value.to_owned());
-    }
+    let help = if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
+        // The two parsers that the HTTP client applies, in its order.
+        match url::Url::parse(url.value).map(|parsed| parsed.as_str().parse::<http::Uri>()) {
+            Ok(Ok(_)) => return Some(url.value.to_owned()),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        }
+    } else {
+        "it begins with http:// or https://".to_owned()
+    };
     let message = format!("`{}` is no address of {of}", shown(url.value));
-    let finding = Finding::error(Code::Service, url.span, message);
-    report.add(finding.help("it begins with http:// or https://"));
+    report.add(Finding::error(Code::Service, url.span, message).help(help));
     None
 }
 
@@ -343,6 +382,12 @@ fn bucket(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<
     };
     let (name, prefix) = (text(&["bucket", "s3_bucket"]), text(&["prefix"]));
     let endpoint = text(&["endpoint_url"]).or(kind.ends_with("minio").then(|| MINIO.to_owned()));
+    let given = options.as_ref().and_then(|options| options.get("endpoint_url"));
+    if let Some(url) = given.and_then(|field| field.text(report))
+        && first_name(url.value).is_none()
+    {
+        web_address(url, "an object store", report)?;
+    }
     let Some(name) = name else {
         let message = format!("`type: {kind}` needs a `bucket`");
         report.add(Finding::error(Code::MissingKey, service.kind.span, message));

@@ -404,7 +404,7 @@ pub(crate) const STORE: Keys = Keys {
 };
 
 pub(crate) const DATABASE: Keys =
-    Keys { known: &["type", "url", "url_variable"], later: &[], is_free: false };
+    Keys { known: &["type", "name", "url", "url_variable"], later: &[], is_free: false };
 
 /// Credentials come from the environment, so that they stand in no file.
 pub(crate) const BUCKET: Keys = Keys {
@@ -414,10 +414,10 @@ pub(crate) const BUCKET: Keys = Keys {
 };
 
 pub(crate) const TRACKER: Keys =
-    Keys { known: &["type", "server_url", "autolog"], later: &[], is_free: false };
+    Keys { known: &["type", "name", "server_url", "autolog"], later: &[], is_free: false };
 
 pub(crate) const NOTIFIER: Keys =
-    Keys { known: &["type", "url", "url_variable", "when"], later: &[], is_free: false };
+    Keys { known: &["type", "name", "url", "url_variable", "when"], later: &[], is_free: false };
 
 pub(crate) const RETURN: Keys =
     Keys { known: &["name", "kind", "type"], later: &[], is_free: false };

@@ -1,0 +1,147 @@
+//! The file of `--config`: the flags of a daemon as TOML.
+//!
+//! Each key becomes the flag of the same name, so the file needs no schema of its own, and every
+//! value passes the parser of its flag.
+
+use std::error::Error as _;
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, Error, Parser};
+use toml::{Table, Value};
+
+/// The id of a daemon's `--config`. Other commands have a flag of that name for other files.
+pub const ARGUMENT: &str = "daemon_config";
+const FLAG: &str = "--config";
+
+/// Parses a command line. A daemon's file adds the flags that neither the command line nor the
+/// environment gives.
+pub fn parse<P: Parser>(words: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
+    let mut words: Vec<OsString> = words.into_iter().collect();
+    let Some((daemon, path)) = configured::<P>(&words) else { return P::try_parse_from(words) };
+    let settings = daemon.read(&path)?;
+    // Flags belong directly behind the name of the daemon, before any action such as `join`.
+    let behind_name = (1..words.len()).find(|end| Daemon::find::<P>(&words[..*end]).is_some());
+    let place = behind_name.unwrap_or(words.len());
+    let added = settings.iter().flat_map(|setting| &setting.words).map(OsString::from);
+    words.splice(place..place, added);
+    P::try_parse_from(words).map_err(|error| blame(error, &path, &settings))
+}
+
+fn configured<P: Parser>(words: &[OsString]) -> Option<(Daemon, PathBuf)> {
+    // Spares all other commands a second pass over their arguments.
+    words.iter().find(|word| word.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
+    let daemon = Daemon::find::<P>(words)?;
+    let path = daemon.given.get_one::<PathBuf>(ARGUMENT)?.clone();
+    Some((daemon, path))
+}
+
+/// The flags of a daemon, and those of them that were given.
+struct Daemon {
+    command: Command,
+    given: ArgMatches,
+}
+
+/// One key of the file, as words of a command line.
+struct Setting {
+    key: String,
+    flag: String,
+    words: Vec<String>,
+}
+
+impl Daemon {
+    /// The command or subcommand with a configuration file that these words select.
+    fn find<P: Parser>(words: &[OsString]) -> Option<Daemon> {
+        // Required flags may still be missing.
+        let all = P::command().ignore_errors(true).try_get_matches_from(words).ok()?;
+        let root = P::command();
+        let (mut command, mut given) = (&root, &all);
+        while !command.get_arguments().any(|argument| argument.get_id() == ARGUMENT) {
+            let (name, inner) = given.subcommand()?;
+            (command, given) = (command.find_subcommand(name)?, inner);
+        }
+        Some(Daemon { command: command.clone(), given: given.clone() })
+    }
+
+    fn read(&self, path: &Path) -> Result<Vec<Setting>, Error> {
+        let text = fs::read_to_string(path).map_err(|error| invalid(path, error))?;
+        let table = text.parse::<Table>().map_err(|error| {
+            // The line itself may hold a password.
+            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+            let line = before.matches('\n').count() + 1;
+            invalid(path, format_args!("line {line}: {}", error.message()))
+        })?;
+        let mut settings = Vec::new();
+        for (key, value) in table {
+            let long = key.replace('_', "-");
+            let mut flags = self.command.get_arguments().filter(|it| it.get_id() != ARGUMENT);
+            let Some(argument) = flags.find(|it| it.get_long() == Some(&long)) else {
+                let name = self.command.get_name();
+                let why = format!("unknown key `{key}`; the keys are the flags in `{name} --help`");
+                return Err(invalid(path, why));
+            };
+            let flag = format!("--{long}");
+            let words = words(argument, &flag, &value)
+                .ok_or_else(|| invalid(path, format_args!("`{key}` takes {}", shape(argument))))?;
+            let source = self.given.value_source(argument.get_id().as_str());
+            if source.is_none_or(|source| source == ValueSource::DefaultValue) {
+                settings.push(Setting { key, flag, words });
+            }
+        }
+        Ok(settings)
+    }
+}
+
+/// None if the value has the wrong shape for its flag.
+fn words(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
+    let word = |prefix: &str, value: &Value| Some(format!("{flag}={prefix}{}", scalar(value)?));
+    match (argument.get_action(), value) {
+        (ArgAction::Append, Value::Array(all)) => all.iter().map(|one| word("", one)).collect(),
+        (ArgAction::Append, Value::Table(all)) => {
+            all.iter().map(|(name, one)| word(&format!("{name}="), one)).collect()
+        }
+        (ArgAction::Append | ArgAction::Set, one) => Some(vec![word("", one)?]),
+        (_, Value::Boolean(is_set)) => Some(Vec::from_iter(is_set.then(|| flag.to_owned()))),
+        _ => None,
+    }
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Integer(number) => Some(number.to_string()),
+        Value::Float(number) => Some(number.to_string()),
+        Value::Boolean(value) => Some(value.to_string()),
+        Value::Datetime(_) | Value::Array(_) | Value::Table(_) => None,
+    }
+}
+
+fn shape(argument: &Arg) -> &'static str {
+    match argument.get_action() {
+        ArgAction::Append => "a list or a table of strings or numbers",
+        ArgAction::Set => "one string or number",
+        _ => "true or false",
+    }
+}
+
+/// Names the file and the key in an error about a flag that came from the file.
+fn blame(error: Error, path: &Path, settings: &[Setting]) -> Error {
+    let usage = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let flag = usage.split([' ', '=', '[']).next().unwrap_or_default();
+    let is_source = |setting: &&Setting| setting.flag == flag && !setting.words.is_empty();
+    let Some(setting) = settings.iter().find(is_source) else { return error };
+    let why = match (error.source(), error.get(ContextKind::ValidValue)) {
+        (Some(source), _) => source.to_string(),
+        (None, Some(valid)) => format!("one of {valid}"),
+        (None, None) => error.kind().to_string(),
+    };
+    invalid(path, format_args!("invalid `{}`: {why}", setting.key))
+}
+
+fn invalid(path: &Path, why: impl Display) -> Error {
+    Error::raw(ErrorKind::InvalidValue, format!("{}: {why}\n", path.display()))
+}

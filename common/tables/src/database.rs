@@ -1,0 +1,99 @@
+//! The address of a database, and its comparison with an allow-list.
+
+use tokio_postgres::Config;
+use tokio_postgres::config::{Host, SslMode};
+
+use crate::server::reason;
+
+const POSTGRES_PORT: u16 = 5432;
+
+/// A database, as the client that connects to it reads its URL.
+#[derive(Clone, Debug)]
+pub enum Database {
+    /// The path of a file.
+    Sqlite(String),
+    Postgres(Box<Config>),
+}
+
+/// The reason why a text is not the URL of a database.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidDatabase {
+    #[error("{}", reason(.0))]
+    Syntax(tokio_postgres::Error),
+    #[error("it names no file and no host")]
+    Nowhere,
+}
+
+impl Database {
+    pub fn parse(url: &str) -> Result<Database, InvalidDatabase> {
+        match url.strip_prefix("sqlite:") {
+            Some("") => return Err(InvalidDatabase::Nowhere),
+            Some(path) => return Ok(Database::Sqlite(path.to_owned())),
+            None => {}
+        }
+        let config: Config = url.parse().map_err(InvalidDatabase::Syntax)?;
+        if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
+            return Err(InvalidDatabase::Nowhere);
+        }
+        Ok(Database::Postgres(Box::new(config)))
+    }
+
+    /// Host and port, if the URL leads to exactly one server over TCP. Files and Unix sockets are
+    /// opened with the identity of this process.
+    pub fn server(&self) -> Option<(String, u16)> {
+        let Database::Postgres(config) = self else { return None };
+        let ([Host::Tcp(host)], []) = (config.get_hosts(), config.get_hostaddrs()) else {
+            return None;
+        };
+        let port = match config.get_ports() {
+            [] => POSTGRES_PORT,
+            [port] => *port,
+            _ => return None,
+        };
+        Some((host.to_ascii_lowercase(), port))
+    }
+
+    /// Whether this URL leads to the server of `allowed`, and agrees with the database, user and
+    /// encryption that `allowed` gives.
+    pub fn is_within(&self, allowed: &Database) -> bool {
+        let (Database::Postgres(own), Database::Postgres(other)) = (self, allowed) else {
+            return false;
+        };
+        self.server().is_some_and(|server| Some(server) == allowed.server())
+            // Without a user, the client logs in as the user of this process.
+            && own.get_user().is_some_and(|user| !user.is_empty())
+            && other.get_user().is_none_or(|user| own.get_user() == Some(user))
+            && other.get_dbname().is_none_or(|name| own.get_dbname() == Some(name))
+            // Options can select another role or schema.
+            && own.get_options() == other.get_options()
+            && (other.get_ssl_mode() != SslMode::Require || own.get_ssl_mode() == SslMode::Require)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_allowed_server_and_database_match() {
+        let allowed = Database::parse("postgres://db/runs").unwrap();
+        let is_allowed = |url: &str| Database::parse(url).expect(url).is_within(&allowed);
+        assert!(is_allowed("postgresql://me:secret@DB:5432/runs?sslmode=require"));
+        for url in [
+            "postgres://db/runs",
+            "postgres://me@db/other",
+            "postgres://me@db/runs?dbname=other",
+            "postgres://me@db:5433/runs",
+            "postgres://me@db/runs?port=5433",
+            "postgres://me@db,evil/runs",
+            "postgres://me@db/runs?host=evil",
+            "postgres://me@db/runs?hostaddr=10.0.0.1",
+            "postgres://db/runs?user=me@evil/runs",
+            "postgres://me@db/runs?options=-c%20role%3Dadmin",
+            "postgres://me@%2Frun%2Fpostgresql/runs",
+            "sqlite:runs",
+        ] {
+            assert!(!is_allowed(url), "{url}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Deliveries to other services: deadlines, and independence of each other and of the store.
+
+use std::fs::{self, Permissions};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
+
+use crate::cluster::Cluster;
+use crate::destinations::{Recorder, SUCCEEDS, configured, submit};
+use crate::room::{Room, Working, until};
+use crate::three::Three;
+
+/// A server that accepts connections and never answers, with its address.
+fn silent() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    (listener, address)
+}
+
+#[test]
+fn silent_destinations_delay_no_other() {
+    let (server, (_listener, silent)) = (Recorder::start(), silent());
+    let config = format!(
+        "allow-url = ['http://{silent}', 'postgres://{silent}']\nnotify = '{}'",
+        server.url
+    );
+    let cluster = configured(Room::with(SUCCEEDS), &config, &[]);
+    let services = format!(
+        "run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}\n\
+         notifier: {{type: webhook, url: 'http://{silent}/hook'}}"
+    );
+    // In one queue, the deadlines of these would add up to more than a test waits.
+    for run in ["a", "b", "c", "d", "e"] {
+        let said = submit(&cluster, run, &services);
+        assert_eq!(said.code, Some(0), "{said:?}");
+    }
+    until("all runs are announced", || server.with(&["run.ended"]).get(4).cloned());
+}
+
+#[test]
+fn a_write_to_a_silent_postgres_has_a_deadline() {
+    let ((_listener, silent), room) = (silent(), Room::with(SUCCEEDS));
+    let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
+    room.write("services.yaml", &services);
+    let said = room.dagmar(&["run", "-c", "services.yaml"]);
+    assert!(said.code == Some(0) && said.err.contains("no answer within 20 s"), "{said:?}");
+}
+
+#[test]
+fn a_program_whose_child_keeps_a_pipe_open_has_a_deadline() {
+    let room = Room::with(SUCCEEDS);
+    let home = room.path("").display().to_string();
+    room.write("dagmar-mail", &format!("#!/bin/sh\ncd '{home}'\nsleep 600 >/dev/null &\n"));
+    fs::set_permissions(room.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    room.write("services.yaml", "notifier: {type: 'exec:mail'}");
+    let mut run = room.command(&["run", "-c", "services.yaml"]);
+    run.env("PATH", format!("{home}:{}", std::env::var("PATH").unwrap_or_default()));
+    let said = Working::start(run).end();
+    assert!(said.code == Some(0) && !said.err.contains("warning"), "{said:?}");
+}
+
+#[test]
+fn a_failure_is_announced_while_the_store_is_down() {
+    let (server, three) = (Recorder::start(), Three::with("steps: {gate: {type: approval}}"));
+    let (on, _) = three.coordinator("coordinator-1");
+    let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
+    three.room.write("services.yaml", &services);
+    // Uploads of archives fail, and everything else works.
+    let uploads = three.room.path("d/store/runs");
+    until("the folder is a file", || {
+        // Coordinators create the folder when they first look into it.
+        let _ = fs::remove_dir(&uploads);
+        fs::write(&uploads, "").ok()
+    });
+    for run in ["first", "second"] {
+        let said = three.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
+        assert_eq!(said.code, Some(0), "{said:?}");
+        server.until(&["run.asks", run]);
+        three.dagmar(&["approve", run, "--refuse"], &on);
+        server.until(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
+    }
+    fs::remove_file(&uploads).expect("it is there");
+    until("both are uploaded", || (three.room.names("d/store/ended").len() == 2).then_some(()));
+    assert_eq!(server.with(&["run.ended"]).len(), 2, "each run is announced once");
+}
+
+#[test]
+fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
+    let server = Recorder::start();
+    let mut cluster = configured(Room::with(SUCCEEDS), &format!("notify = '{}'", server.url), &[]);
+    fs::create_dir_all(cluster.room.path("c/runs/first")).expect("the directory is ours");
+    cluster.room.write("c/runs/first/.0.new", "no directory");
+    assert_eq!(submit(&cluster, "first", "").code, Some(0));
+    server.until(&["first done"]);
+    // One queue delivers in order, and notes a delivery before it starts the next.
+    assert_eq!(submit(&cluster, "second", "").code, Some(0));
+    server.until(&["second done"]);
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    assert_eq!(submit(&cluster, "third", "").code, Some(0));
+    server.until(&["third done"]);
+    assert_eq!(server.with(&["first done"]).len(), 1);
+}
