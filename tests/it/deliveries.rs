@@ -1,12 +1,11 @@
 //! Deliveries to other services: deadlines, and independence of each other and of the store.
 
-use std::fs::{self, Permissions};
+use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt as _;
 
 use crate::cluster::Cluster;
 use crate::destinations::{Recorder, SUCCEEDS, configured, submit};
-use crate::room::{Room, Working, until};
+use crate::room::{Room, until};
 use crate::three::Three;
 
 /// A server that accepts connections and never answers, with its address.
@@ -46,31 +45,15 @@ fn a_write_to_a_silent_postgres_has_a_deadline() {
 }
 
 #[test]
-fn a_program_whose_child_keeps_a_pipe_open_has_a_deadline() {
-    let room = Room::with(SUCCEEDS);
-    let home = room.path("").display().to_string();
-    room.write("dagmar-mail", &format!("#!/bin/sh\ncd '{home}'\nsleep 600 >/dev/null &\n"));
-    fs::set_permissions(room.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
-    room.write("services.yaml", "notifier: {type: 'exec:mail'}");
-    let mut run = room.command(&["run", "-c", "services.yaml"]);
-    run.env("PATH", format!("{home}:{}", std::env::var("PATH").unwrap_or_default()));
-    let said = Working::start(run).end();
-    assert!(said.code == Some(0) && !said.err.contains("warning"), "{said:?}");
-}
-
-#[test]
 fn a_failure_is_announced_while_the_store_is_down() {
     let (server, three) = (Recorder::start(), Three::with("steps: {gate: {type: approval}}"));
     let (on, _) = three.coordinator("coordinator-1");
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
     three.room.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
-    let uploads = three.room.path("d/store/runs");
-    until("the folder is a file", || {
-        // Coordinators create the folder when they first look into it.
-        let _ = fs::remove_dir(&uploads);
-        fs::write(&uploads, "").ok()
-    });
+    let obstacles = ["d/store/runs/first", "d/store/runs/second"];
+    fs::create_dir_all(three.room.path("d/store/runs")).expect("the store is ours");
+    obstacles.iter().for_each(|path| three.room.write(path, "no directory"));
     for run in ["first", "second"] {
         let said = three.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
         assert_eq!(said.code, Some(0), "{said:?}");
@@ -78,8 +61,13 @@ fn a_failure_is_announced_while_the_store_is_down() {
         three.dagmar(&["approve", run, "--refuse"], &on);
         server.until(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
-    fs::remove_file(&uploads).expect("it is there");
-    until("both are uploaded", || (three.room.names("d/store/ended").len() == 2).then_some(()));
+    let uploaded = || {
+        let marks = three.room.names("d/store/ended").into_iter();
+        marks.filter(|mark| mark.ends_with("-first") || mark.ends_with("-second")).count()
+    };
+    assert_eq!(uploaded(), 0);
+    obstacles.iter().for_each(|path| three.room.remove(path));
+    until("both are uploaded", || (uploaded() == 2).then_some(()));
     assert_eq!(server.with(&["run.ended"]).len(), 2, "each run is announced once");
 }
 

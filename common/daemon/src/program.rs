@@ -1,15 +1,13 @@
 //! Programs that the owner of a machine has installed to answer a daemon.
 
 use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The time in which a program has to answer.
@@ -39,9 +37,8 @@ pub fn run(command: &mut Command, directory: &Path, input: &[u8]) -> Result<Vec<
         let _ = stdin.write_all(input);
     }
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let deadline = Instant::now() + ANSWER_WITHIN;
-    let said = thread::spawn(move || read(stderr.map(|pipe| Until { pipe, deadline })));
-    let answer = read(stdout.map(|pipe| Until { pipe, deadline }));
+    let said = thread::spawn(move || read(stderr));
+    let answer = read(stdout);
     let status = child.wait();
     drop(ended);
     let said = said.join().unwrap_or_default();
@@ -69,23 +66,4 @@ fn read(pipe: Option<impl Read>) -> Vec<u8> {
         let _ = pipe.take(ANSWER_BYTES_MAX + 1).read_to_end(&mut text);
     }
     text
-}
-
-/// A pipe that is read until a deadline. A process that left the program's group survives the kill,
-/// and can keep the pipe open for ever.
-struct Until<P> {
-    pipe: P,
-    deadline: Instant,
-}
-
-impl<P: Read + AsFd> Read for Until<P> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.deadline.checked_duration_since(Instant::now());
-        let left = left.and_then(|left| Timespec::try_from(left).ok());
-        let left = left.ok_or(io::ErrorKind::TimedOut)?;
-        if poll(&mut [PollFd::new(&self.pipe, PollFlags::IN)], Some(&left))? == 0 {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        self.pipe.read(buffer)
-    }
 }
