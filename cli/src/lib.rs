@@ -41,8 +41,6 @@ pub mod wiring;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use arguments::{Arguments, ColorChoice, Command};
 use commands::Session;
 use failure::Failure;
@@ -51,12 +49,13 @@ use wiring::Wires;
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main(wires: Wires) -> ExitCode {
+    dagmar_daemon::panics::abort_unless_isolated();
     // The supervisor has to start its process before any thread exists.
     if let Some(exit) = wires.inner_program() {
         return exit;
     }
     commands::answer_shell();
-    let arguments = match Arguments::try_parse() {
+    let arguments = match dagmar_daemon::config::parse::<Arguments>(std::env::args_os()) {
         Ok(arguments) => arguments,
         Err(error) => return usage::tell(&error),
     };

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use dagmar_coordinator::daemon::{self, CoordinatorArguments};
+use dagmar_daemon::config;
 
 /// Holds the runs of a cluster and leases their steps to workers
 #[derive(Parser)]
@@ -14,7 +15,9 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    match daemon::run(&Arguments::parse().coordinator) {
+    dagmar_daemon::panics::abort_unless_isolated();
+    let arguments = config::parse::<Arguments>(std::env::args_os());
+    match daemon::run(&arguments.unwrap_or_else(|error| error.exit()).coordinator) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
             eprintln!("{}", problem.report());

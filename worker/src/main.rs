@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
+use dagmar_daemon::config;
 use dagmar_worker::daemon::{self, WorkerArguments};
 
 /// Joins a coordinator and runs the steps that it leases
@@ -14,11 +15,13 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    dagmar_daemon::panics::abort_unless_isolated();
     // The process that starts others is this program again, and must do so before any thread.
     if let Some(exit) = dagmar_worker::inner::program() {
         return exit;
     }
-    match daemon::run(Arguments::parse().worker) {
+    let arguments = config::parse::<Arguments>(std::env::args_os());
+    match daemon::run(arguments.unwrap_or_else(|error| error.exit()).worker) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {
             eprintln!("{}", problem.report());
