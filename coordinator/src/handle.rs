@@ -2,7 +2,8 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dagmar_common::ids::RunNo;
@@ -29,7 +30,8 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(Look),
     Freeze(Box<dyn FnOnce(Frozen) + Send>),
-    Watch(Interest, Sender<Watched>),
+    /// The last field dangles once the [`Subscription`] is dropped.
+    Watch(Interest, Sender<Watched>, Weak<()>),
     /// The write with this token is durable.
     Persisted(dagmar_replica::Token),
     /// A snapshot is durable; the log before it may go.
@@ -76,6 +78,21 @@ pub enum Watched {
     Reset {
         missed: u64,
     },
+}
+
+/// The receiving end of a watcher's events.
+pub struct Subscription {
+    events: Receiver<Watched>,
+    /// Lets the driver free the backlog of a dropped watcher, even if its run has no next event.
+    _alive: Arc<()>,
+}
+
+impl Deref for Subscription {
+    type Target = Receiver<Watched>;
+
+    fn deref(&self) -> &Receiver<Watched> {
+        &self.events
+    }
 }
 
 /// Events that wait for one watcher; beyond that they are dropped, and the watcher is reset.
@@ -191,10 +208,11 @@ impl Handle {
     }
 
     /// Subscribes to events from now on.
-    pub fn watch(&self, interest: Interest) -> Result<Receiver<Watched>, Stopped> {
+    pub fn watch(&self, interest: Interest) -> Result<Subscription, Stopped> {
         let (events, watched) = bounded(WATCHER_BACKLOG_MAX);
-        self.send(DriverInput::Watch(interest, events))?;
-        Ok(watched)
+        let alive = Arc::new(());
+        self.send(DriverInput::Watch(interest, events, Arc::downgrade(&alive)))?;
+        Ok(Subscription { events: watched, _alive: alive })
     }
 
     /// Keeps a run in the state until the hold is dropped, so that its last changes can be read

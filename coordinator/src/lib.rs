@@ -20,15 +20,16 @@
 //!   restores a snapshot's state while its file is read
 //! * `services/here.rs`: one for each long or lasting answer: a story, a watch, logs
 //! * `services/runs.rs`: blocking tasks of the API server's runtime, which wait for answers
+//! * `services/streams.rs`: `relay` for each stream of events; a task for each other stream, and a
+//!   blocking one while it reads a message
 //! * `services/leases.rs`: a task for each worker, which reads its lease stream
 //! * `services/worker.rs`: a task for each worker, and blocking ones, which store its output and
 //!   read and write files
 //! * `services/worker_list.rs`: blocking tasks, which wait for answers
-//! * `services/status.rs`: blocking tasks, which wait for the answer, or send a backup
+//! * `services/status.rs`: blocking tasks, which wait for the answer
 //! * `services/peers.rs`: blocking tasks, which restore a leader's snapshot, and wait for answers
 //! * `services/expelled.rs`: `expelled`, which reads the list of removed members, if this
 //!   coordinator is one of several
-//! * `services/blobs.rs`: a task for each worker that fetches files
 //! * `sweeper.rs`: `sweeper`, which removes old runs every hour, and those that others have removed
 //! * `history/mod.rs`: one for a moment, which lists the folders of runs
 //! * `history/mirror.rs`: `mirror`, which exchanges archives with other coordinators
@@ -39,6 +40,7 @@
 //!   looks after the membership, and one tries the store
 //! * `daemon/observe.rs`: blocking tasks, which ask the driver for its figures
 //! * `daemon/connections.rs`: a task that accepts connections, and one for each handshake
+//! * `daemon/watchdog.rs`: two tasks for each call: its handler and its watchdog
 
 mod archiver;
 pub mod authority;

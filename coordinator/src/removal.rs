@@ -48,7 +48,7 @@ impl Kept {
             mirror.catch_up()?;
         }
         let left = self.left_by(runs)?;
-        if self.mirror.is_some() {
+        if self.mirror.as_ref().is_some_and(|mirror| mirror.has_peers()) {
             // The others learn from the archive what to remove, and may not have it yet.
             while clock::wall().since(left.ended).0 < 2 * LOOK_EVERY.as_micros() as u64 {
                 std::thread::sleep(WAIT_EVERY);

@@ -27,7 +27,7 @@ steps:
 ";
 
 /// Starts `dagmar ui` and returns its address, too.
-fn page(room: &Room, arguments: &[&str]) -> (Working, String) {
+pub fn page(room: &Room, arguments: &[&str]) -> (Working, String) {
     let mut command = room.command(&[&["ui", "--no-browser"], arguments].concat());
     command.stdout(File::create(room.path("address")).expect("the room can be written"));
     let page = Working::start(command);

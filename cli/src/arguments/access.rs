@@ -35,10 +35,16 @@ pub enum TokenAction {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Remove a member or a program: its certificates and tokens are void, its connections closed
+    /// Remove a member or a program: its certificates and tokens are void, its streams closed
     Revoke {
         /// The name in its certificate or its token, such as anna@laptop
         name: String,
+        /// NAME is the name or the id of a worker
+        #[arg(long, conflicts_with = "client")]
+        worker: bool,
+        /// NAME is a person or a program, although a worker has the same name
+        #[arg(long)]
+        client: bool,
     },
 }
 

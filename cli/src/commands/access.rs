@@ -7,6 +7,7 @@ use dagmar_common::member::Role;
 use dagmar_common::problem::{Code, Problem, shell_word, shown};
 use dagmar_common::time::Span;
 use dagmar_proto::client::{self, Certificate, Credentials, JoinToken, NewKey, Places};
+use dagmar_proto::v1;
 
 use crate::arguments::{ContextAction, TokenAction};
 use crate::contexts;
@@ -46,13 +47,9 @@ pub fn token(
             return Ok(Exit::Success);
         }
         TokenAction::Create { role, hours, uses, quiet, .. } => (role, hours, uses, quiet),
-        TokenAction::Revoke { name } => {
-            let workers = client.workers()?;
-            let worker = match workers::choose(&workers, name) {
-                Ok(worker) => Some(id_text(worker)),
-                Err(problem) if problem.code == Code::NotFound => None,
-                Err(problem) => return Err(problem.into()),
-            };
+        TokenAction::Revoke { name, worker, client: is_client } => {
+            let workers = if *is_client { Vec::new() } else { client.workers()? };
+            let worker = worker_to_revoke(&workers, name, *worker)?;
             client.remove_member(worker.as_ref().unwrap_or(name))?;
             let mut out = stdout();
             writeln!(out, "no certificate and no token of {name} is valid any more")?;
@@ -91,6 +88,29 @@ pub fn token(
         "type this line on the other machine within the next {within}; it works {times}"
     ));
     Ok(Exit::Success)
+}
+
+/// The id of the worker that `name` stands for; None for a person or a program. Both kinds choose
+/// their own names, so only a whole id is unambiguous.
+fn worker_to_revoke(
+    workers: &[v1::WorkerSummary],
+    name: &str,
+    is_worker: bool,
+) -> Result<Option<String>, Problem> {
+    if let Some(id) = workers.iter().map(id_text).find(|id| id == name) {
+        return Ok(Some(id));
+    }
+    match workers::choose(workers, name) {
+        chosen if is_worker => chosen.map(|worker| Some(id_text(worker))),
+        Err(problem) if problem.code == Code::NotFound => Ok(None),
+        _ => {
+            let name = shell_word(name);
+            let message = format!("{name} names a worker, and may also be a person or a program");
+            Err(Problem::new(Code::Ambiguous, message)
+                .try_this(format!("dagmar token revoke --worker {name}"))
+                .try_this(format!("dagmar token revoke --client {name}    for the others")))
+        }
+    }
 }
 
 pub fn context(session: &Session, token_file: Option<&Path>, action: &ContextAction) -> Done {

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
@@ -16,10 +17,10 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service as _;
 
-use dagmar_common::problem::{Code, Problem, system_says};
+use dagmar_common::problem::{Code, Problem, shown, system_says};
 use dagmar_coordinator::services::{Blobs, RunDoor};
 use dagmar_coordinator::web;
-use dagmar_proto::client::{Connection, Token};
+use dagmar_proto::client::{Connection, Token, private_file, runtime_directory};
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 
@@ -70,7 +71,8 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     let mut out = stdout();
     writeln!(out, "{link}")?;
     out.flush()?;
-    if arguments.no_browser || !open(&link) {
+    let redirect = if arguments.no_browser { None } else { open(&link, address.port()) };
+    if redirect.is_none() {
         session.hint("open this address in a browser of this machine");
     }
     session.hint("Ctrl-C ends the page; runs go on");
@@ -80,15 +82,23 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     Ok(Exit::Success)
 }
 
-/// Lets calls pass that carry the token of this page. Other users of the machine have none.
+/// Lets calls pass that carry the token of this page; other users of the machine have none. The
+/// token is good for the methods of the web UI only, not for everything that its user may do.
 async fn guard(State(token): State<Arc<Option<Token>>>, request: Request, next: Next) -> Response {
-    let shown = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
-    let is_known = token.as_ref().as_ref().is_some_and(|it| shown.is_some_and(|h| it.is(h)));
-    if is_known || web::is_page(request.uri().path()) {
+    let header = request.headers().get(AUTHORIZATION).map(|header| header.as_bytes());
+    let is_known = token.as_ref().as_ref().is_some_and(|it| header.is_some_and(|h| it.is(h)));
+    let path = request.uri().path();
+    if web::is_page(path) || (is_known && web::is_ui_method(path)) {
         return next.run(request).await;
     }
-    let problem = Problem::new(Code::Forbidden, "the call carries no valid token")
-        .try_this("the whole address that `dagmar ui` has printed");
+    let problem = if is_known {
+        Problem::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", shown(path)))
+            .because("it serves only the methods that the web UI calls")
+            .try_this("the same call at a coordinator")
+    } else {
+        Problem::new(Code::Forbidden, "the call carries no valid token")
+            .try_this("the whole address that `dagmar ui` has printed")
+    };
     json::refusal(&problem).map(axum::body::Body::new)
 }
 
@@ -114,14 +124,38 @@ fn forwarded(connection: Connection) -> Router {
 }
 
 /// Opens a browser where there is a screen for one.
-fn open(link: &str) -> bool {
+fn open(link: &str, port: u16) -> Option<Redirect> {
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
-    let program = match cfg!(target_os = "macos") {
-        true => "open",
-        false if has_screen => "xdg-open",
-        false => return false,
-    };
+    let program =
+        if cfg!(target_os = "macos") { "open" } else { has_screen.then_some("xdg-open")? };
+    let redirect = Redirect::write(link, port);
+    let redirect = redirect.inspect_err(|problem| tracing::warn!("{problem}")).ok()?;
     let mut command = Command::new(program);
-    command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.spawn().is_ok()
+    command.arg(&redirect.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command.spawn().ok().map(|_| redirect)
+}
+
+/// A private file that sends a browser to the link, and is removed with this value. The link has
+/// the token in it, and every user can read the arguments of a process.
+struct Redirect(PathBuf);
+
+impl Redirect {
+    fn write(link: &str, port: u16) -> Result<Redirect, Problem> {
+        let path = runtime_directory()?.join(format!("ui-{port}.html"));
+        let link = link.replace('&', "&amp;").replace('"', "&quot;");
+        let html = format!(
+            "<!doctype html>\n<meta charset=\"utf-8\">\n<title>Dagmar</title>\n\
+             <meta http-equiv=\"refresh\" content=\"0;url={link}\">\n\
+             <a href=\"{link}\">Open Dagmar</a>"
+        );
+        private_file(&path, &html)?;
+        Ok(Redirect(path))
+    }
+}
+
+impl Drop for Redirect {
+    fn drop(&mut self) {
+        // The token in a file that stays is of no use after this process.
+        let _ = std::fs::remove_file(&self.0);
+    }
 }

@@ -1,6 +1,7 @@
 //! The authority of a cluster: it signs the certificates of all members, and makes tokens.
 
 mod latest;
+mod names;
 mod tokens;
 
 use std::fs::File;
@@ -26,6 +27,7 @@ use x509_parser::prelude::FromDer;
 use crate::files::sync_all;
 
 pub use latest::Latest;
+pub use names::{check_client_name, is_coordinator_name};
 pub use tokens::{Admission, Admitted, Grant, Tokens};
 
 /// The files of the authority in a data directory. Other coordinators of the cluster get copies.
@@ -152,7 +154,7 @@ impl Authority {
     /// A new certificate for this coordinator.
     pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Problem> {
         let key = KeyPair::generate().map_err(|error| unsigned(&error))?;
-        let name = "coordinator".to_owned();
+        let name = names::COORDINATOR.to_owned();
         let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name };
         let certificate = parameters(&member, early(now), now.plus(MEMBER_LIFETIME))?;
         let signed = certificate.signed_by(&key, &self.issuer).map_err(|error| unsigned(&error))?;
@@ -183,7 +185,8 @@ fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Problem> {
 /// Makes the authority of a new cluster. The key is there before the certificate that needs it.
 fn make(certificate: &Path, key: &Path) -> Result<(), Problem> {
     let keys = KeyPair::generate().map_err(|error| unsigned(&error))?;
-    let member = MemberName { cluster: random()?, role: Role::Peer, name: "authority".to_owned() };
+    let name = names::AUTHORITY.to_owned();
+    let member = MemberName { cluster: random()?, role: Role::Peer, name };
     let now = dagmar_proto::client::now();
     let mut parameters = parameters(&member, early(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -13,6 +13,8 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_proto::client::{Facts, OF_PROGRAMS};
 
+use super::check_client_name;
+
 /// The first word of tokens for newcomers.
 const JOINS: &str = "dagmar1";
 
@@ -132,6 +134,8 @@ impl Tokens {
             // Workers are named by their keys, so that a repeated request gets the same name.
             Role::Worker | Role::Peer => (format!("{key:.32}"), key.to_string()),
             _ => {
+                // Before the token is spent, so that the newcomer can try another name.
+                check_client_name(name)?;
                 let named = Digest::of(format!("{key} {name}").as_bytes());
                 (name.to_owned(), named.to_string())
             }

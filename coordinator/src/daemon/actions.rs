@@ -99,9 +99,27 @@ pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> R
     files::sync_dir(data)
 }
 
+/// Refuses to start a single coordinator with an empty log while its store has something to
+/// restore: its own backups would replace the old ones.
+pub fn protect_backups(
+    store: Option<&SharedStore>,
+    data: &Path,
+    runtime: &Runtime,
+) -> Result<(), Problem> {
+    let store = store.filter(|_| LocalStore::never_began(&data.join("log")));
+    let Some(store) = store else { return Ok(()) };
+    let Some((_, made)) = runtime.block_on(backup::newest(store))? else { return Ok(()) };
+    let (url, data) = (store.url(), data.display());
+    let message = format!("{url} has a backup of another cluster, made at {}", made.rfc3339());
+    Err(Problem::new(Code::Usage, message)
+        .because(format!("{data} has no log, and a new cluster would overwrite that backup"))
+        .try_this(format!("coordinator restore {url} --data {data}    with the old authority"))
+        .try_this("--store with another place    for a new cluster"))
+}
+
 fn no_backup(store: &str) -> Problem {
     Problem::new(Code::NotFound, format!("there is no backup in {store}"))
-        .because("coordinators with --members and --store put one there every few seconds")
+        .because("a coordinator with --store puts one there every few seconds")
 }
 
 /// Begins a new cluster with the log of a survivor.

@@ -46,6 +46,10 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
     #[arg(value_parser = elect_after, global = true)]
     pub elect_after: Span,
+    /// Time after which a call is ended if its client neither sends nor reads; idle streams stay
+    #[arg(long, value_name = "TIME", env = "DAGMAR_STALL_TIMEOUT", default_value = "60s")]
+    #[arg(value_parser = stall_timeout, global = true)]
+    pub stall_timeout: Span,
     /// The highest level of rules to know, to try an upgrade of a cluster out with one program
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
     pub level: u32,
@@ -91,6 +95,11 @@ fn duration(text: &str) -> Result<Span, String> {
 fn elect_after(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text).filter(|span| ELECT_AFTER_WITHIN.contains(span));
     span.ok_or_else(|| "from 300ms to 10s".to_owned())
+}
+
+fn stall_timeout(text: &str) -> Result<Span, String> {
+    let span = Span::parse_with_unit(text).filter(|span| *span >= Span::from_secs(1));
+    span.ok_or_else(|| "at least 1s, such as 60s or 5m".to_owned())
 }
 
 fn notifier(text: &str) -> Result<Json, String> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use dagmar_common::member::Role;
 use dagmar_proto::client::{Facts, now};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,6 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::Connected;
 
 use super::guests::{Guest, Guests};
+use super::watchdog::OpenCalls;
 use crate::services::Expelled;
 
 /// Connections that wait for the server.
@@ -50,6 +52,15 @@ pub struct Visitor {
     pub certificate: Option<Arc<Facts>>,
     /// The place that the connection takes until its caller is known.
     pub guest: Arc<Guest>,
+    pub calls: OpenCalls,
+}
+
+impl Visitor {
+    /// Whether this is another coordinator, which may forward the calls of many members.
+    pub fn is_peer(&self) -> bool {
+        let member = self.certificate.as_ref().and_then(|facts| facts.member.as_ref());
+        member.is_some_and(|member| member.role == Role::Peer)
+    }
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -140,8 +151,8 @@ impl Door {
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let guest = Arc::new(guest);
-        let mut visitor = Visitor { address, here, is_local, certificate: None, guest };
+        let (guest, calls) = (Arc::new(guest), OpenCalls::default());
+        let mut visitor = Visitor { address, here, is_local, certificate: None, guest, calls };
         if first[0] == HANDSHAKE {
             let stream = self.tls.accept(stream).await?;
             let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -169,13 +180,25 @@ impl Connection {
         Connection { stream: Box::new(stream), visitor, expelled, since, look, _place: place }
     }
 
-    /// Half a request would otherwise keep its place for ever, and a removed member its streams.
+    /// Half a request would otherwise keep its place for ever, and an unread response its buffers.
     fn may_stay(&self) -> bool {
         let is_known = !self.visitor.guest.is_stranger() || self.since.elapsed() < KNOWN_WITHIN;
         let certificate = self.visitor.certificate.as_deref();
-        let certificate = certificate.or_else(|| self.visitor.guest.token());
         let is_member = certificate.is_none_or(|it| it.until > now() && !self.expelled.has(it));
-        is_known && is_member
+        // A follower resets the streams that it has forwarded, and is about to forward more.
+        let is_abandoned = self.visitor.calls.are_abandoned() && !self.visitor.is_peer();
+        is_known && is_member && !is_abandoned
+    }
+
+    /// Fails once the connection has to close. A server that cannot write may not read either.
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        while self.look.as_mut().poll(context).is_ready() {
+            if !self.may_stay() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            self.look.as_mut().reset(Instant::now() + LOOK_EVERY);
+        }
+        Ok(())
     }
 }
 
@@ -193,13 +216,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.look.as_mut().poll(context).is_ready() {
-            if !self.may_stay() {
-                return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
-            }
-            let next = Instant::now() + LOOK_EVERY;
-            self.look.as_mut().reset(next);
-        }
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
@@ -210,6 +227,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -218,6 +236,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, pieces)
     }
 
@@ -226,6 +245,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check(context)?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
 

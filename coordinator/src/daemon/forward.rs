@@ -162,7 +162,7 @@ fn hops(headers: &HeaderMap) -> usize {
 }
 
 impl Origin {
-    fn of(request: &Request) -> Origin {
+    pub fn of(request: &Request) -> Origin {
         let visitor = request.extensions().get::<Visitor>();
         let facts = visitor.and_then(|visitor| visitor.certificate.as_deref());
         Origin::from(request.headers(), request.extensions().get::<Caller>(), facts)

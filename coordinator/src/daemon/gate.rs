@@ -11,7 +11,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use dagmar_common::member::Role;
 use dagmar_common::problem::{Code, Problem, shown};
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::client::{Facts, PROOF, QUESTION, Token, now};
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
@@ -22,8 +22,10 @@ use tonic::service::Routes;
 
 use super::connections::Visitor;
 use super::forward::{BETWEEN_LOOKS, LEADER_WITHIN, Origin};
+use super::quotas::{Permit, Quotas, Resource};
 use super::roles;
-use crate::authority::{Authority, Tokens};
+use super::watchdog::Watchdog;
+use crate::authority::{Authority, Tokens, check_client_name};
 use crate::services::{Caller, Expelled};
 
 pub struct Gate {
@@ -34,6 +36,9 @@ pub struct Gate {
     /// Reads the tokens of programs.
     pub tokens: Arc<Tokens>,
     pub expelled: Arc<Expelled>,
+    pub quotas: Quotas,
+    /// The longest wait for a client in the middle of a call.
+    pub stall_timeout: Span,
 }
 
 /// Lets a request pass, with its [`Caller`] in the extensions, or answers it.
@@ -46,19 +51,16 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
         tokio::time::sleep(BETWEEN_LOOKS).await;
         admitted = gate.admit(&request);
     }
-    match admitted {
-        Ok(caller) => {
-            if let (Some(visitor), true) =
-                (request.extensions().get::<Visitor>(), caller != Caller::Nobody)
-            {
-                visitor.guest.introduce();
-            }
-            if caller == Caller::Nobody {
-                request = bounded(request);
-            }
-            request.extensions_mut().insert(caller);
+    match admitted.and_then(|caller| Ok((gate.permit(&request, &caller)?, caller))) {
+        Ok((permit, caller)) => {
+            gate.introduce(&request, &caller);
+            request.extensions_mut().insert(caller.clone());
             let proof = gate.proof(&request);
-            let mut answer = next.run(request).await;
+            let mut answer = match caller {
+                Caller::Nobody => serve_stranger(request, next).await,
+                Caller::Member(member) if member.role == Role::Peer => next.run(request).await,
+                _ => gate.watchdog(&request).serve(request, permit, next).await,
+            };
             if let Some(proof) = proof {
                 answer.headers_mut().insert(PROOF, proof);
             }
@@ -68,7 +70,9 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
             let address = request.extensions().get::<Visitor>().map(|visitor| visitor.address);
             let path = request.uri().path();
             match problem.code {
-                Code::Unreachable => tracing::debug!(?address, path, "not yet: {problem}"),
+                Code::Unreachable | Code::Busy => {
+                    tracing::debug!(?address, path, "not yet: {problem}")
+                }
                 _ => tracing::info!(?address, path, "refused: {problem}"),
             }
             let answer = refusal(&request, &problem);
@@ -87,6 +91,7 @@ fn is_early(admitted: &Result<Caller, Problem>) -> bool {
 /// The most that a caller without a right can send: requests to join are far smaller. Otherwise
 /// strangers could fill the memory.
 const STRANGE_BYTES_MAX: usize = 64 << 10;
+const STRANGER_SENDS_WITHIN: Duration = Duration::from_secs(10);
 /// How long the rest of a refused request is read. A stream may have no end.
 const REST_WITHIN: Duration = Duration::from_millis(100);
 
@@ -94,10 +99,27 @@ fn bounded(request: Request) -> Request {
     request.map(|body| axum::body::Body::new(Limited::new(body, STRANGE_BYTES_MAX)))
 }
 
+/// Reads the whole request first. Strangers have no quota, so a request that stalls must not get as
+/// far as a handler, or a connection to the leader.
+async fn serve_stranger(request: Request, next: Next) -> Response {
+    let (head, body) = bounded(request).into_parts();
+    let body = timeout(STRANGER_SENDS_WITHIN, to_bytes(body, usize::MAX)).await;
+    let Ok(Ok(body)) = body else {
+        let problem = Problem::new(Code::Usage, "the request is too large, or came too slowly");
+        return refusal(&Request::from_parts(head, axum::body::Body::empty()), &problem);
+    };
+    next.run(Request::from_parts(head, body.into())).await
+}
+
 impl Gate {
-    pub fn of(authority: &Authority, token: Token, expelled: Arc<Expelled>) -> Gate {
+    pub fn of(
+        authority: &Authority,
+        token: Token,
+        expelled: Arc<Expelled>,
+        stall_timeout: Span,
+    ) -> Gate {
         let (cluster, tokens) = (authority.cluster().to_owned(), authority.tokens.clone());
-        Gate { token, cluster, tokens, expelled }
+        Gate { token, cluster, tokens, expelled, quotas: Quotas::default(), stall_timeout }
     }
 
     /// Puts the gate before all methods and pages.
@@ -126,7 +148,51 @@ impl Gate {
         if let (Some(facts), Some(visitor)) = (facts, visitor)
             && visitor.certificate.is_none()
         {
-            visitor.certificate = Some(visitor.guest.remember(facts));
+            visitor.certificate = Some(Arc::new(facts));
+        }
+    }
+
+    /// Counts a call against its member. The local token has no quota: all workers of this machine
+    /// share it, and its holder owns the coordinator anyway.
+    fn permit(&self, request: &Request, caller: &Caller) -> Result<Option<Permit>, Problem> {
+        let is_stream = roles::is_stream(request.uri().path());
+        let resource = if is_stream { Resource::Stream } else { Resource::Call };
+        match caller {
+            Caller::Member(member) if member.role != Role::Peer => {
+                self.quotas.take(member, resource).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Lets the connection of a known caller stay, unless that member has too many.
+    fn introduce(&self, request: &Request, caller: &Caller) {
+        let visitor = request.extensions().get::<Visitor>();
+        let Some(visitor) = visitor.filter(|visitor| visitor.guest.is_stranger()) else { return };
+        match caller {
+            Caller::Nobody => {}
+            Caller::Member(member) if !visitor.is_peer() => {
+                if let Ok(permit) = self.quotas.take(member, Resource::Connection) {
+                    visitor.guest.introduce(Some(permit));
+                }
+            }
+            _ => visitor.guest.introduce(None),
+        }
+    }
+
+    /// The watchdog checks the credentials of this call, not those of its connection: one
+    /// connection may carry several tokens, or the forwarded calls of many members.
+    fn watchdog(self: &Arc<Self>, request: &Request) -> Watchdog {
+        let (gate, origin) = (self.clone(), Origin::of(request));
+        let check_access = move || match &origin {
+            Origin::Member(facts) => gate.member(facts, now()).map(drop),
+            Origin::Local | Origin::Nobody => Ok(()),
+        };
+        let visitor = request.extensions().get::<Visitor>();
+        Watchdog {
+            stall_timeout: self.stall_timeout.as_std(),
+            check_access: Box::new(check_access),
+            connection: visitor.map(|visitor| visitor.calls.clone()).unwrap_or_default(),
         }
     }
 
@@ -204,7 +270,14 @@ impl Gate {
                 .try_this("ask an admin for a new token: dagmar token create ROLE"));
         }
         match &facts.member {
-            Some(member) if member.cluster == self.cluster => Ok(Caller::Member(member.clone())),
+            Some(member) if member.cluster == self.cluster => {
+                // Another authority may have signed a name that could not be revoked.
+                if !matches!(member.role, Role::Worker | Role::Peer) {
+                    let refused = |problem| Problem { code: Code::Forbidden, ..problem };
+                    check_client_name(&member.name).map_err(refused)?;
+                }
+                Ok(Caller::Member(member.clone()))
+            }
             _ => Err(Problem::new(
                 Code::Forbidden,
                 "your certificate names no member of this cluster",
@@ -231,8 +304,7 @@ fn nobody(request: &Request) -> Problem {
 
 /// The answer in the caller's protocol.
 fn refusal(request: &Request, problem: &Problem) -> Response {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    if is_grpc(request) {
         return to_status(problem).into_http::<Body>().map(axum::body::Body::new);
     }
     if json::is_call(request) {
@@ -243,6 +315,11 @@ fn refusal(request: &Request, problem: &Problem) -> Response {
         _ => StatusCode::FORBIDDEN,
     };
     (status, problem.report() + "\n").into_response()
+}
+
+pub(super) fn is_grpc(request: &Request) -> bool {
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 #[cfg(test)]

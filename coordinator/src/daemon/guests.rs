@@ -6,8 +6,9 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use dagmar_proto::client::Facts;
 use rustix::net::{Shutdown, shutdown};
+
+use super::quotas::Permit;
 
 /// A flood from one machine leaves room for everybody else.
 const GUESTS_MAX: usize = 256;
@@ -29,8 +30,7 @@ pub struct Guest {
     number: u64,
     places: Arc<Mutex<Places>>,
     is_known: AtomicBool,
-    /// The contents of the first token that came with a call.
-    token: OnceLock<Arc<Facts>>,
+    permit: OnceLock<Option<Permit>>,
 }
 
 impl Guests {
@@ -53,7 +53,7 @@ impl Guests {
             number,
             places: self.0.clone(),
             is_known: AtomicBool::new(false),
-            token: OnceLock::new(),
+            permit: OnceLock::new(),
         }
     }
 }
@@ -63,19 +63,9 @@ impl Guest {
         !self.is_known.load(Ordering::Relaxed)
     }
 
-    /// Keeps the contents of a token: the connection ends when it is void.
-    pub fn remember(&self, token: Facts) -> Arc<Facts> {
-        let token = Arc::new(token);
-        self.token.get_or_init(|| token.clone());
-        token
-    }
-
-    pub fn token(&self) -> Option<&Facts> {
-        self.token.get().map(|token| &**token)
-    }
-
-    /// Notes that the caller has shown who it is.
-    pub fn introduce(&self) {
+    /// Notes that the caller has shown who it is. The connection counts against `permit` instead.
+    pub fn introduce(&self, permit: Option<Permit>) {
+        self.permit.get_or_init(|| permit);
         if self.is_known.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -91,7 +81,7 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        self.introduce();
+        self.introduce(None);
     }
 }
 
@@ -120,7 +110,7 @@ mod tests {
         let (_elsewhere, mut elsewhere_ended) = enter(other);
         let (_oldest, mut oldest_ended) = enter(one);
         let mut flood: Vec<_> = (2..GUESTS_MAX).map(|_| enter(one)).collect();
-        known.introduce();
+        known.introduce(None);
         // The place of the known caller is free.
         flood.push(enter(one));
         assert!(!oldest_ended());

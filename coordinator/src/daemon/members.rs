@@ -10,7 +10,7 @@ use axum::Router;
 use dagmar_catalog::SharedStore;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::Address;
-use tokio::runtime::Runtime;
+use tokio::runtime::{self, Runtime};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
@@ -54,6 +54,7 @@ impl Members {
             let (members, begin) = Members::open(data, (arguments, store), authority, around)?;
             return Ok((Some(members), begin));
         }
+        actions::protect_backups(store.as_ref(), data, around.1)?;
         let log = open_log(data)?;
         let members = log.recovered.base.membership.voters.len();
         if members > 1 {
@@ -108,31 +109,6 @@ impl Members {
         (self.roster.clone(), self.network.clone(), self.log.clone())
     }
 
-    /// Shares the archives of ended runs, and stores backups while this coordinator leads.
-    pub fn share(
-        &self,
-        store: &SharedStore,
-        history: &History,
-        output: &Arc<WorkerLogs>,
-        driver: &Handle,
-    ) -> Result<(Arc<Mirror>, Arc<Backups>), Problem> {
-        let (runtime, roster) = (self.network.runtime().clone(), self.roster.clone());
-        runtime.spawn(watch_store(store.clone(), roster.clone()));
-        let backups = Arc::new(Backups {
-            store: store.clone(),
-            driver: driver.clone(),
-            runtime: runtime.clone(),
-            scratch: self.log.with_file_name("backup").into(),
-            leads: Box::new(move || roster.leader() == Leader::Here),
-        });
-        let around = (runtime, self.roster.clone());
-        let mirror = backups
-            .clone()
-            .start()
-            .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
-        Ok((mirror.map_err(|error| no_thread(&error))?, backups))
-    }
-
     /// Adds the methods for other members, and forwards calls that are for the leader.
     pub fn join(&self, routes: Routes, driver: &Handle, public: Option<&Address>) -> Router {
         let (roster, log) = (self.roster.clone(), self.log.clone());
@@ -159,6 +135,33 @@ impl Members {
             tokio::time::sleep(BETWEEN_LOOKS).await;
         }
     }
+}
+
+/// Copies the archives of ended runs to the store, and stores backups while this coordinator leads.
+/// One without a roster is alone, and always leads.
+pub fn share(
+    store: &SharedStore,
+    history: &History,
+    output: &Arc<WorkerLogs>,
+    driver: &Handle,
+    (runtime, roster): (runtime::Handle, Option<Arc<Roster>>),
+) -> Result<(Arc<Mirror>, Arc<Backups>), Problem> {
+    if let Some(roster) = &roster {
+        runtime.spawn(watch_store(store.clone(), roster.clone()));
+    }
+    let around = (runtime.clone(), roster.clone());
+    let backups = Arc::new(Backups {
+        store: store.clone(),
+        driver: driver.clone(),
+        runtime,
+        scratch: history.directory().join("backup").into(),
+        leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::Here)),
+    });
+    let mirror = backups
+        .clone()
+        .start()
+        .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
+    Ok((mirror.map_err(|error| no_thread(&error))?, backups))
 }
 
 /// Gives `coordinator join` its list of members. The newcomer stands last, and so founds nothing.

@@ -10,8 +10,11 @@ mod guests;
 mod led;
 mod members;
 mod observe;
+mod ownership;
+mod quotas;
 mod roles;
 mod tls;
+mod watchdog;
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
@@ -65,6 +68,9 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
 /// Calls at the same time over one connection.
 const STREAMS_MAX: u32 = 256;
+/// Threads for blocking work, started on demand: several times the quota of one client, so that
+/// the others are served while it uses all of that.
+const BLOCKING_THREADS_MAX: usize = 2_048;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Calls that a client gave up before they were served; a client with more is cut off.
 const RESETS_MAX: usize = 20;
@@ -75,20 +81,28 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Problem> {
     dagmar_daemon::open_more_files();
     choose_cryptography();
     let arguments = &members::with_list(arguments)?;
+    let owner = ownership::Owner::find(arguments);
     let data = prepare(arguments)?;
+    let done = perform(arguments, &data);
+    // A command that fails leaves files, too.
+    let given = owner.map_or(Ok(()), |owner| owner.take_files());
+    done.and(given)
+}
+
+fn perform(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Problem> {
     if matches!(arguments.action, Some(CoordinatorAction::Restore { .. })) {
-        actions::need_authority(&data)?;
+        actions::need_authority(data)?;
     }
-    let authority = Arc::new(Authority::open(&data)?);
+    let authority = Arc::new(Authority::open(data)?);
     match &arguments.action {
         Some(CoordinatorAction::Init) => {
             let (cluster, data) = (authority.cluster(), data.display());
             tracing::info!(cluster, %data, "has an authority");
             Ok(())
         }
-        Some(CoordinatorAction::Restore { from }) => actions::restore(from, &data),
-        Some(CoordinatorAction::Recover { force }) => actions::recover(*force, &data),
-        Some(CoordinatorAction::Join { .. }) | None => work(arguments, &data, authority),
+        Some(CoordinatorAction::Restore { from }) => actions::restore(from, data),
+        Some(CoordinatorAction::Recover { force }) => actions::recover(*force, data),
+        Some(CoordinatorAction::Join { .. }) | None => work(arguments, data, authority),
     }
 }
 
@@ -118,8 +132,10 @@ fn work(
     crate::files::replace(&data.join(ADDRESS), format!("{address}\n").as_bytes())?;
     let figures = observe::record()?;
     let (history, output) = (History::at(data), Arc::new(WorkerLogs::open(&data.join("output"))?));
-    let several = shared.as_ref().zip(members.as_ref());
-    let mirror = several.map(|(it, members)| members.share(&it.store, &history, &output, &handle));
+    let roster = members.as_ref().map(|members| members.roster.clone());
+    let store = shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private());
+    let around = (runtime.handle().clone(), roster.clone());
+    let mirror = store.map(|store| members::share(store, &history, &output, &handle, around));
     let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
@@ -140,7 +156,6 @@ fn work(
     let runs = coordinator.all_runs(history.clone(), mirror.clone(), output.clone());
     let runs: Arc<dyn Runs> = Arc::new(runs.reading(blobs.clone()));
     let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &runs, &blobs));
-    let roster = members.as_ref().map(|members| members.roster.clone());
     let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), arguments)?;
     let expelled = Expelled::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
@@ -160,7 +175,7 @@ fn work(
         None => for_strangers(routes)?.into_axum_router(),
         Some(members) => members.join(for_strangers(routes)?, coordinator.handle(), public),
     };
-    let gate = Gate::of(&authority, access.token(), expelled.clone());
+    let gate = Gate::of(&authority, access.token(), expelled.clone(), arguments.stall_timeout);
     let routes = gate.before(web::serve(routes).merge(pages));
     let tls = tls::acceptor(data, authority)?;
     tell(address, data, members.is_none());
@@ -189,7 +204,9 @@ fn work_by_itself(
 /// The network threads, which end with the process: other threads wait for the store on them until
 /// then, and would panic if the runtime were shut down.
 fn lasting_runtime() -> Result<&'static Runtime, Problem> {
-    Ok(Box::leak(Box::new(Runtime::new().map_err(|error| no_thread(&error))?)))
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
+    Ok(Box::leak(Box::new(runtime.map_err(|error| no_thread(&error))?)))
 }
 
 fn end(mut coordinator: Coordinator) -> Result<(), Problem> {

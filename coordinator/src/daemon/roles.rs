@@ -120,6 +120,29 @@ pub fn is_for_leader(path: &str) -> bool {
     FOR_LEADER.iter().any(|start| path.starts_with(start))
 }
 
+/// Streams on which a healthy client may send nothing for hours.
+const MAY_IDLE: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
+/// All other streaming methods, except those of peers.
+const STREAMS: [&str; 9] = [
+    "/dagmar.v1.RunService/GetRun",
+    "/dagmar.v1.RunService/WatchRun",
+    "/dagmar.v1.RunService/ReadLogs",
+    "/dagmar.v1.BlobService/PutBlobs",
+    "/dagmar.v1.BlobService/GetBlobs",
+    "/dagmar.v1.ClusterService/GetBackup",
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+pub fn may_idle(path: &str) -> bool {
+    MAY_IDLE.contains(&path)
+}
+
+pub fn is_stream(path: &str) -> bool {
+    may_idle(path) || STREAMS.contains(&path)
+}
+
 impl Right {
     pub fn has(self, role: Role) -> bool {
         match self {

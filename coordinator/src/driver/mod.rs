@@ -159,14 +159,14 @@ impl<L: Links> Driver<L> {
             }
             DriverInput::Read(look) => member.read(look),
             DriverInput::Freeze(take) => take(member.freeze()),
-            DriverInput::Watch(interest, events) => {
+            DriverInput::Watch(interest, events, alive) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {
                     let run = member.state().run(run);
                     run.is_some_and(|view| view.status() == RunStatus::Running)
                 };
                 if !matches!(interest, Interest::Run(run) if !is_live(run)) {
-                    self.watchers.add(interest, events);
+                    self.watchers.add(interest, events, alive);
                 }
             }
             DriverInput::Persisted(token) => member.persisted(clock::now(), token),

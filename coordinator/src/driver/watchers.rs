@@ -1,6 +1,7 @@
 //! The watchers of events, found by the run that they watch; one that falls behind is reset.
 
 use std::collections::BTreeMap;
+use std::sync::Weak;
 
 use crossbeam_channel::{Sender, TrySendError};
 use dagmar_common::ids::RunNo;
@@ -24,16 +25,22 @@ struct Watcher {
     events: Sender<Watched>,
     /// Dropped events that the watcher does not know of yet.
     behind: u64,
+    alive: Weak<()>,
 }
 
 impl Watchers {
-    pub fn add(&mut self, interest: Interest, events: Sender<Watched>) {
+    pub fn add(&mut self, interest: Interest, events: Sender<Watched>, alive: Weak<()>) {
+        // Otherwise a client that watches an idle run again and again would fill the memory.
+        self.of_run.retain(|_, several| {
+            several.retain(|watcher| watcher.alive.strong_count() > 0);
+            !several.is_empty()
+        });
         let several = match interest {
             Interest::Run(run) => self.of_run.entry(run).or_default(),
             Interest::Ends => &mut self.of_ends,
             Interest::All => &mut self.of_all,
         };
-        several.push(Watcher { events, behind: 0 });
+        several.push(Watcher { events, behind: 0, alive });
     }
 
     pub fn tell(&mut self, event: &RunEvent) {
@@ -120,6 +127,8 @@ impl Watcher {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use crossbeam_channel::bounded;
     use dagmar_common::ids::{LogIndex, NodeNo, SectionNo};
     use dagmar_common::record::{NodeStatus, RunStatus};
@@ -152,7 +161,7 @@ mod tests {
     fn whoever_falls_behind_is_reset_once_it_has_room_and_then_goes_on() {
         let (events, watched) = bounded(2);
         let mut watchers = Watchers::default();
-        watchers.add(Interest::Ends, events);
+        watchers.add(Interest::Ends, events, Weak::new());
         for run in 1..=4 {
             watchers.tell(&started(run));
         }
@@ -169,11 +178,21 @@ mod tests {
     }
 
     #[test]
+    fn dropped_watchers_of_idle_runs_do_not_pile_up() {
+        let mut watchers = Watchers::default();
+        for run in [1, 1, 2, 2] {
+            watchers.add(Interest::Run(RunNo(run)), bounded(1).0, Weak::new());
+        }
+        assert_eq!(watchers.of_run.values().flatten().count(), 1);
+    }
+
+    #[test]
     fn a_watcher_gets_the_events_that_it_asked_for_and_no_others() {
         let mut watchers = Watchers::default();
+        let alive = Arc::new(());
         let mut watch = |interest| {
             let (events, watched) = bounded(100);
-            watchers.add(interest, events);
+            watchers.add(interest, events, Arc::downgrade(&alive));
             watched
         };
         let (one, ends, all) =

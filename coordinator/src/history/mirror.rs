@@ -37,7 +37,7 @@ pub struct Mirror {
     store: SharedStore,
     history: History,
     runtime: Handle,
-    /// None: this process is no coordinator.
+    /// None: there are no other coordinators.
     roster: Option<Arc<Roster>>,
     /// None: the archives themselves have the output of their steps.
     output: Option<Arc<SharedOutput>>,
@@ -83,10 +83,10 @@ impl Mirror {
         store: SharedStore,
         history: History,
         logs: Arc<WorkerLogs>,
-        (runtime, roster): (Handle, Arc<Roster>),
+        (runtime, roster): (Handle, Option<Arc<Roster>>),
     ) -> io::Result<Arc<Mirror>> {
         let output = SharedOutput::start(store.clone(), history.clone(), logs, runtime.clone())?;
-        let own = Mirror::new(store, history, (runtime, Some(roster)));
+        let own = Mirror::new(store, history, (runtime, roster));
         let own = Arc::new(Mirror { output: Some(output), ..own });
         let mirror = own.clone();
         let work = move || {
@@ -104,7 +104,11 @@ impl Mirror {
 
     /// Whether this coordinator leads, and so has every archive.
     pub fn is_complete(&self) -> bool {
-        self.leads_since().is_some() && self.catch_up().is_ok()
+        !self.has_peers() || (self.leads_since().is_some() && self.catch_up().is_ok())
+    }
+
+    pub fn has_peers(&self) -> bool {
+        self.roster.is_some()
     }
 
     /// Whether this coordinator has found that it cannot use the store.

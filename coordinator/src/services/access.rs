@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::worker::blocking;
 use super::{Caller, Expelled};
-use crate::authority::{Admission, Authority, Grant};
+use crate::authority::{Admission, Authority, Grant, check_client_name, is_coordinator_name};
 
 /// The usual and the longest time in which a token can be used.
 const TOKEN_LIFETIME: Span = Span::from_secs(3_600);
@@ -56,6 +56,7 @@ impl Access {
             return Err(Problem::new(Code::Usage, message)
                 .because("it has up to 64 letters, digits, dots, - and _"));
         }
+        check_client_name(&name)?;
         if role == Role::Worker {
             return Err(Problem::new(Code::Usage, "a worker needs a certificate")
                 .try_this("dagmar token create worker    without --for"));
@@ -128,6 +129,14 @@ impl AccessService for Access {
         if !is_name(&name) {
             let message = format!("\"{}\" cannot be a member's name", shown(&name));
             return Err(to_status(&Problem::new(Code::Usage, message)));
+        }
+        if is_coordinator_name(&name) {
+            let problem = Problem::new(Code::Usage, "coordinators cannot be revoked")
+                .because(format!(
+                    "the name {name} is theirs, and each has the key of the authority"
+                ))
+                .try_this("dagmar cluster remove ADDRESS    takes one out of the cluster");
+            return Err(to_status(&problem));
         }
         blocking(&self.expelled, move |expelled| expelled.add(&name)).await?;
         Ok(Response::new(v1::RemoveMemberResponse {}))

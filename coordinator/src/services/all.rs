@@ -225,6 +225,12 @@ impl Runs for AllRuns {
         self.ask(run, |runs| runs.progress(run, most))
     }
 
+    fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn Runs>> {
+        let mut all = self.clone();
+        all.live.closed = closed;
+        Some(Box::new(all))
+    }
+
     fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
         self.ask(run, |runs| runs.watch(run, detail))
     }

@@ -7,6 +7,8 @@ mod kept;
 mod turns;
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -17,29 +19,23 @@ use dagmar_common::large;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
-use dagmar_proto::convert::{
-    Malformed, blob_piece, blob_pieces, digest_bytes, digests, from_status, to_status,
-};
+use dagmar_proto::convert::{Malformed, blob_piece, digest_bytes, digests, from_status, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(super) use self::turns::Beginning;
 use super::progress;
+use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
 use super::worker::blocking;
 use crate::clock;
 use crate::files;
 use crate::room;
 
-/// Pieces that wait for one reader; the disk is read no further ahead.
-const PIECES_MAX: usize = 4;
 /// The folder of the shared store with notes on results.
 const RESULTS: &str = "results";
-
-type Piece = Result<v1::BlobPiece, Status>;
 
 /// A store that all hosts of the cluster use.
 #[derive(Clone, Debug)]
@@ -239,7 +235,7 @@ fn of_this_host(problem: Problem) -> Status {
 
 #[tonic::async_trait]
 impl BlobService for Blobs {
-    type GetBlobsStream = ReceiverStream<Piece>;
+    type GetBlobsStream = Messages<v1::BlobPiece>;
 
     async fn get_store(
         &self,
@@ -273,11 +269,8 @@ impl BlobService for Blobs {
         &self,
         request: Request<Streaming<v1::BlobPiece>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
-        let (pieces, runtime) = (request.into_inner(), Handle::current());
-        let came = blocking(&self.store, move |store| {
-            put(store, pieces, &runtime).map_err(|problem| may_pass(problem, store))
-        })
-        .await?;
+        let came = put(&self.store, request.into_inner()).await;
+        let came = came.map_err(|problem| to_status(&may_pass(problem, &self.store)))?;
         if let Some(Shared { store, .. }) = &self.shared {
             let sent = store.while_it_answers(store.send(&self.store, &came)).await;
             sent.map_err(of_this_host)?;
@@ -289,21 +282,14 @@ impl BlobService for Blobs {
     async fn get_blobs(
         &self,
         request: Request<v1::GetBlobsRequest>,
-    ) -> Result<Response<ReceiverStream<Piece>>, Status> {
-        let blobs = digests(&request.into_inner().digests).map_err(refused)?;
+    ) -> Result<Response<Self::GetBlobsStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let blobs = digests(&request.digests).map_err(refused)?;
         if let Some(shared) = &self.shared {
             let missing = self.missing_here(blobs.clone()).await?;
             shared.store.fetch(&self.store, &missing).await.map_err(of_this_host)?;
         }
-        let (sender, pieces) = mpsc::channel(PIECES_MAX);
-        let (store, reader) = (self.store.clone(), sender.clone());
-        tokio::spawn(async move {
-            if let Err(status) = blocking(&store, move |store| get(store, &blobs, &reader)).await {
-                // A worker that is gone needs no reason.
-                let _ = sender.send(Err(status)).await;
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(pieces)))
+        Ok(Response::new(on_demand(extensions, pieces(self.store.clone(), blobs))))
     }
 
     async fn keep_progress(
@@ -377,19 +363,16 @@ fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
     all.into_iter().next().ok_or_else(|| refused(Malformed("digest")))
 }
 
-/// Returns the blobs when all of them are durable.
-fn put(
-    store: &Store,
-    mut pieces: Streaming<v1::BlobPiece>,
-    runtime: &Handle,
-) -> Result<Vec<Digest>, Problem> {
-    let mut intake = store.intake()?;
-    while let Some(piece) = runtime.block_on(pieces.message()).map_err(|it| from_status(&it))? {
+/// Returns the blobs when all of them are durable. Blocks a thread only while it writes, never
+/// while it waits for the client.
+async fn put(store: &Store, mut pieces: Streaming<v1::BlobPiece>) -> Result<Vec<Digest>, Problem> {
+    let mut intake = block_in_place(|| store.intake())?;
+    while let Some(piece) = pieces.message().await.map_err(|it| from_status(&it))? {
         let (blob, bytes, is_last) = blob_piece(piece).map_err(malformed)?;
-        intake.take(blob, &bytes, is_last)?;
+        block_in_place(|| intake.take(blob, &bytes, is_last))?;
     }
     let came = intake.whole().collect();
-    intake.keep_durably()?;
+    block_in_place(|| intake.keep_durably())?;
     Ok(came)
 }
 
@@ -401,17 +384,28 @@ fn may_pass(problem: Problem, store: &Store) -> Problem {
     }
 }
 
-/// Sends blobs until their reader has gone.
-fn get(store: &Store, blobs: &[Digest], reader: &mpsc::Sender<Piece>) -> Result<(), Problem> {
-    for blob in blobs {
-        for piece in blob_pieces(*blob, store.read(*blob)?) {
-            let piece = piece.map_err(|e| Problem::storage("read", &store.path(*blob), &e))?;
-            if reader.blocking_send(Ok(piece)).is_err() {
-                return Ok(());
+/// Reads blobs piece by piece.
+fn pieces(
+    store: Arc<Store>,
+    blobs: Vec<Digest>,
+) -> impl Iterator<Item = Result<v1::BlobPiece, Problem>> {
+    let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
+    let mut next = move || -> Result<_, Problem> {
+        let (blob, file) = match open.take() {
+            Some(open) => open,
+            None => {
+                let Some(blob) = blobs.next() else { return Ok(None) };
+                (blob, store.read(blob)?)
             }
-        }
-    }
-    Ok(())
+        };
+        let mut data = Vec::new();
+        let read = (&file).take(FILE_PIECE_BYTES).read_to_end(&mut data);
+        read.map_err(|error| Problem::storage("read", &store.path(blob), &error))?;
+        let is_last = (data.len() as u64) < FILE_PIECE_BYTES;
+        open = (!is_last).then_some((blob, file));
+        Ok(Some(v1::BlobPiece { digest: blob.0.to_vec(), data, is_last }))
+    };
+    std::iter::from_fn(move || next().transpose())
 }
 
 fn malformed(malformed: Malformed) -> Problem {

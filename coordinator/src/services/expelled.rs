@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use dagmar_common::member::Role;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
@@ -80,8 +81,10 @@ impl Expelled {
         members.as_ref()?.get(member).copied()
     }
 
+    /// Whether a certificate or a token is revoked. Those of coordinators never are: the cluster
+    /// would lose its quorum, and could not undo that.
     pub fn has(&self, certificate: &Facts) -> bool {
-        let member = certificate.member.as_ref();
+        let member = certificate.member.as_ref().filter(|member| member.role != Role::Peer);
         let until = member.and_then(|member| self.until(&member.name));
         until.is_some_and(|until| certificate.from <= until)
     }

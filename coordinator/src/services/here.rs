@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use crossbeam_channel::bounded;
+use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{Digest, Fence, RunId, WorkerId};
 use dagmar_common::lease::LogPlace;
@@ -67,6 +67,8 @@ pub struct Live {
 pub struct Here {
     pub(super) handle: Handle,
     pub(super) logs: Arc<dyn Logs>,
+    /// Disconnects when the client of a stream has gone; see [`super::Runs::for_stream`].
+    pub(super) closed: Receiver<()>,
     /// The reason why the driver ended, once it has.
     broken: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -77,7 +79,7 @@ impl Here {
         logs: Arc<dyn Logs>,
         broken: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Here { handle, logs, broken: Arc::new(broken) }
+        Here { handle, logs, closed: never(), broken: Arc::new(broken) }
     }
 
     pub(super) fn stopped(&self, stopped: Stopped) -> Problem {

@@ -21,6 +21,7 @@ mod schedules;
 mod source;
 mod status;
 mod still;
+mod streams;
 #[cfg(test)]
 pub(crate) mod testing;
 mod watching;
@@ -113,6 +114,12 @@ pub trait Runs: Send + Sync + 'static {
         let story = self.story(run)?;
         let graph = story.decode_graph()?;
         timeline(&graph, &story.record, story.entries, question)
+    }
+
+    /// The same runs for one stream, whose threads end when `closed` disconnects. None if they only
+    /// end at their next event, which a long-lived server cannot afford.
+    fn for_stream(&self, _closed: Receiver<()>) -> Option<Box<dyn Runs>> {
+        None
     }
 
     /// Streams changes from now on and ends with [`Change::Ended`], at once if the run has ended.

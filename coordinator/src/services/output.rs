@@ -21,18 +21,20 @@ pub fn stored(
 ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
     let (pieces, receiver) = bounded(PIECES_MAX);
     let tell = move || {
-        let mut unread = None;
+        let (mut unread, mut is_read) = (None, true);
         for entry in entries {
+            if !is_read {
+                return;
+            }
             let told = entry.and_then(|entry| {
                 spread(entry, &mut |entry| {
                     let StoryEntry::Node(node) = entry else { return Ok(()) };
                     for attempt in asked(&question, &node) {
                         let mut send = |piece| pieces.send(Ok(piece)).is_ok();
                         // Damage in the output of one step is no reason to hide the others'.
-                        if let Err(problem) =
-                            tell(&*logs, &node.path, attempt, question.from, &mut send)
-                        {
-                            unread.get_or_insert(problem);
+                        match tell(&*logs, &node.path, attempt, question.from, &mut send) {
+                            Ok(is_heard) => is_read &= is_heard,
+                            Err(problem) => _ = unread.get_or_insert(problem),
                         }
                     }
                     Ok(())

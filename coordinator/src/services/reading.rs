@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
 use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{LogPiece, LogQuestion};
@@ -116,10 +116,15 @@ impl Follower {
             if is_over && !has_news {
                 return Ok(());
             }
-            let first = match (has_news, self.open.is_empty()) {
-                (true, _) => events.try_recv().map_err(|_| RecvTimeoutError::Timeout),
-                (false, true) => events.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                (false, false) => events.recv_timeout(LOOK_AGAIN_AFTER),
+            let first = if has_news {
+                events.try_recv().map_err(|_| RecvTimeoutError::Timeout)
+            } else {
+                let pause = if self.open.is_empty() { never() } else { after(LOOK_AGAIN_AFTER) };
+                select! {
+                    recv(events) -> event => event.map_err(RecvTimeoutError::from),
+                    recv(pause) -> _ => Err(RecvTimeoutError::Timeout),
+                    recv(self.here.closed) -> _ => return Err(Ended::ClientGone),
+                }
             };
             match first {
                 Ok(first) => {

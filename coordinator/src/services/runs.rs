@@ -1,14 +1,9 @@
 //! `dagmar.v1.RunService`: checks each request, asks [`Runs`], and converts the answer.
 
 use std::collections::{BTreeSet, HashMap};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use crossbeam_channel::{Receiver, RecvTimeoutError};
-use tokio::sync::mpsc;
-use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
+use crossbeam_channel::{Receiver, Sender, bounded};
 use tonic::{Request, Response, Status};
 
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
@@ -23,13 +18,12 @@ use dagmar_proto::v1::run_service_server::{RunService, RunServiceServer};
 
 use dagmar_coordinator_core::retry::Wanted;
 
+use super::streams::{Messages, on_demand, relay};
 use super::{Approval, Caller, NewCode, Runs, Story, outlook, source};
 use crate::sweeper::Kept;
 
 /// The largest submission, graph included; the transport refuses larger ones.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
-/// Messages of one stream that wait for a slow reader; beyond that the producer blocks.
-const STREAM_MESSAGES_MAX: usize = 64;
 /// Entries of a story in one message. Folded items count, too: a reader that needs only the graph
 /// waits for the first entries.
 const ENTRIES_PER_MESSAGE: usize = 256;
@@ -37,8 +31,6 @@ const ENTRIES_PER_MESSAGE: usize = 256;
 const GRAPH_PIECE_BYTES: usize = 1 << 20;
 /// The most steps in one progress answer, whatever was asked for.
 const PROGRESS_STEPS_MAX: usize = 1_000;
-/// The time in which a stream notices that its reader has gone.
-const READER_GONE_AFTER: Duration = Duration::from_millis(200);
 
 /// The longest comment of an approval, with the name of who gives it.
 const APPROVAL_BYTES_MAX: usize = 1 << 10;
@@ -76,9 +68,20 @@ impl RunDoor {
             }
         }
     }
-}
 
-type Messages<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+    /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
+    async fn subscribe<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&dyn Runs) -> Result<Receiver<T>, Problem> + Send + 'static,
+    ) -> Result<(Receiver<T>, Sender<()>), Status> {
+        let (open, closed) = bounded(0);
+        let ask = move |runs: &dyn Runs| match runs.for_stream(closed) {
+            Some(runs) => question(&*runs),
+            None => question(runs),
+        };
+        Ok((self.ask(ask).await?, open))
+    }
+}
 
 #[tonic::async_trait]
 impl RunService for RunDoor {
@@ -135,11 +138,10 @@ impl RunService for RunDoor {
         &self,
         request: Request<v1::GetRunRequest>,
     ) -> Result<Response<Self::GetRunStream>, Status> {
-        let run = run_id(&request.into_inner().run_id)?;
+        let (_, extensions, request) = request.into_parts();
+        let run = run_id(&request.run_id)?;
         let story = self.ask(move |runs| runs.story(&run)).await?;
-        let (sender, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        tokio::task::spawn_blocking(move || tell(story, &sender));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        Ok(Response::new(on_demand(extensions, story_messages(story))))
     }
 
     async fn get_progress(
@@ -161,12 +163,12 @@ impl RunService for RunDoor {
         let detail = if request.everything { Detail::Everything } else { Detail::Steps };
         let run = run_id(&request.run_id)?;
         let after = request.after_index.map(|index| LogIndex(index.saturating_sub(1)));
-        let changes = self.ask(move |runs| match after {
+        let changes = self.subscribe(move |runs| match after {
             Some(after) => runs.watch_after(&run, detail, after),
             None => runs.watch(&run, detail),
         });
-        let changes = changes.await?;
-        Ok(Response::new(pump(changes, |change| Ok((&change).into()))))
+        let (changes, open) = changes.await?;
+        Ok(Response::new(relay(changes, open, |change| Ok((&change).into()))?))
     }
 
     async fn read_logs(
@@ -184,7 +186,7 @@ impl RunService for RunDoor {
         // Offsets are counted here: streams of steps are mixed, and each attempt has its own.
         let (mut offsets, from) = (HashMap::new(), request.offset);
         let run = run_id(&request.run_id)?;
-        let pieces = self.ask(move |runs| runs.logs(&run, question)).await?;
+        let (pieces, open) = self.subscribe(move |runs| runs.logs(&run, question)).await?;
         let message = move |piece: Result<_, Problem>| {
             let piece = piece.map_err(|problem| to_status(&problem))?;
             let mut message = v1::ReadLogsResponse::from(piece);
@@ -197,7 +199,7 @@ impl RunService for RunDoor {
             }
             Ok(message)
         };
-        Ok(Response::new(pump(pieces, message)))
+        Ok(Response::new(relay(pieces, open, message)?))
     }
 
     async fn cancel_run(
@@ -330,65 +332,34 @@ impl RunService for RunDoor {
     }
 }
 
-/// Sends record, graph and entries, in this order, as fast as the reader takes them.
-fn tell(story: Story, sender: &mpsc::Sender<Result<v1::GetRunResponse, Status>>) {
+/// The record, the graph and the entries of a run, in this order.
+fn story_messages(story: Story) -> impl Iterator<Item = Result<v1::GetRunResponse, Problem>> {
     use v1::get_run_response::Part;
-    let send = |part| sender.blocking_send(Ok(v1::GetRunResponse { part: Some(part) })).is_ok();
-    // A reader that has gone needs nothing more.
-    if !send(Part::Record((&story.record).into())) {
-        return;
-    }
-    for piece in story.graph.chunks(GRAPH_PIECE_BYTES) {
-        if !send(Part::Graph(piece.to_vec())) {
-            return;
-        }
-    }
-    let mut entries = Vec::with_capacity(ENTRIES_PER_MESSAGE);
-    let mut labels = 0;
-    for entry in story.entries {
-        if let Ok(StoryEntry::Alike(alike)) = &entry {
-            labels += alike.labels.len();
-        }
-        match entry {
-            Ok(entry) => entries.push((&entry).into()),
-            Err(problem) => {
-                let _ = sender.blocking_send(Err(to_status(&problem)));
-                return;
-            }
-        }
-        if entries.len() + labels >= ENTRIES_PER_MESSAGE {
-            labels = 0;
-            let entries = std::mem::take(&mut entries);
-            if !send(Part::Entries(v1::StoryEntries { entries })) {
-                return;
-            }
-        }
-    }
-    if !entries.is_empty() {
-        send(Part::Entries(v1::StoryEntries { entries }));
-    }
+    let Story { record, mut graph, entries } = story;
+    let record = std::iter::once(Part::Record((&record).into()));
+    let graph = std::iter::from_fn(move || {
+        let piece = graph.split_to(graph.len().min(GRAPH_PIECE_BYTES));
+        (!piece.is_empty()).then(|| Part::Graph(piece.to_vec()))
+    });
+    let mut entries = entries.fuse();
+    let entries = std::iter::from_fn(move || next_entries(&mut entries).transpose());
+    let parts = record.chain(graph).map(Ok).chain(entries.map(|it| it.map(Part::Entries)));
+    parts.map(|part| part.map(|part| v1::GetRunResponse { part: Some(part) }))
 }
 
-/// Forwards items until there are no more or the reader has gone.
-fn pump<T: Send + 'static, M: Send + 'static>(
-    source: Receiver<T>,
-    mut message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
-) -> Messages<M> {
-    let (sender, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-    tokio::task::spawn_blocking(move || {
-        loop {
-            match source.recv_timeout(READER_GONE_AFTER) {
-                Ok(one) => {
-                    if sender.blocking_send(message(one)).is_err() {
-                        return;
-                    }
-                }
-                Err(RecvTimeoutError::Timeout) if !sender.is_closed() => {}
-                Err(_) => return,
-            }
+/// The entries for one message; None after the last one.
+fn next_entries(
+    story: &mut impl Iterator<Item = Result<StoryEntry, Problem>>,
+) -> Result<Option<v1::StoryEntries>, Problem> {
+    let (mut entries, mut labels) = (Vec::new(), 0);
+    while entries.len() + labels < ENTRIES_PER_MESSAGE {
+        let Some(entry) = story.next().transpose()? else { break };
+        if let StoryEntry::Alike(alike) = &entry {
+            labels += alike.labels.len();
         }
-    });
-    Box::pin(ReceiverStream::new(receiver))
+        entries.push((&entry).into());
+    }
+    Ok((!entries.is_empty()).then_some(v1::StoryEntries { entries }))
 }
 
 pub(super) fn malformed(malformed: Malformed) -> Status {

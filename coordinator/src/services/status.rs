@@ -17,11 +17,10 @@ use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use dagmar_replica::MembershipChange;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
 use crate::backup;
 use crate::handle::{DriverInput, Handle};
 use crate::peers::{PeerInput, Peers, Roster, Seen};
@@ -29,9 +28,6 @@ use crate::peers::{PeerInput, Peers, Roster, Seen};
 /// The longest wait for the next leader.
 const TRANSFERRED_WITHIN: Duration = Duration::from_secs(3);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
-/// Pieces of a backup, and those that wait for the client.
-const PIECE_BYTES: u64 = 1 << 20;
-const PIECES_AHEAD_MAX: usize = 4;
 
 pub struct ClusterStatus {
     handle: Handle,
@@ -44,8 +40,6 @@ pub struct ClusterStatus {
     /// Backups that clients have asked for.
     backups: AtomicU64,
 }
-
-type Pieces = mpsc::Sender<Result<v1::GetBackupResponse, Status>>;
 
 impl ClusterStatus {
     pub fn server(
@@ -151,25 +145,16 @@ impl ClusterService for ClusterStatus {
         Ok(Response::new(v1::TransferLeadershipResponse {}))
     }
 
-    type GetBackupStream = ReceiverStream<Result<v1::GetBackupResponse, Status>>;
+    type GetBackupStream = Messages<v1::GetBackupResponse>;
 
     async fn get_backup(
         &self,
-        _: Request<v1::GetBackupRequest>,
+        request: Request<v1::GetBackupRequest>,
     ) -> Result<Response<Self::GetBackupStream>, Status> {
-        let (sender, pieces) = mpsc::channel(PIECES_AHEAD_MAX);
         let number = self.backups.fetch_add(1, Ordering::Relaxed);
         let (handle, aside) = (self.handle.clone(), self.data.join(format!("backup-{number}")));
-        tokio::task::spawn_blocking(move || {
-            let sent = send_backup(&handle, &aside, &sender);
-            // A file that stays only takes room.
-            let _ = fs::remove_dir_all(&aside);
-            if let Err(problem) = sent {
-                // The client may have gone away.
-                let _ = sender.blocking_send(Err(to_status(&problem)));
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(pieces)))
+        let (_, extensions, _) = request.into_parts();
+        Ok(Response::new(on_demand(extensions, backup_pieces(handle, aside))))
     }
 
     async fn remove_coordinator(
@@ -189,18 +174,31 @@ impl ClusterService for ClusterStatus {
     }
 }
 
-/// Sends the file of a backup in pieces, until all is sent or the client has gone.
-fn send_backup(handle: &Handle, aside: &Path, pieces: &Pieces) -> Result<(), Problem> {
-    let (_, path) = backup::take(handle, aside)?;
-    let unread = |error| Problem::storage("read", &path, &error);
-    let mut file = File::open(&path).map_err(unread)?;
-    loop {
+/// Takes a backup when its first piece is asked for, and reads it piece by piece.
+fn backup_pieces(
+    handle: Handle,
+    aside: PathBuf,
+) -> impl Iterator<Item = Result<v1::GetBackupResponse, Problem>> {
+    let mut open = None;
+    let mut next = move || -> Result<_, Problem> {
+        let file = open.take().map_or_else(|| open_backup(&handle, &aside), Ok)?;
         let mut data = Vec::new();
-        let read = file.by_ref().take(PIECE_BYTES).read_to_end(&mut data).map_err(unread)?;
-        if read == 0 || pieces.blocking_send(Ok(v1::GetBackupResponse { data })).is_err() {
-            return Ok(());
-        }
-    }
+        let read = (&file).take(FILE_PIECE_BYTES).read_to_end(&mut data);
+        read.map_err(|error| Problem::storage("read", &aside, &error))?;
+        open = Some(file);
+        Ok((!data.is_empty()).then_some(v1::GetBackupResponse { data }))
+    };
+    std::iter::from_fn(move || next().transpose())
+}
+
+/// Writes a backup to a file without a name, which is gone however its stream ends.
+fn open_backup(handle: &Handle, aside: &Path) -> Result<File, Problem> {
+    let opened = backup::take(handle, aside).and_then(|(_, path)| {
+        File::open(&path).map_err(|error| Problem::storage("read", &path, &error))
+    });
+    // A file that stays only takes space.
+    let _ = fs::remove_dir_all(aside);
+    opened
 }
 
 fn status(state: &State) -> v1::GetStatusResponse {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{AttemptEnd, Change, Detail, StepChange};
@@ -142,7 +142,11 @@ impl Watcher {
     fn run(mut self, watched: &Receiver<Watched>) {
         let mut end = self.end();
         while end.is_none() {
-            let Ok(first) = watched.recv() else { return };
+            let first = select! {
+                recv(watched) -> first => first.ok(),
+                recv(self.here.closed) -> _ => None,
+            };
+            let Some(first) = first else { return };
             let rest = watched.try_iter().take(EVENTS_A_LOOK);
             let Some(is_over) = self.tell_of(std::iter::once(first).chain(rest)) else { return };
             if is_over {

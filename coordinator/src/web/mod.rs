@@ -43,6 +43,31 @@ const PICTURE_PATH: &str = "/page/picture.css";
 const OPENAPI_PATH: &str = "/openapi.json";
 const MODULE_PATH: &str = "/page/";
 
+/// The methods that the web UI calls. `dagmar ui` serves no others.
+const METHODS: [&str; 21] = [
+    "BlobService/GetBlobs",
+    "ClusterService/GetStatus",
+    "ClusterService/ListMembers",
+    "PictureService/GetPicture",
+    "PictureService/GetTimeline",
+    "RunService/ApproveStep",
+    "RunService/CancelRun",
+    "RunService/EstimateEnd",
+    "RunService/GetCaller",
+    "RunService/GetProgress",
+    "RunService/GetRun",
+    "RunService/ListRuns",
+    "RunService/PauseRun",
+    "RunService/ReadLogs",
+    "RunService/RetryRun",
+    "RunService/WatchRun",
+    "RunService/Why",
+    "ScheduleService/ListSchedules",
+    "ScheduleService/RemoveSchedule",
+    "WorkerListService/GetQueue",
+    "WorkerListService/ListWorkers",
+];
+
 /// The page with the table of its modules.
 static WHOLE: LazyLock<(String, HeaderValue)> = LazyLock::new(|| {
     let path = |name: &str| format!(".{}", path_of(name)).into();
@@ -62,6 +87,11 @@ fn path_of(module: &str) -> String {
 pub fn is_page(path: &str) -> bool {
     [ROOT, STYLE_PATH, PICTURE_PATH, OPENAPI_PATH].contains(&path)
         || MODULES.iter().any(|(name, _)| path_of(name) == path)
+}
+
+/// Whether a path is that of a method which the web UI calls.
+pub fn is_ui_method(path: &str) -> bool {
+    path.strip_prefix("/dagmar.v1.").is_some_and(|method| METHODS.contains(&method))
 }
 
 /// Serves the page beside the methods, and lets these be called in JSON, too.
@@ -112,6 +142,15 @@ fn file(kind: &'static str, text: &'static str) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_listed_methods_are_those_that_the_web_ui_calls() {
+        let words = MODULES.iter().flat_map(|(_, text)| text.split('"'));
+        let mut called: Vec<&str> = words.filter(|word| word.contains("Service/")).collect();
+        called.sort_unstable();
+        called.dedup();
+        assert_eq!(called, METHODS);
+    }
 
     #[test]
     fn the_page_is_small() {

@@ -52,6 +52,9 @@ const CONNECTED_WITHIN: Duration = Duration::from_millis(4_800);
 const HEAD_START: Duration = Duration::from_millis(200);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
+/// The HTTP/2 window of a connection exceeds those of all its streams together. Otherwise three
+/// unread streams would block every other call on a connection that several callers share.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
 /// The proof that a caller shows to a coordinator.
 #[derive(Clone, Debug)]
@@ -248,6 +251,7 @@ fn endpoint(address: &Address) -> Result<Endpoint, Problem> {
     Ok(endpoint
         .connect_timeout(CONNECTED_WITHIN)
         .tcp_nodelay(true)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keep_alive_interval(KEEPALIVE_EVERY)
         .keep_alive_timeout(KEEPALIVE_WITHIN)
         .keep_alive_while_idle(true))

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 
 use axum::body::Body as HttpBody;
 use dagmar_common::member::{MemberName, Role};
-use dagmar_common::time::Span;
 use dagmar_proto::DESCRIPTORS;
 use prost::Message;
 use prost_types::FileDescriptorSet;
@@ -114,7 +113,8 @@ async fn ask_for(
     let latest = Arc::new(Latest::open(std::path::Path::new("/nowhere")).unwrap());
     let expelled = Arc::new(Expelled::of("bob", WallTime(i64::MAX), latest));
     let (own, cluster) = (Token::new("secret").unwrap(), "c".to_owned());
-    let gate = Gate { token: own, cluster, tokens: tokens(), expelled };
+    let (quotas, stall_timeout) = (Quotas::default(), DAY);
+    let gate = Gate { token: own, cluster, tokens: tokens(), expelled, quotas, stall_timeout };
     let server = Router::new().fallback(async || "reached");
     let server = gate.before(server).into_axum_router();
     let address = "10.0.0.9:1".parse().unwrap();
@@ -123,7 +123,7 @@ async fn ask_for(
     let guest = Arc::new(Guests::default().enter([10, 0, 0, 9].into(), socket.into()));
     let here = "127.0.0.1:7420".parse().unwrap();
     let certificate = certificate.map(Arc::new);
-    let visitor = Visitor { address, here, is_local, certificate, guest };
+    let visitor = Visitor { address, here, is_local, certificate, guest, calls: <_>::default() };
     let request = axum::http::Request::builder().uri(path).extension(visitor);
     let request = request.header(header::CONTENT_TYPE, "application/grpc");
     let bearer = token.map_or_else(String::new, |token| format!("Bearer {token}"));
@@ -145,6 +145,33 @@ async fn strangers_cannot_fill_the_memory() {
     };
     assert_eq!(read(10_000).await.unwrap(), 10_000);
     assert!(read(1 << 20).await.is_err());
+}
+
+#[test]
+fn every_streaming_method_counts_as_a_stream() {
+    for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
+        for service in file.service.iter().filter(|it| it.name() != "PeerService") {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let streams = method.client_streaming() || method.server_streaming();
+                assert_eq!(roles::is_stream(&path), streams, "{path}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn revocation_never_applies_to_peers() {
+    let peer = of_bob(facts(Role::Peer, "c", now()));
+    assert_eq!(ask("/dagmar.v1.PeerService/Exchange", Some(peer), None).await, None);
+}
+
+#[tokio::test]
+async fn a_client_with_a_reserved_name_is_refused() {
+    let mut viewer = facts(Role::Viewer, "c", now());
+    viewer.member.as_mut().unwrap().name = "coordinator".to_owned();
+    let refused = ask("/dagmar.v1.RunService/ListRuns", Some(viewer), None).await;
+    assert_eq!(refused.unwrap().code, Code::Forbidden);
 }
 
 #[tokio::test]

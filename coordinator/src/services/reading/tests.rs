@@ -76,7 +76,7 @@ fn serve(reads: Arc<AtomicU64>) -> Here {
                     look(&state, &RunningTrials::default);
                 }
                 DriverInput::Freeze(take) => take(state.freeze()),
-                DriverInput::Watch(_, events) => watchers.push(events),
+                DriverInput::Watch(_, events, _) => watchers.push(events),
                 _ => {}
             }
         }

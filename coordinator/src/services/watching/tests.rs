@@ -49,7 +49,7 @@ fn serve() -> Here {
                     }
                 }
                 DriverInput::Read(look) => look(&state, &RunningTrials::default),
-                DriverInput::Watch(_, events) => watcher = Some(events),
+                DriverInput::Watch(_, events, _) => watcher = Some(events),
                 _ => {}
             }
         }

@@ -1,0 +1,30 @@
+//! Names that people and programs may have. Revocation goes by name, so they must never share one
+//! with a coordinator or a worker.
+
+use dagmar_common::member::is_name;
+use dagmar_common::problem::{Code, Problem, shown};
+
+/// The name in the certificate of every coordinator.
+pub(super) const COORDINATOR: &str = "coordinator";
+/// The name in the certificate of the authority itself.
+pub(super) const AUTHORITY: &str = "authority";
+const WORKER_ID_DIGITS: usize = 32;
+
+/// Refuses a name that a person or a program cannot have.
+pub fn check_client_name(name: &str) -> Result<(), Problem> {
+    let reason = if !is_name(name) {
+        "a name has up to 64 letters, digits, `-`, `_`, `.` and `@`"
+    } else if is_coordinator_name(name) {
+        "it is reserved for the coordinators"
+    } else if name.len() == WORKER_ID_DIGITS && name.bytes().all(|it| it.is_ascii_hexdigit()) {
+        "names of 32 hexadecimal digits are reserved for workers"
+    } else {
+        return Ok(());
+    };
+    let message = format!("\"{}\" cannot be the name of a person or a program", shown(name));
+    Err(Problem::new(Code::Usage, message).because(reason).try_this("another name"))
+}
+
+pub fn is_coordinator_name(name: &str) -> bool {
+    [COORDINATOR, AUTHORITY].iter().any(|reserved| name.eq_ignore_ascii_case(reserved))
+}
