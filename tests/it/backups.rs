@@ -41,13 +41,13 @@ fn a_single_coordinator_is_restored_from_its_store() {
     succeeds(cluster.dagmar(&["approve", "ended/ask"]));
     succeeds(cluster.dagmar(&["wait", "ended"]));
     // A name with `#` is that of a file that is not whole yet.
-    let whole = |folder| store.names(folder).into_iter().filter(|it| !it.contains('#')).count();
-    until("the output is stored", || (whole("output/ended") > 0).then_some(()));
+    let newest = |folder| store.names(folder).into_iter().filter(|it| !it.contains('#')).max();
+    until("the output is stored", || newest("output/ended"));
     // A backup that is being written may be older than the runs; the one after it is not.
     for change in [&["pause", "live"], &["resume", "live"]] {
-        let before = whole("backups");
+        let before = newest("backups");
         succeeds(cluster.dagmar(change));
-        until("there is another backup", || (whole("backups") > before).then_some(()));
+        until("there is another backup", || (newest("backups") > before).then_some(()));
     }
     Cluster::kill(&mut cluster.worker);
     Cluster::kill(&mut cluster.coordinator);
