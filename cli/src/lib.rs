@@ -50,6 +50,7 @@ use wiring::Wires;
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main(wires: Wires) -> ExitCode {
+    dagmar_daemon::panics::abort_unless_isolated();
     // The supervisor has to start its process before any thread exists.
     if let Some(exit) = wires.inner_program() {
         return exit;

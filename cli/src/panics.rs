@@ -4,18 +4,18 @@ use std::panic::PanicHookInfo;
 
 use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator::underway::{self, Underway};
+use dagmar_daemon::panics;
 
 use crate::failure::Failure;
 use crate::local::damage;
 use crate::render::Screen;
 
-/// Installs the hook. A panic on any thread ends the process at once, whatever the build profile:
-/// other threads would otherwise wait for the dead one for ever. Acknowledged data is durable, and
-/// the supervisor kills the running tasks.
+/// Installs the hook. A panic that is not isolated ends the process at once, on any thread.
+/// Acknowledged data is durable, and the supervisor kills the running tasks.
 ///
 /// A panic while a log is being opened means damage: the storage engine panics on bad bytes.
 pub fn tell_in_our_words(as_json: bool) {
-    std::panic::set_hook(Box::new(move |info| {
+    panics::set_hook(move |info| {
         let problem = match underway::here() {
             Some(Underway::Opening(directory)) => {
                 let why = "the storage engine cannot read it";
@@ -28,14 +28,11 @@ pub fn tell_in_our_words(as_json: bool) {
         };
         let exit = Failure::from(problem).tell(&Screen::plain(), as_json);
         std::process::exit(exit as i32);
-    }));
+    });
 }
 
 fn said(info: &PanicHookInfo<'_>) -> String {
-    let payload = info.payload();
-    let text = payload.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").to_owned()
+    panics::message(info.payload()).to_owned()
 }
 
 fn fault(info: &PanicHookInfo<'_>) -> Problem {

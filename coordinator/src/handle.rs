@@ -11,10 +11,12 @@ use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::{Reply, RunEvent};
 use dagmar_coordinator_core::stored::Frozen;
+use dagmar_daemon::panics::{self, Panicked};
 use dagmar_replica::SnapshotMeta;
 use thiserror::Error;
 
 use crate::peers::PeerInput;
+use crate::quarantine::Quarantine;
 use crate::store::SnapshotStore;
 
 /// A durable snapshot, and the store that wrote it.
@@ -91,6 +93,7 @@ pub struct Stopped;
 pub struct Handle {
     inputs: Sender<DriverInput>,
     holds: Holds,
+    quarantine: Quarantine,
 }
 
 /// Runs that clients read, with the number of their clients.
@@ -116,10 +119,19 @@ impl Drop for Hold {
 
 impl Handle {
     pub fn new() -> (Handle, Receiver<DriverInput>) {
+        Self::with_quarantine(Quarantine::default())
+    }
+
+    pub fn with_quarantine(quarantine: Quarantine) -> (Handle, Receiver<DriverInput>) {
         // Unbounded, yet small: each client waits for its answer, and the disk and the links have
         // at most one message each in flight.
         let (inputs, outputs) = unbounded();
-        (Handle { inputs, holds: Holds::default() }, outputs)
+        (Handle { inputs, holds: Holds::default(), quarantine }, outputs)
+    }
+
+    /// The runs that background threads must skip.
+    pub fn quarantine(&self) -> &Quarantine {
+        &self.quarantine
     }
 
     /// Proposes a command and waits until it is durable and applied.
@@ -141,7 +153,8 @@ impl Handle {
         replies.into_iter().map(|reply| reply.recv().map_err(|_| Stopped)).collect()
     }
 
-    /// Runs a linearizable read on the driver's thread; keep it short.
+    /// Runs a linearizable read on the driver's thread; keep it short. If the caller is isolated,
+    /// so is the read, and its panic continues in the caller.
     pub fn read<T, F>(&self, look: F) -> Result<T, Stopped>
     where
         T: Send + 'static,
@@ -165,13 +178,18 @@ impl Handle {
         F: FnOnce(&State, &dyn Fn() -> RunningTrials) -> T + Send + 'static,
     {
         // One kind of channel for all answers: fifty kinds would make the program 0.7 MB larger.
-        let (answer, reply) = bounded::<Box<dyn Any + Send>>(1);
+        let (answer, reply) = bounded::<Result<Box<dyn Any + Send>, Panicked>>(1);
+        let is_isolated = panics::is_isolated();
         let look = move |state: &State, begun: &dyn Fn() -> RunningTrials| {
+            let look = || -> Box<dyn Any + Send> { Box::new(look(state, begun)) };
+            // A read changes nothing, so the driver can continue after its panic.
+            let found = if is_isolated { panics::isolate(look) } else { Ok(look()) };
             // The client may have gone away meanwhile.
-            let _ = answer.send(Box::new(look(state, begun)));
+            let _ = answer.send(found);
         };
         self.send(DriverInput::Read(Box::new(look)))?;
         let found = reply.recv().map_err(|_| Stopped)?;
+        let found = found.unwrap_or_else(|panicked| panicked.resume());
         found.downcast().map(|found| *found).map_err(|_| Stopped)
     }
 

@@ -59,6 +59,7 @@ mod notices;
 pub mod opening;
 pub mod output;
 pub mod peers;
+pub mod quarantine;
 mod recurring;
 mod removal;
 pub mod replay;

@@ -14,6 +14,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    dagmar_daemon::panics::abort_unless_isolated();
     match daemon::run(&Arguments::parse().coordinator) {
         Ok(()) => ExitCode::SUCCESS,
         Err(problem) => {

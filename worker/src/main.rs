@@ -14,6 +14,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    dagmar_daemon::panics::abort_unless_isolated();
     // The process that starts others is this program again, and must do so before any thread.
     if let Some(exit) = dagmar_worker::inner::program() {
         return exit;

@@ -1,0 +1,75 @@
+//! The panic policy: a panic ends the process at once, unless it happens inside [`isolate`].
+
+use std::any::Any;
+use std::cell::Cell;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, resume_unwind};
+
+#[cfg(panic = "abort")]
+compile_error!("`isolate` needs panic = \"unwind\"; the hook ends the process for other panics");
+
+thread_local! {
+    static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A panic that [`isolate`] caught.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Panicked {
+    pub message: String,
+}
+
+impl Panicked {
+    /// Continues the panic on this thread, which must be isolated too: the hook does not run again.
+    pub fn resume(self) -> ! {
+        resume_unwind(Box::new(self.message))
+    }
+}
+
+impl fmt::Display for Panicked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "internal error: {}", self.message)
+    }
+}
+
+impl std::error::Error for Panicked {}
+
+/// Runs `work` on this thread so that a panic fails the work and not the process.
+///
+/// After an error, the caller must discard whatever `work` may have left half changed. Threads that
+/// `work` starts are not isolated.
+pub fn isolate<T>(work: impl FnOnce() -> T) -> Result<T, Panicked> {
+    let outer = IS_ISOLATED.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    IS_ISOLATED.set(outer);
+    result.map_err(|payload| Panicked { message: message(&*payload).to_owned() })
+}
+
+/// Whether this thread is inside [`isolate`].
+pub fn is_isolated() -> bool {
+    IS_ISOLATED.get()
+}
+
+/// Installs the panic hook. `exit` reports a panic that is not isolated and ends the process; if it
+/// returns, the process aborts. Other threads would otherwise wait for the dead one for ever.
+pub fn set_hook(exit: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
+    std::panic::set_hook(Box::new(move |info| {
+        if is_isolated() {
+            let location = info.location().map(tracing::field::display);
+            tracing::error!(location, "isolated a panic: {}", message(info.payload()));
+            return;
+        }
+        exit(info);
+        std::process::abort();
+    }));
+}
+
+/// Installs the hook with the report of the standard library. Every program calls this first.
+pub fn abort_unless_isolated() {
+    set_hook(std::panic::take_hook());
+}
+
+/// The text of a panic.
+pub fn message(payload: &(dyn Any + Send)) -> &str {
+    let text = payload.downcast_ref::<&str>().copied();
+    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+}
