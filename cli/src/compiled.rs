@@ -7,7 +7,7 @@ use std::path::Path;
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
-use dagmar_pipeline::{Code, Compiled, Declarations, Diagnostics};
+use dagmar_pipeline::{Code, Compiled, Declarations, Diagnostics, check_conditions};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
@@ -44,7 +44,9 @@ pub fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
 fn open(bytes: &[u8]) -> Result<Graph, String> {
     let opened = envelope::open(Kind::Graph, VERSION, bytes);
     let (_, graph) = opened.map_err(|error| format!("it {error}"))?;
-    graph::decode(graph).map_err(|error| format!("the graph {error}"))
+    let graph = graph::decode(graph).map_err(|error| format!("the graph {error}"))?;
+    check_conditions(graph.conditions.iter().filter_map(|condition| condition.when.as_deref()))?;
+    Ok(graph)
 }
 
 impl GraphFile {

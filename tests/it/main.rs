@@ -14,6 +14,7 @@ mod configuration;
 mod containers;
 mod crashes;
 mod damage;
+mod deep_conditions;
 mod dialects;
 mod durable;
 mod ends;

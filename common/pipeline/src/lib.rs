@@ -24,7 +24,7 @@ mod suggest;
 mod yaml;
 
 pub use argo::Shipped;
-pub use condition::{Bindings, Conditions};
+pub use condition::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, check_conditions};
 pub use configuration::{Configuration, read_configuration};
 pub use convert::{Conversion, Note, convert};
 pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};

@@ -3,8 +3,9 @@
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_pipeline::{Diagnostics, Given, Severity, compile, initial_values};
+use dagmar_pipeline::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
 use dagmar_proto::v1;
+use prost::Message as _;
 use serde_json::json;
 
 /// The name of the source in messages, since the text has no file here.
@@ -24,6 +25,7 @@ pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Pro
                     .try_this("`pipeline`: the text of a pipeline in YAML"))
             }
             false => {
+                check_graph(&request.graph)?;
                 if request.context_json.is_empty() {
                     request.context_json = "{}".to_owned();
                 }
@@ -51,6 +53,29 @@ pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Pro
     };
     request.parameters = values.into_iter().map(value).collect();
     Ok(request)
+}
+
+/// The conditions of a `Graph` message; decoding skips its other fields, which can be large.
+#[derive(prost::Message)]
+struct GraphConditions {
+    #[prost(message, repeated, tag = "10")]
+    conditions: Vec<GraphCondition>,
+}
+
+#[derive(prost::Message)]
+struct GraphCondition {
+    #[prost(string, optional, tag = "3")]
+    when: Option<String>,
+}
+
+/// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
+fn check_graph(graph: &[u8]) -> Result<(), Problem> {
+    // `apply` refuses bytes that are no graph, with a better message.
+    let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
+    check_conditions(conditions.iter().filter_map(|it| it.when.as_deref())).map_err(|why| {
+        Problem::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
+            .because(why)
+    })
 }
 
 /// All errors at once, one line each.
@@ -95,6 +120,17 @@ mod tests {
         assert_eq!(request.run_id, submitted(pipeline, &[]).unwrap().run_id);
         let graph = v1::SubmitRequest { context_json: String::new(), ..request };
         assert!(dagmar_proto::convert::submission(compiled(graph).unwrap()).is_ok());
+    }
+
+    #[test]
+    fn the_conditions_of_a_compiled_graph_are_checked() {
+        let mut graph = compile(NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
+        let submit = |graph| compiled(v1::SubmitRequest { graph, ..Default::default() });
+        assert!(submit(encode(&graph).into()).is_ok());
+        graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
+        let problem = submit(encode(&graph).into()).unwrap_err();
+        assert_eq!(problem.code, Code::BadGraph);
+        assert!(problem.details[0].contains("more than 100 levels deep"), "{problem:?}");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use cel::{Context, Env, ExecutionError, Value};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::view::Scope;
 
-use super::{PARAMETERS, Parsed, STEPS, numbers, parse};
+use super::{PARAMETERS, Parsed, STEPS, depth, numbers, parse};
 
 /// Parsed expressions that are kept.
 const PROGRAMS_KEPT: usize = 1_024;
@@ -46,7 +46,7 @@ impl Conditions {
             }
             self.programs.insert(when.to_owned(), parse(when)?);
         }
-        evaluate(&self.programs[when], bindings, &self.functions)
+        depth::with_stack(|| evaluate(&self.programs[when], bindings, &self.functions))
     }
 }
 
@@ -214,6 +214,21 @@ mod tests {
         }
         let decided = Conditions::default().decide(&bomb, &bindings);
         assert_eq!(decided, Err("it would take more than 1000000 steps".to_owned()));
+    }
+
+    #[test]
+    fn copies_of_values_are_bounded() {
+        let (list, text) = (format!("[{}0]", "1, ".repeat(99)), "x".repeat(1 << 20));
+        let parameters = scope(&[("xs", &list), ("text", &text)]);
+        let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
+        let decide = |when: &str| Conditions::default().decide(when, &bindings);
+        let doubled = |pair: &str| format!("size([params.text]{}) == 1", pair.repeat(40));
+        let repeated = "size(params.xs.map(x, params.text)) > 0".to_owned();
+        for bomb in [doubled(".map(x, [x, x])"), doubled(".map(x, {1: x, 2: x})"), repeated] {
+            let refusal = "it would copy more than 64 MiB of values".to_owned();
+            assert_eq!(decide(&bomb), Err(refusal), "{bomb}");
+        }
+        assert_eq!(decide("params.xs.all(x, type(x) in [int, double])"), Ok(true));
     }
 
     #[test]

@@ -1,25 +1,24 @@
 //! Expressions of `when`, in CEL: what they refer to, and their values.
 
+mod depth;
 mod evaluate;
 mod numbers;
 mod syntax;
 
+pub use depth::CONDITION_THREAD_STACK_BYTES;
 pub use evaluate::{Bindings, Conditions};
 
 use std::collections::BTreeSet;
 
-use cel::Program;
 use cel::common::ast::operators::INDEX;
 use cel::common::ast::{EntryExpr, Expr, IdedExpr, LiteralValue};
+use cel::parser::{ParseErrors, Parser};
+use dagmar_common::limits::CONDITION_BYTES_MAX;
+use dagmar_common::problem::shown;
 
 /// The names under which an expression finds parameters and steps.
 const PARAMETERS: &str = "params";
 const STEPS: &str = "steps";
-/// Deeper expressions are refused: the parser takes much of the stack for each level.
-const NESTING_MAX: i32 = 8;
-/// Expressions with more signs are refused: in `1 + 1 + 1` each sum holds the one before it, and
-/// takes some of the stack.
-const SIGNS_MAX: usize = 500;
 /// The states of steps.
 const STATES: [&str; 5] = ["succeeded", "failed", "skipped", "cancelled", "running"];
 /// Names of types, which can be compared with `type(x)`.
@@ -44,33 +43,43 @@ pub(crate) struct Parsed {
     pub references: References,
 }
 
+/// Checks the conditions of a graph that this compiler did not make, and names the first that
+/// cannot be evaluated.
+pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+    let texts: BTreeSet<&str> = texts.into_iter().collect();
+    texts.into_iter().try_for_each(|text| match parse(text) {
+        Ok(_) => Ok(()),
+        Err(why) => Err(format!("`when: {}`: {why}", shown(text))),
+    })
+}
+
 /// Parses an expression, or says what is wrong with it.
 pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
-    let (mut depth, mut deepest) = (0_i32, 0);
-    for symbol in text.chars() {
-        // The parts of `a ? b : c` nest as well, without brackets.
-        depth += i32::from("([{?".contains(symbol)) - i32::from(")]}".contains(symbol));
-        deepest = deepest.max(depth);
+    if text.len() > CONDITION_BYTES_MAX {
+        return Err(format!("it is longer than {CONDITION_BYTES_MAX} bytes"));
     }
-    if deepest > NESTING_MAX {
-        return Err(format!("brackets are nested deeper than {NESTING_MAX}"));
+    depth::with_stack(|| {
+        let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
+        let expression = parser.parse(text).map_err(|errors| refusal(text, &errors))?;
+        depth::check(&expression)?;
+        let mut search = Search { references: References::default(), bound: Vec::new() };
+        search.walk(&expression)?;
+        match &expression.expr {
+            Expr::Literal(LiteralValue::Boolean(_)) => {}
+            Expr::Literal(_) => return Err("its value is never true or false".to_owned()),
+            _ => {}
+        }
+        Ok(Parsed { references: search.references, expression: numbers::mixed(&expression) })
+    })
+}
+
+fn refusal(text: &str, errors: &ParseErrors) -> String {
+    // The parser has no type for this error. Only the wording of the refusal depends on the text.
+    if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
+        return depth::too_deep();
     }
-    if text.chars().filter(|symbol| "+-*/%<>=!&|?".contains(*symbol)).count() > SIGNS_MAX {
-        return Err(format!("it has more than {SIGNS_MAX} signs such as `+` and `=`"));
-    }
-    let program = Program::compile(text).map_err(|errors| {
-        let places = errors.errors.iter().map(|error| error.pos);
-        syntax::fault(text, places.filter(|place| place.0 > 0).min().unwrap_or((1, 1)))
-    })?;
-    let mut search = Search { references: References::default(), bound: Vec::new() };
-    search.walk(program.expression())?;
-    match &program.expression().expr {
-        Expr::Literal(LiteralValue::Boolean(_)) => {}
-        Expr::Literal(_) => return Err("its value is never true or false".to_owned()),
-        _ => {}
-    }
-    let references = search.references;
-    Ok(Parsed { references, expression: numbers::mixed(program.expression()) })
+    let places = errors.errors.iter().map(|error| error.pos);
+    syntax::fault(text, places.filter(|place| place.0 > 0).min().unwrap_or((1, 1)))
 }
 
 struct Search<'a> {
@@ -252,20 +261,6 @@ mod tests {
         check("params.xs.exists(x, params.ys.exists(y, x == y))", "parameter xs, parameter ys");
         check("size(params) > 2 && type(1) == int", "all parameters");
         check("has(params.n)", "parameter n");
-    }
-
-    /// A stack that overflows would end the process, here and in a coordinator.
-    #[test]
-    fn deep_expressions_do_not_exhaust_the_stack() {
-        for depth in [6, 90, 2_000] {
-            let nested = format!("{}1 == 1{}", "(".repeat(depth), ")".repeat(depth));
-            assert_eq!(parse(&nested).is_ok(), depth < 9, "{depth}");
-        }
-        for (length, is_right) in [(400, true), (600, false), (2_000, false)] {
-            let long = format!("1{} == 1", "+1".repeat(length));
-            assert_eq!(parse(&long).is_ok(), is_right, "{length}");
-        }
-        assert!(parse(&["true"; 100].join(" || ")).is_ok());
     }
 
     #[test]

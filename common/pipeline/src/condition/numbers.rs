@@ -3,13 +3,21 @@
 //! tomorrow. And they count the steps of an evaluation, so that none takes all time or memory.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use cel::common::ast::operators::{ADD, DIVIDE, MULTIPLY, SUBSTRACT};
 use cel::common::ast::{CallExpr, EntryExpr, Expr, IdedExpr};
-use cel::{Context, DeclarationError, ExecutionError, Value};
+use cel::common::types::{CelBytes, CelList, CelMap, CelOptional, CelString};
+use cel::common::value::{CowVal, Val};
+use cel::{Context, DeclarationError, ExecutionError, FunctionContext, Value};
 
 type Function = fn(Value, Value) -> Result<Value, ExecutionError>;
+/// A function that gets CEL's own values. A [`Value`] would be a copy, and has no form for types.
+type RawFunction = Box<
+    dyn for<'a, 'v> Fn(&mut FunctionContext<'a, 'v>) -> Result<CowVal<'a, 'v>, ExecutionError>
+        + Send
+        + Sync,
+>;
 
 /// The operators, each with the name of the function that takes its place. No expression can name
 /// that function.
@@ -25,6 +33,13 @@ const EACH: &str = "@each";
 /// The items that all loops of one evaluation may visit, and those that sums of lists and texts may
 /// have together.
 const STEPS_MAX: u64 = 1_000_000;
+/// The function around each value that is copied into a list or a map. Without it, each
+/// `.map(x, [x, x])` would double the memory of an evaluation at the cost of one step.
+const COPY: &str = "@copy";
+/// The bytes that one evaluation may copy into lists and maps.
+const COPIED_BYTES_MAX: usize = 64 << 20;
+/// The memory of a value besides its content, roughly.
+const VALUE_BYTES: usize = 32;
 
 /// Adds the functions that [`mixed`] expressions call, for one evaluation.
 pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), DeclarationError> {
@@ -46,7 +61,36 @@ pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), Declara
             }
         })
     })?;
-    context.add_function(EACH, move |items: Value| count(length(&items)).map(|()| items))
+    context.add_function(EACH, move |items: Value| count(length(&items)).map(|()| items))?;
+    context.add_function(COPY, count_copies())
+}
+
+fn count_copies() -> RawFunction {
+    let copied = AtomicUsize::new(0);
+    Box::new(move |call| {
+        let value = call.args.pop().ok_or(ExecutionError::invalid_argument_count(1, 0))?;
+        let bytes = size(value.as_ref());
+        if copied.fetch_add(bytes, Ordering::Relaxed) + bytes > COPIED_BYTES_MAX {
+            let why = format!("it would copy more than {} MiB of values", COPIED_BYTES_MAX >> 20);
+            return Err(ExecutionError::function_error(COPY, why));
+        }
+        Ok(value)
+    })
+}
+
+fn size(value: &dyn Val) -> usize {
+    let content = if let Some(list) = value.downcast_ref::<CelList>() {
+        list.inner().iter().map(|item| size(item.as_ref())).sum()
+    } else if let Some(map) = value.downcast_ref::<CelMap>() {
+        map.inner().iter().map(|(key, value)| size(key.inner()) + size(value.as_ref())).sum()
+    } else if let Some(text) = value.downcast_ref::<CelString>() {
+        text.inner().len()
+    } else if let Some(bytes) = value.downcast_ref::<CelBytes>() {
+        bytes.inner().len()
+    } else {
+        value.downcast_ref::<CelOptional>().and_then(CelOptional::option).map_or(0, size)
+    };
+    VALUE_BYTES + content
 }
 
 fn length(value: &Value) -> usize {
@@ -78,7 +122,7 @@ fn replace(expression: &mut IdedExpr) {
             call.target.iter_mut().for_each(|target| replace(target));
             call.args.iter_mut().for_each(replace);
         }
-        Expr::List(list) => list.elements.iter_mut().for_each(replace),
+        Expr::List(list) => list.elements.iter_mut().for_each(replace_copied),
         Expr::Map(map) => map.entries.iter_mut().for_each(|entry| replace_in(&mut entry.expr)),
         Expr::Struct(fields) => {
             fields.entries.iter_mut().for_each(|entry| replace_in(&mut entry.expr));
@@ -87,11 +131,23 @@ fn replace(expression: &mut IdedExpr) {
             let parts = [&mut each.iter_range, &mut each.accu_init, &mut each.loop_cond];
             parts.into_iter().for_each(replace);
             [&mut each.loop_step, &mut each.result].into_iter().for_each(replace);
-            let (id, items) = (each.iter_range.id, std::mem::take(&mut each.iter_range));
-            let call = CallExpr { func_name: EACH.to_owned(), target: None, args: vec![items] };
-            each.iter_range = IdedExpr { id, expr: Expr::Call(call) };
+            wrap(&mut each.iter_range, EACH);
         }
     }
+}
+
+fn replace_copied(expression: &mut IdedExpr) {
+    replace(expression);
+    // These are made in place, and their own items are counted.
+    if !matches!(expression.expr, Expr::List(_) | Expr::Map(_)) {
+        wrap(expression, COPY);
+    }
+}
+
+fn wrap(expression: &mut IdedExpr, function: &str) {
+    let (id, inner) = (expression.id, std::mem::take(expression));
+    let call = CallExpr { func_name: function.to_owned(), target: None, args: vec![inner] };
+    *expression = IdedExpr { id, expr: Expr::Call(call) };
 }
 
 /// Whether a loop adds an item to its result here, whose name no expression can have. CEL does that
@@ -105,8 +161,8 @@ fn replace_in(entry: &mut EntryExpr) {
     match entry {
         EntryExpr::StructField(field) => replace(&mut field.value),
         EntryExpr::MapEntry(entry) => {
-            replace(&mut entry.key);
-            replace(&mut entry.value);
+            replace_copied(&mut entry.key);
+            replace_copied(&mut entry.value);
         }
     }
 }

@@ -104,24 +104,17 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
 /// Reads `enabled` and `when`; a step that is switched off needs no other condition.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
     let when = fields.get("when").and_then(|field| Some((field, field.text(report)?)));
-    let parsed = when.and_then(|(field, text)| {
-        let long = text.value.len() > CONDITION_BYTES_MAX;
-        let parsed = match long {
-            true => Err(format!("it is longer than {CONDITION_BYTES_MAX} bytes")),
-            false => condition::parse(text.value),
-        };
-        match parsed {
-            Ok(parsed) => Some(ConditionSpec {
-                span: field.key.span,
-                when: Some(text.value.to_owned()),
-                references: parsed.references,
-                approval: None,
-            }),
-            Err(why) => {
-                let finding = Finding::error(Code::Condition, text.span, format!("`when`: {why}"));
-                report.add(finding.help("such as `when: params.n > 3` or `when: failure()`"));
-                None
-            }
+    let parsed = when.and_then(|(field, text)| match condition::parse(text.value) {
+        Ok(parsed) => Some(ConditionSpec {
+            span: field.key.span,
+            when: Some(text.value.to_owned()),
+            references: parsed.references,
+            approval: None,
+        }),
+        Err(why) => {
+            let finding = Finding::error(Code::Condition, text.span, format!("`when`: {why}"));
+            report.add(finding.help("such as `when: params.n > 3` or `when: failure()`"));
+            None
         }
     });
     let enabled = fields.get("enabled");

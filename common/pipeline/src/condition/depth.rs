@@ -1,0 +1,164 @@
+//! The bound on the depth of an expression, and the stack that CEL needs within it.
+//!
+//! CEL parses, evaluates and drops its trees by recursion, and a stack overflow cannot be caught.
+//! The parser limits only brackets and `?:`, not chains such as `a[0][0]…` or `1+1+…`. So the
+//! length of the text bounds the parser's recursion, and the parser gets a stack for the worst text
+//! of that length. Only trees that pass [`check`] leave that stack.
+
+use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr, IdedExpr};
+
+/// Expressions with a deeper tree are refused. Each operator, index, field, call and pair of
+/// brackets is a level.
+pub(super) const DEPTH_MAX: u16 = 100;
+
+/// Three times the need of the worst text in a build without optimisation. Only the pages that
+/// are touched cost memory.
+const STACK_BYTES: usize = 64 << 20;
+
+/// A thread with a stack of this size handles conditions without the cost of a second stack.
+pub const CONDITION_THREAD_STACK_BYTES: usize = 2 * STACK_BYTES;
+
+/// Runs `work` with enough stack for any expression, whichever thread calls.
+pub(super) fn with_stack<T>(work: impl FnOnce() -> T) -> T {
+    stacker::maybe_grow(STACK_BYTES, STACK_BYTES, work)
+}
+
+pub(super) fn too_deep() -> String {
+    format!("it is nested more than {DEPTH_MAX} levels deep; compute the value in an earlier step")
+}
+
+/// Refuses a tree that is too deep, without recursion.
+pub(super) fn check(root: &IdedExpr) -> Result<(), String> {
+    let mut level = vec![root];
+    for _ in 0..DEPTH_MAX {
+        level = level.into_iter().flat_map(children).collect();
+        if level.is_empty() {
+            return Ok(());
+        }
+    }
+    Err(too_deep())
+}
+
+fn children(parent: &IdedExpr) -> Vec<&IdedExpr> {
+    match &parent.expr {
+        Expr::Unspecified | Expr::Literal(_) | Expr::Ident(_) => Vec::new(),
+        Expr::Select(select) => vec![&*select.operand],
+        Expr::Call(call) => call.target.as_deref().into_iter().chain(&call.args).collect(),
+        Expr::List(list) => list.elements.iter().collect(),
+        Expr::Map(map) => map.entries.iter().flat_map(parts).collect(),
+        Expr::Struct(fields) => fields.entries.iter().flat_map(parts).collect(),
+        Expr::Comprehension(each) => {
+            vec![&each.iter_range, &each.accu_init, &each.loop_cond, &each.loop_step, &each.result]
+        }
+    }
+}
+
+fn parts(entry: &IdedEntryExpr) -> Vec<&IdedExpr> {
+    match &entry.expr {
+        EntryExpr::StructField(field) => vec![&field.value],
+        EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::limits::CONDITION_BYTES_MAX;
+    use dagmar_common::view::Scope;
+
+    use super::*;
+    use crate::condition::{Bindings, Conditions, parse};
+
+    /// Each kind of nesting: the text that is repeated before the core, the core, and the text that
+    /// is repeated behind it.
+    const NESTINGS: [(&str, &str, &str); 20] = [
+        ("", "params.x", "[0]"),
+        ("params.x[", "0", "]"),
+        ("", "params", ".a"),
+        ("", "params.x", ".f()"),
+        ("dyn(", "true", ")"),
+        ("", "[1]", ".map(x,x)"),
+        ("", "[1]", ".map(x,[x])"),
+        ("[1].all(x,", "true", ")"),
+        ("true?true:", "true", ""),
+        ("!(", "true", ")"),
+        ("-(", "1", ")"),
+        ("[", "1", "]"),
+        ("{1:", "1", "}"),
+        ("{", "1", ":1}"),
+        ("a{b:", "1", "}"),
+        ("(", "true", ")"),
+        ("", "1", "+1"),
+        ("", "1", "<1"),
+        ("", "1", " in[]"),
+        // A count of brackets in the text would take the one in the string for the end.
+        ("(')'+", "''", ")"),
+    ];
+
+    fn nested((before, core, behind): (&str, &str, &str), levels: usize) -> String {
+        format!("{}{core}{}", before.repeat(levels), behind.repeat(levels))
+    }
+
+    fn most_levels((before, core, behind): (&str, &str, &str)) -> usize {
+        (CONDITION_BYTES_MAX - core.len()) / (before.len() + behind.len())
+    }
+
+    /// The stack of the caller must not matter.
+    fn with_small_stack(test: impl FnOnce()) {
+        stacker::grow(256 << 10, test);
+    }
+
+    #[test]
+    fn every_kind_of_nesting_is_bounded() {
+        with_small_stack(|| {
+            for nesting in NESTINGS {
+                for levels in [usize::from(DEPTH_MAX) + 2, most_levels(nesting)] {
+                    let refusal = parse(&nested(nesting, levels)).err();
+                    assert_eq!(refusal, Some(too_deep()), "{levels} of {nesting:?}");
+                }
+            }
+            // The worst case: the longest chain inside the most brackets.
+            let chain = nested(("", "1", "+1"), 1_840);
+            assert_eq!(parse(&nested(("{1:", &chain, "}"), 100)).err(), Some(too_deep()));
+        });
+    }
+
+    #[test]
+    fn the_deepest_expressions_that_are_accepted_can_be_evaluated() {
+        let bindings = Bindings { parameters: &Scope::default(), states: &[], fails: false };
+        with_small_stack(|| {
+            for nesting in NESTINGS {
+                let levels: Vec<usize> = (1..=usize::from(DEPTH_MAX) + 2).collect();
+                let most = levels.partition_point(|it| parse(&nested(nesting, *it)).is_ok());
+                assert!(most >= 30, "{most} of {nesting:?}");
+                let decided = Conditions::default().decide(&nested(nesting, most), &bindings);
+                assert_ne!(decided, Err(too_deep()), "{nesting:?}");
+            }
+            // The value is much deeper than the expression.
+            let wrap = format!(".map(x,{})", nested(("[", "x", "]"), 45));
+            let deep = format!("[1]{}.map(x,x==x)==[true]", wrap.repeat(40));
+            assert_eq!(Conditions::default().decide(&deep, &bindings), Ok(true));
+        });
+    }
+
+    #[test]
+    fn deep_texts_with_syntax_errors_are_refused() {
+        with_small_stack(|| {
+            for piece in ["(", "[", "{", "a(", "a[", "1?", "1+", "a.", "[0]", "!-", "-!(", ")("] {
+                let text = piece.repeat((CONDITION_BYTES_MAX - 1) / piece.len()) + "(";
+                assert!(parse(&text).is_err(), "{piece}");
+            }
+        });
+    }
+
+    #[test]
+    fn long_expressions_that_are_not_deep_are_accepted() {
+        let bindings = Bindings { parameters: &Scope::default(), states: &[], fails: false };
+        let decide = |text: String| Conditions::default().decide(&text, &bindings);
+        assert_eq!(decide(["1==1"; 600].join("&&")), Ok(true));
+        assert_eq!(decide(format!("0 in [{}0]", "-1,".repeat(1_000))), Ok(true));
+        assert_eq!(decide(format!("'{}' != ''", "([{?".repeat(500))), Ok(true));
+        assert_eq!(decide("!".repeat(2_000) + "true"), Ok(true));
+        let too_long = format!("'{}' != ''", "x".repeat(CONDITION_BYTES_MAX));
+        assert_eq!(decide(too_long), Err("it is longer than 4096 bytes".to_owned()));
+    }
+}
