@@ -1,9 +1,9 @@
 //! The archiver: makes the records of ended runs durable, then lets the runs leave the state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_common::ids::{RunId, RunNo};
@@ -18,11 +18,14 @@ use crate::handle::{Handle, Stopped};
 use crate::history::archive::{self, Extras};
 use crate::history::{History, Mirror, index};
 use crate::messenger::Messenger;
+use crate::quarantine::isolated;
 use crate::services::{folded_story, summary};
 
-/// The pause before another try, after a failed write or while clients still read the run.
+/// The pause after the first failure to archive a run; it doubles with each further one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The same for archived runs that readers hold in the state. A retry waits until its run has left.
+/// Short, because `retry` and `rm` of a run wait for its archive.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(8);
+/// The pause for archived runs that readers hold in the state. A retry waits until they leave.
 const LEAVES_AFTER: Duration = Duration::from_millis(100);
 
 /// A queue of ended runs, served by a thread that ends with it.
@@ -61,59 +64,96 @@ struct Work {
     written: BTreeSet<RunNo>,
 }
 
+/// The result of one attempt to archive a run.
+enum Attempt {
+    /// The run has left the state.
+    Done,
+    /// The archive is written, and the run is still in the state.
+    Held,
+    Failed,
+}
+
+/// The runs that wait for an attempt, each with a backoff of its own.
+#[derive(Default)]
+struct Queue {
+    due: BTreeSet<(Instant, RunNo)>,
+    /// The pause after the next failure of each run in `due`.
+    pauses: BTreeMap<RunNo, Duration>,
+}
+
+impl Queue {
+    /// A new leadership names runs again that are already waiting.
+    fn add(&mut self, run: RunNo, now: Instant) {
+        self.pauses.entry(run).or_insert_with(|| {
+            self.due.insert((now, run));
+            RETRY_AFTER
+        });
+    }
+
+    fn pop_due(&mut self, now: Instant) -> Option<RunNo> {
+        self.due.first().filter(|(due, _)| *due <= now)?;
+        self.due.pop_first().map(|(_, run)| run)
+    }
+
+    fn attempted(&mut self, run: RunNo, attempt: Attempt, now: Instant) {
+        let pause = self.pauses.remove(&run).unwrap_or(RETRY_AFTER);
+        let (wait, next) = match attempt {
+            Attempt::Done => return,
+            Attempt::Held => (LEAVES_AFTER, pause),
+            Attempt::Failed => (pause, RETRY_AFTER_MAX.min(pause * 2)),
+        };
+        self.due.insert((now + wait, run));
+        self.pauses.insert(run, next);
+    }
+}
+
 impl Work {
     fn serve(mut self, ended: &Receiver<RunNo>) {
-        let mut waiting = BTreeSet::new();
+        let mut queue = Queue::default();
         loop {
-            let next = match waiting.is_empty() {
-                true => ended.recv().map_err(RecvTimeoutError::from),
-                false if waiting.is_subset(&self.written) => ended.recv_timeout(LEAVES_AFTER),
-                false => ended.recv_timeout(RETRY_AFTER),
+            let next = match queue.due.first() {
+                Some((due, _)) => ended.recv_deadline(*due),
+                None => ended.recv().map_err(RecvTimeoutError::from),
             };
             match next {
-                Ok(run) => drop(waiting.insert(run)),
+                Ok(run) => queue.add(run, Instant::now()),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for run in std::mem::take(&mut waiting) {
-                match self.archive(run) {
-                    Ok(true) => {}
-                    Ok(false) => drop(waiting.insert(run)),
-                    Err(Stopped) => return,
+            if let Some(run) = queue.pop_due(Instant::now()) {
+                let Ok(attempt) = self.archive(run) else { return };
+                if matches!(attempt, Attempt::Done) {
+                    self.written.remove(&run);
                 }
+                queue.attempted(run, attempt, Instant::now());
             }
         }
     }
 
-    /// Archives a run; false if it must be tried again.
-    fn archive(&mut self, run: RunNo) -> Result<bool, Stopped> {
-        let name = move |state: &State| {
-            state.run(run).map(|view| (view.run_id().clone(), summary(&view).pipeline))
-        };
+    fn archive(&mut self, run: RunNo) -> Result<Attempt, Stopped> {
+        let name = move |state: &State| state.run(run).map(|view| view.run_id().clone());
         // A new leadership asks again for runs that have left the state.
-        let Some((id, pipeline)) = self.driver.read(name)? else { return Ok(true) };
+        let Some(id) = self.driver.read(name)? else { return Ok(Attempt::Done) };
         if !self.written.contains(&run) {
-            if let Err(problem) = self.write(&id, &pipeline) {
+            if let Err(problem) = isolated(|| self.write(&id)) {
                 tracing::error!(run = %id, %problem, "a run cannot be archived; trying again");
-                return Ok(false);
+                return Ok(Attempt::Failed);
             }
             self.written.insert(run);
         }
         if self.driver.is_held(run) {
-            return Ok(false);
+            return Ok(Attempt::Held);
         }
         let reply = self.driver.propose(Command::Archived { run: id })?;
-        if reply == Reply::Dropped {
-            return Ok(false);
-        }
-        self.written.remove(&run);
-        Ok(true)
+        Ok(if reply == Reply::Dropped { Attempt::Failed } else { Attempt::Done })
     }
 
-    fn write(&self, run: &RunId, pipeline: &str) -> Result<(), Problem> {
-        let copied = self.driver.freeze();
+    fn write(&self, run: &RunId) -> Result<(), Problem> {
+        let copied = self.driver.copy_of_run(run);
         let (state, begun) =
             copied.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
+        let pipeline = state.find_run(run).map(|view| summary(&view).pipeline);
+        let pipeline = &pipeline.unwrap_or_default();
         // The output of steps is not in the archive: the last of it may still be on its way.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
         let story = folded_story(state, begun, run, Some(Folder::default()))?;
@@ -127,3 +167,6 @@ impl Work {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

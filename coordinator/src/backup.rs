@@ -31,13 +31,13 @@ const KEPT: usize = 10;
 pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Problem> {
     let stopped =
         |error: crate::handle::Stopped| Problem::new(Code::Interrupted, error.to_string());
-    let (mut state, _) = driver.freeze().map_err(stopped)?;
+    let frozen = driver.freeze().map_err(stopped)?;
     // A restored state begins another log, so the term and the members do not matter.
-    let (index, term) = (state.last_applied(), BOOTSTRAP.1);
+    let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
     let meta = SnapshotMeta { index, term, ..SnapshotMeta::default() };
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
-    snapshotting::write(state.freeze(), meta, Box::new(snapshots)).map_err(|error| {
+    snapshotting::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
         Problem::new(Code::Storage, "the backup cannot be written").because(error.to_string())
     })?;
     Ok((index, path))

@@ -191,8 +191,19 @@ fn drive<L: Links>(
         roster.belongs_to(owner.cluster);
         Peers::new((roster, network), handle.clone(), log, owner.cluster)
     });
+    let quarantine = handle.quarantine().clone();
     let snapshots = Snapshotting::new(Box::new(snapshots), handle);
-    let parts = Parts { member, disk, snapshots, archiver, decider, waits_for_first, links, peers };
+    let parts = Parts {
+        member,
+        disk,
+        snapshots,
+        archiver,
+        decider,
+        quarantine,
+        waits_for_first,
+        links,
+        peers,
+    };
     Driver::new(parts, inputs).run()
 }
 

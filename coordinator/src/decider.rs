@@ -13,7 +13,8 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{Asked, Question, approvals};
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart, Verdict};
 use dagmar_coordinator_core::effect::Refusal;
-use dagmar_pipeline::{Bindings, Conditions, compile_section};
+use dagmar_daemon::panics::isolate;
+use dagmar_pipeline::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
@@ -48,7 +49,8 @@ impl Decider {
                 let (notifier, conditions) = (self.notifier.clone(), Conditions::default());
                 let mut work = Work { driver, texts, notifier, conditions };
                 let work = move || work.serve(&questions).unwrap_or_default();
-                std::thread::Builder::new().name("decider".to_owned()).spawn(work)?;
+                let thread = std::thread::Builder::new().name("decider".to_owned());
+                thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
                 self.open.insert(open)
             }
         };
@@ -152,9 +154,18 @@ pub fn waits_for_people(question: &Question, answer: &Command) -> bool {
     question.approval.is_some() && is_true
 }
 
-/// Answers a question. A list stands in the command, however long it is.
+/// Answers a question. A list stands in the command, however long it is. A panic fails the step:
+/// an open question would go to the next leader, and panic there too.
 pub fn answer(question: &Question, conditions: &mut Conditions, texts: &large::Read) -> Command {
     let Question { run, node, ticket, asked, .. } = question;
+    let verdict = isolate(|| verdict(asked, conditions, texts)).unwrap_or_else(|panicked| {
+        *conditions = Conditions::default();
+        Verdict::Fault(panicked.to_string().into())
+    });
+    Command::Decided { run: *run, node: *node, ticket: *ticket, verdict }
+}
+
+fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> Verdict {
     let texts = |text| texts(text).map_err(|problem| problem.to_string());
     let read = &mut |text| texts(text);
     let verdict = match asked {
@@ -175,8 +186,7 @@ pub fn answer(question: &Question, conditions: &mut Conditions, texts: &large::R
             texts(*text).map(|list| Verdict::List(Payload::Inline(list.into_bytes())))
         }
     };
-    let verdict = verdict.unwrap_or_else(|why| Verdict::Fault(why.into()));
-    Command::Decided { run: *run, node: *node, ticket: *ticket, verdict }
+    verdict.unwrap_or_else(|why| Verdict::Fault(why.into()))
 }
 
 fn section(
@@ -188,5 +198,43 @@ fn section(
     match graph.len() {
         ..=WRITTEN_SECTION_BYTES_MAX => Ok(Verdict::Section(graph)),
         bytes => Err(format!("it takes {bytes} bytes; limit {WRITTEN_SECTION_BYTES_MAX}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use dagmar_common::ids::Digest;
+    use dagmar_common::view::Scope;
+
+    use super::*;
+
+    #[test]
+    fn a_panic_fails_the_step_that_asked_and_no_other() {
+        let texts: large::Read = Arc::new(|_| panic!("a bug"));
+        let mut conditions = Conditions::default();
+        let mut ask = |asked| {
+            let question = Question { run: RunNo(1), node: 0, ticket: 1, approval: None, asked };
+            match answer(&question, &mut conditions, &texts) {
+                Command::Decided { verdict, .. } => verdict,
+                other => panic!("{other:?}"),
+            }
+        };
+        let text = Digest::of(b"a large value");
+        let value = large::reference(text, 1 << 20);
+        let mut parameters = Scope::default();
+        parameters.overlay = parameters.overlay.with(&"large".into(), 0, value.clone());
+        let condition = |when: &str| Asked::Condition {
+            when: when.to_owned(),
+            parameters: parameters.clone(),
+            states: Vec::new(),
+            fails: false,
+        };
+        let section = Asked::Section { value, secrets: SecretSource::default(), data_folder: None };
+        for asked in [condition("params.large == 1"), section, Asked::List { text }] {
+            assert_eq!(ask(asked), Verdict::Fault("internal error: a bug".into()));
+            assert_eq!(ask(condition("1 < 2")), Verdict::True);
+        }
     }
 }

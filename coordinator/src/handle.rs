@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use dagmar_common::ids::RunNo;
+use dagmar_common::ids::{RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::Command;
@@ -31,6 +31,7 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(Look),
     Freeze(Box<dyn FnOnce(Frozen) + Send>),
+    CopyRun(RunId, Box<dyn FnOnce(State) + Send>),
     Watch(Interest, Sender<Watched>),
     /// The write with this token is durable.
     Persisted(dagmar_replica::Token),
@@ -193,19 +194,25 @@ impl Handle {
         found.downcast().map(|found| *found).map_err(|_| Stopped)
     }
 
-    /// Copies the state (copy-on-write), for reads that take long, with the attempts that have
-    /// begun.
-    pub fn freeze(&self) -> Result<(State, RunningTrials), Stopped> {
+    /// Copies one run (copy-on-write), for reads that take long, with the attempts that have begun.
+    pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Stopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
         let begun = self.read_with_begun(|_, begun| begun.clone())?;
+        let (answer, copy) = bounded(1);
+        // The client may have gone away meanwhile.
+        let take = move |copy: State| drop(answer.send(Box::new(copy)));
+        self.send(DriverInput::CopyRun(run.clone(), Box::new(take)))?;
+        Ok((*copy.recv().map_err(|_| Stopped)?, begun))
+    }
+
+    /// Freezes the whole state, with everything acknowledged before, to be written elsewhere.
+    pub fn freeze(&self) -> Result<Frozen, Stopped> {
+        self.read(|_| ())?;
         let (answer, frozen) = bounded(1);
-        let take = move |frozen: Frozen| {
-            // The client may have gone away meanwhile.
-            let _ = answer.send(frozen);
-        };
+        // The client may have gone away meanwhile.
+        let take = move |frozen: Frozen| drop(answer.send(frozen));
         self.send(DriverInput::Freeze(Box::new(take)))?;
-        let frozen = frozen.recv().map_err(|_| Stopped)?;
-        Ok((frozen.into_state(), begun))
+        frozen.recv().map_err(|_| Stopped)
     }
 
     /// Subscribes to events from now on.

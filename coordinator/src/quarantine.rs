@@ -1,21 +1,53 @@
-//! The runs for which this coordinator does no work outside `apply`.
+//! Protection from a single run: its panics fail only its own work, and an operator can suspend
+//! all work for it outside `apply`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use dagmar_common::ids::RunId;
+use dagmar_common::problem::{Code, Problem};
+use dagmar_daemon::panics::isolate;
+
+/// The effect of quarantine on a run, for people.
+pub(crate) const EFFECT: &str =
+    "its conditions and sections are not evaluated, it sends no notifications and is not archived";
+
+/// Runs work that can fail, and turns its panic into a failure.
+pub(crate) fn isolated<T>(work: impl FnOnce() -> Result<T, Problem>) -> Result<T, Problem> {
+    isolate(work).unwrap_or_else(|panicked| {
+        Err(Problem::new(Code::Internal, panicked.to_string())
+            .try_this("report this text and `dagmar version`"))
+    })
+}
 
 /// The runs named by `--quarantine`. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Quarantine(Arc<BTreeSet<RunId>>);
 
 impl Quarantine {
+    /// Logs each run, so that a forgotten flag is noticed.
+    pub(crate) fn announced(runs: &[RunId]) -> Quarantine {
+        for run in runs {
+            tracing::warn!(%run, "the run is quarantined: {EFFECT}");
+        }
+        runs.iter().cloned().collect()
+    }
+
     pub fn contains(&self, run: &RunId) -> bool {
         self.0.contains(run)
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Refuses a request that needs the archive of a quarantined run.
+    pub(crate) fn check(&self, run: &RunId) -> Result<(), Problem> {
+        if !self.contains(run) {
+            return Ok(());
+        }
+        Err(Problem::new(Code::Usage, format!("{run} is quarantined, so it is not archived"))
+            .try_this(format!("restart the coordinators without `--quarantine {run}`")))
     }
 }
 

@@ -31,6 +31,7 @@ use crate::history::blobs;
 use crate::history::notify;
 use crate::notes;
 use crate::peers::{Leader, Roster};
+use crate::quarantine::isolated;
 use crate::services::Runs;
 
 pub use past::{Past, RECENT_MAX};
@@ -227,7 +228,7 @@ impl Work {
         for (name, kept) in all(&self.needs.driver)? {
             let agreed = roster.and_then(|roster| roster.agreed_time());
             let (now, needs) = (trusted(clock::wall(), agreed), &self.needs);
-            let begin = |kept: &[u8]| needs.begin_latest(kept, now);
+            let begin = |kept: &[u8]| isolated(|| needs.begin_latest(kept, now));
             if let Err(problem) = self.agenda.look((name.clone(), kept), now, begin) {
                 needs.tell("schedule.failed", &format!("{name} made no run: {problem}"));
             }

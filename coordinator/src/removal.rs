@@ -7,11 +7,16 @@ use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{RunStatus, StoryEntry, spread};
 use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::effect::Reply;
 
 use crate::clock;
+use crate::handle::Stopped;
 use crate::history::archive::Archive;
 use crate::history::{LOOK_EVERY, blobs};
 use crate::notices::Notice;
+use crate::quarantine::isolated;
+use crate::services::Story;
 use crate::sweeper::Kept;
 
 /// The time in which the archive of an ended run is written.
@@ -41,13 +46,21 @@ impl Kept {
         if runs.is_empty() {
             return Ok((0, 0));
         }
+        let mut unarchived = Vec::new();
         for run in runs {
-            self.until_archived(run)?;
+            if self.is_kept_by_quarantine(run)? {
+                unarchived.push(run);
+            } else {
+                self.until_archived(run)?;
+            }
         }
         if let Some(mirror) = &self.mirror {
             mirror.catch_up()?;
         }
-        let left = self.left_by(runs)?;
+        let mut left = self.left_by(runs)?;
+        for run in unarchived {
+            self.discard(run, &mut left)?;
+        }
         if self.mirror.is_some() {
             // The others learn from the archive what to remove, and may not have it yet.
             while clock::wall().since(left.ended).0 < 2 * LOOK_EVERY.as_micros() as u64 {
@@ -103,6 +116,9 @@ impl Kept {
     pub fn how_many_fit(&self, runs: &[RunId], most: u64) -> Result<u64, Problem> {
         let (mut seen, mut bytes) = (HashSet::new(), 0);
         for (place, run) in (0..).zip(runs) {
+            if self.is_kept_by_quarantine(run)? {
+                continue;
+            }
             self.until_archived(run)?;
             let left = self.left_by(&BTreeSet::from([run.clone()]))?;
             let new: Vec<Digest> = left.blobs.into_iter().filter(|it| seen.insert(*it)).collect();
@@ -125,7 +141,12 @@ impl Kept {
         // The other one may have died in the middle.
         mirror.forget(&runs)?;
         let left = self.left_by(&runs)?;
-        let unnamed: Vec<_> = self.unnamed(left.blobs.clone(), &runs)?.into_iter().collect();
+        let mut unnamed = left.blobs.clone();
+        // Only copies go here, so too many may go if the record of a quarantined run stays unread.
+        if self.driver.quarantine().is_empty() {
+            unnamed = self.unnamed(unnamed, &runs)?;
+        }
+        let unnamed: Vec<_> = unnamed.into_iter().collect();
         self.blobs.forget_copies(&unnamed)?;
         self.remove_here(&runs, left, unnamed)
     }
@@ -142,22 +163,46 @@ impl Kept {
         self.output.notices.add(&Notice { attempts, blobs, since })?;
         self.blobs.forget_results(runs)?;
         self.blobs.forget_kept(runs)?;
-        let cleaned = self.driver.clean_log();
-        cleaned.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
+        self.driver.clean_log().map_err(interrupted)?;
         // The archives go last: after a crash they still say what else has to go.
         self.history.remove(runs)
+    }
+
+    /// The status of a run that is in the state.
+    fn status(&self, run: &RunId) -> Result<Option<RunStatus>, Problem> {
+        let run = run.clone();
+        self.driver.read(move |state| Some(state.find_run(&run)?.status())).map_err(interrupted)
+    }
+
+    /// Whether a run has ended and will not be archived.
+    fn is_kept_by_quarantine(&self, run: &RunId) -> Result<bool, Problem> {
+        Ok(self.driver.quarantine().contains(run)
+            && self.status(run)?.is_some_and(|status| status != RunStatus::Running))
+    }
+
+    /// Takes an ended run out of the state without an archive, and adds what it has left.
+    fn discard(&self, run: &RunId, left: &mut Left) -> Result<(), Problem> {
+        let stories = isolated(|| Ok((self.runs.story(run)?, self.runs.story(run)?)));
+        // Before the entries are read: if they crash this process, the run is gone all the same.
+        let reply = self.driver.propose(Command::Archived { run: run.clone() });
+        if reply.map_err(interrupted)? == Reply::Dropped {
+            return Err(Problem::new(Code::Busy, "another coordinator has become the leader")
+                .try_this("the same again"));
+        }
+        let added = stories.and_then(|(story, again)| {
+            isolated(|| left.add(story, again.entries, &|blob| self.blobs.read(blob)))
+        });
+        if let Err(problem) = added {
+            tracing::warn!(%run, "output and files of the run stay: {problem}");
+        }
+        Ok(())
     }
 
     /// Waits until a run has left the state, and refuses one that goes on.
     fn until_archived(&self, run: &RunId) -> Result<(), Problem> {
         let since = Instant::now();
         loop {
-            let named = run.clone();
-            let status = self.driver.read(move |state| {
-                let found = state.runs().find(|view| *view.run_id() == named);
-                found.map(|view| view.status())
-            });
-            match status.map_err(|it| Problem::new(Code::Interrupted, it.to_string()))? {
+            match self.status(run)? {
                 None => break,
                 Some(RunStatus::Running) => {
                     return Err(Problem::new(Code::StillRunning, format!("{run} has not ended"))
@@ -185,24 +230,41 @@ impl Kept {
         for run in runs {
             self.blobs.each_ever_kept(run, &mut |blob| _ = left.blobs.insert(blob))?;
             for archive in Archive::all(&self.history, run)? {
-                let submitted = archive.manifest.record.submitted;
-                left.began = Some(left.began.map_or(submitted, |began| began.min(submitted)));
-                left.ended = archive.manifest.record.ended.unwrap_or(submitted).max(left.ended);
-                blobs::each(archive.story()?, &read, &mut |blob| _ = left.blobs.insert(blob))?;
-                for entry in archive.entries() {
-                    spread(entry?, &mut |entry| {
-                        if let StoryEntry::Node(node) = entry {
-                            for log in node.attempts.iter().filter_map(|attempt| attempt.log) {
-                                if left.attempts.insert(log.fence) {
-                                    left.output_bytes += log.length;
-                                }
-                            }
-                        }
-                        Ok::<(), Problem>(())
-                    })?;
-                }
+                left.add(archive.story()?, archive.entries(), &read)?;
             }
         }
         Ok(left)
     }
+}
+
+impl Left {
+    /// Adds one generation of a run; `entries` are those of the story once more.
+    fn add(
+        &mut self,
+        story: Story,
+        entries: impl Iterator<Item = Result<StoryEntry, Problem>>,
+        read: &dyn Fn(Digest) -> Result<Vec<u8>, Problem>,
+    ) -> Result<(), Problem> {
+        let submitted = story.record.submitted;
+        self.began = Some(self.began.map_or(submitted, |began| began.min(submitted)));
+        self.ended = story.record.ended.unwrap_or(submitted).max(self.ended);
+        blobs::each(story, read, &mut |blob| _ = self.blobs.insert(blob))?;
+        for entry in entries {
+            spread(entry?, &mut |entry| {
+                if let StoryEntry::Node(node) = entry {
+                    for log in node.attempts.iter().filter_map(|attempt| attempt.log) {
+                        if self.attempts.insert(log.fence) {
+                            self.output_bytes += log.length;
+                        }
+                    }
+                }
+                Ok::<(), Problem>(())
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn interrupted(stopped: Stopped) -> Problem {
+    Problem::new(Code::Interrupted, stopped.to_string())
 }

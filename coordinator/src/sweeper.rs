@@ -20,6 +20,7 @@ use crate::history::{History, Mirror, blobs};
 use crate::notices::Notice;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
+use crate::quarantine::isolated;
 use crate::recurring;
 use crate::services::{Blobs, Runs};
 
@@ -145,7 +146,7 @@ fn serve(kept: &Kept, keep: Option<Span>, roster: Option<&Roster>, until_dropped
     let pause = if kept.mirror.is_some() { FOLLOW_EVERY } else { SWEEP_EVERY };
     let (mut sweeps, mut swept) = (0_u32, None::<Instant>);
     loop {
-        if let Err(problem) = kept.follow() {
+        if let Err(problem) = isolated(|| kept.follow()) {
             tracing::warn!("runs that others have removed stay here: {problem}; tries again");
         }
         let is_due = swept.is_none_or(|at| at.elapsed() >= SWEEP_EVERY);
@@ -164,7 +165,7 @@ fn serve(kept: &Kept, keep: Option<Span>, roster: Option<&Roster>, until_dropped
 fn sweep_all(kept: &Kept, keep: Option<Span>, now: WallTime, sweeps: u32) {
     if let Some(keep) = keep {
         let keep = i64::try_from(keep.0).unwrap_or(i64::MAX);
-        match sweep(kept, WallTime(now.0.saturating_sub(keep))) {
+        match isolated(|| sweep(kept, WallTime(now.0.saturating_sub(keep)))) {
             Ok(0) => {}
             Ok(runs) => tracing::info!(runs, "old runs are removed"),
             Err(problem) => tracing::warn!("old runs cannot be removed: {problem}"),
@@ -172,8 +173,10 @@ fn sweep_all(kept: &Kept, keep: Option<Span>, now: WallTime, sweeps: u32) {
     }
     // Another coordinator than the leader may not know yet which runs name a file.
     let knows_all = kept.mirror.as_ref().is_none_or(|mirror| mirror.is_complete());
-    if sweeps.is_multiple_of(SWEEPS_PER_LOOK) && knows_all {
-        match sweep_blobs(kept, now) {
+    // The files of a quarantined run are known only to those who read its record.
+    let may_read_all = kept.driver.quarantine().is_empty();
+    if sweeps.is_multiple_of(SWEEPS_PER_LOOK) && knows_all && may_read_all {
+        match isolated(|| sweep_blobs(kept, now)) {
             Ok(0) => {}
             Ok(files) => tracing::info!(files, "old files are removed, which no run names"),
             Err(problem) => tracing::warn!("old files cannot be removed: {problem}"),

@@ -41,6 +41,7 @@ mod pictures;
 mod placement;
 mod progress;
 mod python;
+mod quarantine;
 mod readers;
 mod removing;
 mod reproducing;

@@ -73,3 +73,39 @@ pub fn message(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
     text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Command;
+
+    use super::*;
+
+    const IS_CHILD: &str = "DAGMAR_TEST_PANICS";
+
+    /// The hook belongs to the whole process, so the test runs itself in another.
+    #[test]
+    fn only_isolated_panics_are_survived() {
+        if std::env::var_os(IS_CHILD).is_some() {
+            abort_unless_isolated();
+            let outer = isolate(|| {
+                assert!(isolate(|| panic!("inner")).is_err());
+                panic!("outer {}", 1);
+            });
+            println!("survived {}", outer.unwrap_err());
+            let _ = std::thread::spawn(|| panic!("not isolated")).join();
+            println!("survived again");
+            return;
+        }
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["only_isolated_panics_are_survived", "--nocapture"]).env(IS_CHILD, "1");
+        // A core dump must not land in the repository.
+        let ended = child.current_dir(std::env::temp_dir()).output().unwrap();
+        let out = String::from_utf8_lossy(&ended.stdout);
+        assert!(
+            out.contains("survived internal error: outer 1") && !out.contains("again"),
+            "{out}"
+        );
+        assert_eq!(ended.status.signal(), Some(rustix::process::Signal::ABORT.as_raw()));
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dagmar_common::ids::{LogIndex, ReplicaId, StreamNo};
+use dagmar_common::ids::{LogIndex, ReplicaId, RunId, StreamNo};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::RunningTrials;
@@ -347,6 +347,11 @@ impl<T, L> Member<T, L> {
     /// A copy-on-write copy of the state, to be read or saved on another thread.
     pub fn freeze(&mut self) -> Frozen {
         self.state.freeze()
+    }
+
+    /// The same for one run.
+    pub fn copy_of_run(&mut self, run: &RunId) -> State {
+        self.state.copy_of_run(run)
     }
 
     /// Replaces the state by an equal one, as read back at a restart; for simulators.

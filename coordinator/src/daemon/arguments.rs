@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_daemon::log::LogArguments;
@@ -46,6 +47,10 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
     #[arg(value_parser = elect_after, global = true)]
     pub elect_after: Span,
+    /// A run that crashes coordinators: do not evaluate its conditions or sections, notify about it
+    /// or archive it. May be repeated; give it to every coordinator
+    #[arg(long, value_name = "RUN", value_parser = run_id, global = true)]
+    pub quarantine: Vec<RunId>,
     /// The highest level of rules to know, to try an upgrade of a cluster out with one program
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
     pub level: u32,
@@ -86,6 +91,10 @@ pub enum CoordinatorAction {
 fn duration(text: &str) -> Result<Span, String> {
     let span = Span::parse_with_unit(text);
     span.ok_or_else(|| "a length of time is written 30d, 12h or 90s".to_owned())
+}
+
+fn run_id(text: &str) -> Result<RunId, String> {
+    check_run_id(text).map_err(|problem| problem.message)
 }
 
 fn elect_after(text: &str) -> Result<Span, String> {

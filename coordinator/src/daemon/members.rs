@@ -125,11 +125,10 @@ impl Members {
             scratch: self.log.with_file_name("backup").into(),
             leads: Box::new(move || roster.leader() == Leader::Here),
         });
-        let around = (runtime, self.roster.clone());
-        let mirror = backups
-            .clone()
-            .start()
-            .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
+        let (around, quarantine) = ((runtime, self.roster.clone()), driver.quarantine().clone());
+        let mirror = backups.clone().start().and_then(|()| {
+            Mirror::start(store.clone(), history.clone(), output.clone(), around, quarantine)
+        });
         Ok((mirror.map_err(|error| no_thread(&error))?, backups))
     }
 

@@ -39,6 +39,7 @@ use crate::history::History;
 use crate::opening::OpenLog;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
+use crate::quarantine::Quarantine;
 use crate::recurring::{Needs, Scheduler};
 use crate::services::{
     self, Blobs, ClusterStatus, Expelled, RunDoor, Runs, Schedules, WorkerList, Workers,
@@ -111,7 +112,7 @@ fn work(
     // Early, since workers that start at the same time look for the token.
     let access = Access::open(data, address.port())?;
     let runtime = lasting_runtime()?;
-    let (handle, inputs) = Handle::new();
+    let (handle, inputs) = Handle::with_quarantine(Quarantine::announced(&arguments.quarantine));
     let shared = runtime.block_on(open_store(arguments, authority.cluster(), data))?;
     let others = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
     let (members, begin) = Members::begin(data, others, &authority, (&handle, runtime))?;

@@ -24,6 +24,7 @@ use crate::disk::Disk;
 use crate::handle::{DriverInput, Interest, Look};
 use crate::links::Links;
 use crate::peers::{PeerInput, Peers, ReceivedSnapshot};
+use crate::quarantine::Quarantine;
 
 pub use self::snapshotting::Snapshotting;
 
@@ -54,6 +55,7 @@ pub struct Parts<L> {
     /// Archives ended runs; None if the owner of the coordinator does that.
     pub archiver: Option<Archiver>,
     pub decider: Decider,
+    pub quarantine: Quarantine,
     /// Whether to write nothing before the first command; a new log begins with that command.
     pub waits_for_first: bool,
     pub links: L,
@@ -115,7 +117,9 @@ impl<L: Links> Driver<L> {
             self.parts.member.knows(peers.roster.levels());
         }
         while let Some(output) = self.parts.member.next_output(clock::now()) {
-            self.perform(output)?;
+            if !self.is_quarantined(&output) {
+                self.perform(output)?;
+            }
         }
         let Parts { member, peers, .. } = &mut self.parts;
         if let Some(peers) = peers {
@@ -123,6 +127,18 @@ impl<L: Links> Driver<L> {
             peers.compare(member.checks());
         }
         Ok(())
+    }
+
+    /// Whether an output is work for a quarantined run. The state keeps such work open, and asks
+    /// each new leader for it again.
+    fn is_quarantined(&self, output: &MemberOutput<Sender<Reply>, Look>) -> bool {
+        let run = match output {
+            MemberOutput::Archive { run } => *run,
+            MemberOutput::Decide(question) => question.run,
+            _ => return false,
+        };
+        let run = self.parts.member.state().run(run);
+        run.is_some_and(|run| self.parts.quarantine.contains(run.run_id()))
     }
 
     /// Blocks for one input, then takes all that have arrived, so that they share the next entry.
@@ -159,6 +175,7 @@ impl<L: Links> Driver<L> {
             }
             DriverInput::Read(look) => member.read(look),
             DriverInput::Freeze(take) => take(member.freeze()),
+            DriverInput::CopyRun(run, take) => take(member.copy_of_run(&run)),
             DriverInput::Watch(interest, events) => {
                 // The stream of an ended run ends at once: no event would ever close it.
                 let is_live = |run| {

@@ -21,6 +21,7 @@ use super::{History, index};
 use crate::files;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
+use crate::quarantine::{Quarantine, isolated};
 use crate::services::Logs;
 
 /// Marks with the names of archives, in the order in which runs ended.
@@ -41,6 +42,7 @@ pub struct Mirror {
     roster: Option<Arc<Roster>>,
     /// None: the archives themselves have the output of their steps.
     output: Option<Arc<SharedOutput>>,
+    quarantine: Quarantine,
     /// When the store was asked last.
     asked: Mutex<Option<Instant>>,
     /// Held while archives are brought, which takes long if the store is silent.
@@ -72,6 +74,7 @@ impl Mirror {
             runtime,
             roster,
             output: None,
+            quarantine: Quarantine::default(),
             asked,
             bringing: Mutex::default(),
             until,
@@ -84,13 +87,21 @@ impl Mirror {
         history: History,
         logs: Arc<WorkerLogs>,
         (runtime, roster): (Handle, Arc<Roster>),
+        quarantine: Quarantine,
     ) -> io::Result<Arc<Mirror>> {
-        let output = SharedOutput::start(store.clone(), history.clone(), logs, runtime.clone())?;
+        let output = SharedOutput::start(
+            store.clone(),
+            history.clone(),
+            logs,
+            runtime.clone(),
+            quarantine.clone(),
+        )?;
         let own = Mirror::new(store, history, (runtime, Some(roster)));
-        let own = Arc::new(Mirror { output: Some(output), ..own });
+        let own = Arc::new(Mirror { output: Some(output), quarantine, ..own });
         let mirror = own.clone();
         let work = move || {
-            let mut offered = mirror.history.complete_index().and_then(|()| mirror.offer());
+            let mut offered =
+                isolated(|| mirror.history.complete_index().and_then(|()| mirror.offer()));
             loop {
                 if let Err(problem) = offered.and_then(|()| mirror.bring()) {
                     tracing::warn!("ended runs cannot be exchanged: {problem}; tries again");
@@ -137,7 +148,8 @@ impl Mirror {
         let marks = marks.into_iter().collect::<Result<Vec<_>, _>>()?;
         let stored: BTreeSet<_> = marks.iter().flatten().map(Mark::place).collect();
         for summary in index::read(&self.history)?.runs {
-            if !stored.contains(&Mark::of(&summary).place()) {
+            let is_stored = stored.contains(&Mark::of(&summary).place());
+            if !is_stored && !self.quarantine.contains(&summary.run_id) {
                 self.send(&summary)?;
             }
         }
@@ -185,8 +197,9 @@ impl Mirror {
         };
         let marks = self.runtime.block_on(self.store.names_after(ENDED, &after))?;
         for mark in marks.iter().filter_map(|name| Mark::parse(name)) {
-            if !self.history.runs().join(mark.place()).exists() {
-                self.fetch(&mark)?;
+            let is_here = self.history.runs().join(mark.place()).exists();
+            if !is_here && !self.quarantine.contains(&mark.run) {
+                isolated(|| self.fetch(&mark))?;
             }
             self.until.fetch_max(mark.order, Ordering::Relaxed);
         }

@@ -24,6 +24,7 @@ use super::History;
 use super::archive::Archive;
 use crate::files;
 use crate::output::WorkerLogs;
+use crate::quarantine::{Quarantine, isolated};
 use crate::services::{Live, Logs};
 
 const OUTPUT: &str = "output";
@@ -55,11 +56,12 @@ impl SharedOutput {
         history: History,
         logs: Arc<WorkerLogs>,
         runtime: Handle,
+        quarantine: Quarantine,
     ) -> io::Result<Arc<SharedOutput>> {
         let ((ended, runs), forgotten) = (unbounded(), Mutex::default());
         let own = Arc::new(SharedOutput { store, history, logs, runtime, ended, forgotten });
         let output = own.clone();
-        let work = move || output.serve(&runs);
+        let work = move || output.serve(&runs, &quarantine);
         std::thread::Builder::new().name("output".to_owned()).spawn(work).map(|_| own)
     }
 
@@ -87,7 +89,7 @@ impl SharedOutput {
         Ok(())
     }
 
-    fn serve(&self, ended: &Receiver<RunId>) {
+    fn serve(&self, ended: &Receiver<RunId>, quarantine: &Quarantine) {
         let known = self.history.list(|name| Some(RunId::new(name))).unwrap_or_default().runs;
         let soon = |run| (Instant::now() + PAUSE_FIRST, run, PAUSE_FIRST);
         let mut due: BTreeSet<_> = known.into_iter().map(|run| soon(run.run_id)).collect();
@@ -96,7 +98,10 @@ impl SharedOutput {
             if let Ok(run) = ended.recv_deadline(next) {
                 due.insert(soon(run));
             } else if let Some((_, run, pause)) = due.pop_first() {
-                let is_whole = self.send(&run).unwrap_or_else(|problem| {
+                if quarantine.contains(&run) {
+                    continue;
+                }
+                let is_whole = isolated(|| self.send(&run)).unwrap_or_else(|problem| {
                     tracing::warn!(%run, "output cannot be stored: {problem}; tries again");
                     false
                 });

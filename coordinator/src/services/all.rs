@@ -92,6 +92,7 @@ impl AllRuns {
         for _ in 0..LOOKS_MAX {
             match self.live.progress(run, 0) {
                 Ok(now) if now.summary.status != RunStatus::Running => {
+                    self.live.handle.quarantine().check(run)?;
                     std::thread::sleep(LOOK_AGAIN_AFTER);
                 }
                 _ => return Ok(()),

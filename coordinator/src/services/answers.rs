@@ -18,7 +18,7 @@ use dagmar_coordinator_core::{State, stored};
 use super::here::{Here, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary};
 use super::why::{self, Pace};
 use super::{Approval, NewCode, Runs, Story, explained, goes_on, reading, watching};
-use crate::clock;
+use crate::{clock, quarantine};
 
 /// Steps that wait for an approval, as an error names them.
 const APPROVALS_NAMED_MAX: usize = 5;
@@ -59,6 +59,16 @@ impl Here {
                 Reason { path: "".into(), sentence, details, asks: false }
             };
             sentences.map(reason).collect()
+        })
+    }
+
+    /// The sentence about a quarantined run.
+    fn quarantined(&self, run: &RunId) -> Option<Reason> {
+        self.handle.quarantine().contains(run).then(|| Reason {
+            path: "".into(),
+            sentence: format!("the run is quarantined: {}", quarantine::EFFECT),
+            details: vec![format!("restart the coordinators without `--quarantine {run}`")],
+            asks: false,
         })
     }
 
@@ -157,13 +167,15 @@ impl Runs for Here {
     }
 
     fn story(&self, run: &RunId) -> Result<Story, Problem> {
-        let (state, begun) = self.handle.freeze().map_err(|stopped| self.stopped(stopped))?;
+        let (state, begun) =
+            self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
         story_of(state, begun, run)
     }
 
     /// Reads the state itself: the page asks again and again, also about large runs.
     fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Problem> {
-        let (state, begun) = self.handle.freeze().map_err(|stopped| self.stopped(stopped))?;
+        let (state, begun) =
+            self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?.with(&begun);
         let entries = view.node_records().map(Ok);
         timeline(view.graph(), &view.record(), entries, question)
@@ -195,6 +207,10 @@ impl Runs for Here {
     }
 
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+        if self.handle.quarantine().contains(run) {
+            // Closing steps would wait for their conditions for ever.
+            return self.leave(run, request, reason);
+        }
         let (run, reason) = (run.clone(), reason.to_owned());
         self.propose(&Command::Cancel { request, run, reason }).map(|_| ())
     }
@@ -262,15 +278,21 @@ impl Runs for Here {
         };
         let reasons = self.handle.read_with_begun(ask).map_err(|stopped| self.stopped(stopped))?;
         let (path, reasons, now) = reasons.ok_or_else(|| no_such_run(run))?;
+        let with_quarantine = |mut reasons: Vec<Reason>| {
+            let is_found = path.is_none() || !reasons.is_empty();
+            reasons.splice(..0, self.quarantined(run).filter(|_| is_found));
+            reasons
+        };
         if let [ask::Reason::RunEnded { .. }] = reasons[..] {
             // The run is not archived yet.
             let story = self.story(run)?;
-            return explained::why(&story.record, story.entries, path.as_deref());
+            let reasons = explained::why(&story.record, story.entries, path.as_deref())?;
+            return Ok(with_quarantine(reasons));
         }
         let holder = |mutex: &str| self.logs.holder(mutex);
         let mut reasons = why::sentences(path.as_deref(), reasons, now, Pace::Moving, &holder);
         reasons.splice(..0, self.host_faults()?);
-        Ok(reasons)
+        Ok(with_quarantine(reasons))
     }
 }
 

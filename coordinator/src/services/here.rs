@@ -20,6 +20,7 @@ use dagmar_coordinator_core::effect::{Refusal, Reply};
 
 use super::{Entries, Story};
 use crate::handle::{Handle, Stopped};
+use crate::quarantine::isolated;
 
 /// Tries of a command whose entry a change of leader dropped, and of a submission whose staged
 /// parts another client took.
@@ -222,8 +223,9 @@ fn entries(
     mut folder: Option<Folder>,
 ) -> Result<Entries, Problem> {
     let (sender, receiver) = bounded::<Result<StoryEntry, Problem>>(ENTRIES_MAX);
-    let tell = move || {
-        let Some(view) = state.find_run(&run) else { return };
+    let failures = sender.clone();
+    let send_all = move || {
+        let view = state.find_run(&run).ok_or_else(|| no_such_run(&run))?;
         let send = |all: &mut Vec<_>| all.drain(..).all(|entry| sender.send(Ok(entry)).is_ok());
         let mut ready = Vec::new();
         for entry in view.with(&begun).node_records() {
@@ -232,11 +234,19 @@ fn entries(
                 None => ready.push(entry),
             }
             if !send(&mut ready) {
-                return;
+                return Ok(());
             }
         }
         folder.unwrap_or_default().finish(&mut ready);
         send(&mut ready);
+        Ok(())
+    };
+    let tell = move || {
+        // Without the error, the reader would take the entries so far for all, and archive them.
+        if let Err(problem) = isolated(send_all) {
+            // The reader may have gone away.
+            let _ = failures.send(Err(problem));
+        }
     };
     spawn("story", tell)?;
     Ok(Box::new(receiver.into_iter()))

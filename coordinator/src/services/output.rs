@@ -9,6 +9,7 @@ use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, StoryEntry
 
 use super::Entries;
 use super::here::{Logs, spawn};
+use crate::quarantine::isolated;
 
 /// Pieces that wait for a slow reader; beyond that the reading thread blocks.
 pub(super) const PIECES_MAX: usize = 64;
@@ -20,7 +21,8 @@ pub fn stored(
     question: LogQuestion,
 ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
     let (pieces, receiver) = bounded(PIECES_MAX);
-    let tell = move || {
+    let failures = pieces.clone();
+    let send_all = move || {
         let mut unread = None;
         for entry in entries {
             let told = entry.and_then(|entry| {
@@ -43,10 +45,14 @@ pub fn stored(
                 break;
             }
         }
-        // The reader may have gone away.
-        let _ = unread.map(|problem| pieces.send(Err(problem)));
+        unread.map_or(Ok(()), Err)
     };
-    spawn("logs", tell)?;
+    spawn("logs", move || {
+        if let Err(problem) = isolated(send_all) {
+            // The reader may have gone away.
+            let _ = failures.send(Err(problem));
+        }
+    })?;
     Ok(receiver)
 }
 

@@ -19,6 +19,7 @@ use dagmar_coordinator_core::effect::RunEvent;
 use super::here::{Here, no_such_run, spawn};
 use super::output::{self, PIECES_MAX, is_inside};
 use crate::handle::{Hold, Interest, Watched};
+use crate::quarantine::isolated;
 
 /// The pause between two looks at the output of running attempts. Such a look asks the worker's
 /// segments, never the state.
@@ -48,7 +49,11 @@ pub fn logs(
     // Read before the answer: a run may have left the state for the archives right before the hold.
     let has_ended = follower.list()?;
     let tell = move || {
-        if let Err(Ended::Problem(problem)) = follower.run(&events, has_ended) {
+        let followed = isolated(|| match follower.run(&events, has_ended) {
+            Ok(()) | Err(Ended::ClientGone) => Ok(()),
+            Err(Ended::Problem(problem)) => Err(problem),
+        });
+        if let Err(problem) = followed {
             // The reader may have gone away.
             let _ = pieces.send(Err(problem));
         }
@@ -135,7 +140,7 @@ impl Follower {
 
     /// Reads all attempts from a copy of the state; true if the run has ended.
     fn list(&mut self) -> Result<bool, Problem> {
-        let copied = self.here.handle.freeze();
+        let copied = self.here.handle.copy_of_run(&self.run);
         let (state, _) = copied.map_err(|stopped| self.here.stopped(stopped))?;
         // Without the knowledge of what has begun, attempts that wait for cpus on their worker
         // count as running: they may begin at any moment, without an event.

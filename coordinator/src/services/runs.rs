@@ -24,6 +24,7 @@ use dagmar_proto::v1::run_service_server::{RunService, RunServiceServer};
 use dagmar_coordinator_core::retry::Wanted;
 
 use super::{Approval, Caller, NewCode, Runs, Story, outlook, source};
+use crate::quarantine::isolated;
 use crate::sweeper::Kept;
 
 /// The largest submission, graph included; the transport refuses larger ones.
@@ -67,7 +68,7 @@ impl RunDoor {
         question: impl FnOnce(&dyn Runs) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Status> {
         let runs = self.runs.clone();
-        let answer = tokio::task::spawn_blocking(move || question(&*runs)).await;
+        let answer = tokio::task::spawn_blocking(move || isolated(|| question(&*runs))).await;
         match answer {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(problem)) => Err(to_status(&problem)),

@@ -24,6 +24,7 @@ use super::{Runs, source};
 use crate::clock;
 use crate::handle::Handle;
 use crate::notes;
+use crate::quarantine::isolated;
 use crate::recurring::{self, LATE_AFTER, Past, RECENT_MAX, run_at, times_of};
 
 /// Room for the moment in the name of a run.
@@ -141,7 +142,7 @@ impl ScheduleService for Schedules {
         request: Request<v1::SetScheduleRequest>,
     ) -> Result<Response<v1::SetScheduleResponse>, Status> {
         let wanted = request.into_inner().schedule.unwrap_or_default();
-        let next = blocking(&self.0, move |schedules| schedules.set(wanted)).await?;
+        let next = blocking(&self.0, move |schedules| isolated(|| schedules.set(wanted))).await?;
         Ok(Response::new(v1::SetScheduleResponse { next_time: Some(timestamp(next)) }))
     }
 

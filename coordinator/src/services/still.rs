@@ -83,8 +83,8 @@ impl Runs for Still {
     }
 
     fn story(&self, run: &RunId) -> Result<Story, Problem> {
-        let frozen = self.state.lock().unwrap_or_else(PoisonError::into_inner).freeze();
-        story_of(frozen.into_state(), self.begun.clone(), run)
+        let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).copy_of_run(run);
+        story_of(copy, self.begun.clone(), run)
     }
 
     fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {

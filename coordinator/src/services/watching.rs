@@ -11,6 +11,7 @@ use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunRecord, Ru
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::ask::RunView;
 use dagmar_coordinator_core::effect::RunEvent;
+use dagmar_daemon::panics::isolate;
 
 use super::here::{Here, spawn, story_of};
 use super::missed::missed;
@@ -29,7 +30,7 @@ pub fn watch(here: &Here, run: &RunId, detail: Detail) -> Result<Receiver<Change
     let watcher = Watcher::new(here.clone(), run.clone(), number, detail, changes);
     // A run that had ended before the watcher held it may leave the state at any moment.
     let end = here.look(run, |view| end_of(&view.record()))?;
-    spawn("watch", move || watcher.run_to(end, &watched))?;
+    spawn_watch(move || watcher.run_to(end, &watched))?;
     Ok(receiver)
 }
 
@@ -45,7 +46,7 @@ pub fn watch_after(
     let watched = here.handle.watch(Interest::Run(number)).map_err(|it| here.stopped(it))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let mut watcher = Watcher::new(here.clone(), run.clone(), number, detail, changes);
-    let (state, begun) = here.handle.freeze().map_err(|stopped| here.stopped(stopped))?;
+    let (state, begun) = here.handle.copy_of_run(run).map_err(|stopped| here.stopped(stopped))?;
     watcher.told = state.last_applied();
     let story = story_of(state, begun, run)?;
     let end = end_of(&story.record);
@@ -55,8 +56,13 @@ pub fn watch_after(
             watcher.run_to(end, &watched);
         }
     };
-    spawn("watch", work)?;
+    spawn_watch(work)?;
     Ok(receiver)
+}
+
+/// A panic ends only this stream. The client would ask the next leader for the same.
+fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
+    spawn("watch", move || isolate(work).unwrap_or_default())
 }
 
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before

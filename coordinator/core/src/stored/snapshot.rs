@@ -6,13 +6,15 @@ use std::io;
 use std::sync::Arc;
 
 use dagmar_common::graph::{self, Assembly, DecodeError};
-use dagmar_common::ids::Digest;
+use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::ruleset::LEVEL_BEFORE;
 use crate::schedule::Head;
+use crate::state::column::Freeze;
+use crate::state::lease::LeaseRow;
 use crate::state::run::SharedGraph;
-use crate::state::{RunTable, State};
+use crate::state::{RunPlace, RunTable, State};
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
 pub struct Frozen(Box<State>);
@@ -47,6 +49,31 @@ impl State {
             round: self.round.clone(),
             touched: Vec::new(),
         }))
+    }
+
+    /// Copies one run with all that its record needs, to be read on another thread. Unlike
+    /// [`State::freeze`], this costs nothing for other runs. The copy has no run if this state
+    /// lacks it, and must never apply an entry.
+    pub fn copy_of_run(&mut self, run: &RunId) -> State {
+        let mut copy = State {
+            ruleset: self.ruleset.clone(),
+            cluster: self.cluster,
+            time: self.time,
+            last_applied: self.last_applied,
+            reign: self.reign,
+            workers: self.workers.clone(),
+            ..State::new()
+        };
+        let Some(&RunPlace::Live(slot)) = self.runs.by_id.get(run) else { return copy };
+        let row = self.runs.get_mut(slot);
+        row.freeze();
+        let leases = self.leases.iter().filter(|(_, lease)| lease.slot == slot && lease.is_live);
+        let leases = leases.take(row.leases as usize);
+        let slot = copy.runs.add(row.clone());
+        for (fence, lease) in leases {
+            copy.leases.insert(fence, LeaseRow { slot, ..lease.clone() });
+        }
+        copy
     }
 
     /// Restores a state from its chunks. From here on it does exactly what the original does.
@@ -109,13 +136,6 @@ impl Frozen {
         let mut writer = Writer::new(version, chunk);
         self.0.pack(&mut writer);
         writer.finish()
-    }
-
-    /// Turns the frozen copy into a state for queries.
-    pub fn into_state(self) -> State {
-        let mut state = *self.0;
-        state.derive();
-        state
     }
 
     /// Index of the last entry that is applied in this copy.

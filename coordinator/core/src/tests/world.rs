@@ -16,7 +16,7 @@ use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
 use crate::State;
-use crate::ask::{Asked, Question, Reason, why};
+use crate::ask::{Asked, Question, Reason, RunningTrials, why};
 use crate::command::{Batch, Command, Payload, Position, RetryStep, Submit, Verdict, WorkerHello};
 use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
 use crate::stored;
@@ -109,6 +109,21 @@ impl World {
             assert!(chunks == snapshot(&mut self.twin), "the twin's bytes differ");
             self.twin = State::restore(&chunks).expect("a snapshot can be restored");
             assert!(chunks == snapshot(&mut self.twin), "the restored bytes differ");
+            self.compare_copies();
+        }
+    }
+
+    /// The copy of a run has the same record as the run in the whole state.
+    fn compare_copies(&mut self) {
+        let begun: RunningTrials = self.running.keys().copied().step_by(2).collect();
+        let runs: Vec<RunId> = self.state.runs().map(|run| run.run_id().clone()).collect();
+        for run in runs {
+            let copy = self.state.copy_of_run(&run);
+            let [copied, whole] = [&copy, &self.state].map(|state| {
+                let view = state.find_run(&run).expect("the run is there").with(&begun);
+                (view.record(), view.node_records().take(20).collect::<Vec<_>>())
+            });
+            assert_eq!(copied, whole);
         }
     }
 

@@ -75,7 +75,7 @@ fn serve(reads: Arc<AtomicU64>) -> Here {
                     reads.fetch_add(1, Ordering::SeqCst);
                     look(&state, &RunningTrials::default);
                 }
-                DriverInput::Freeze(take) => take(state.freeze()),
+                DriverInput::CopyRun(run, take) => take(state.copy_of_run(&run)),
                 DriverInput::Watch(_, events) => watchers.push(events),
                 _ => {}
             }
