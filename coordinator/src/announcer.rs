@@ -83,7 +83,7 @@ impl Announcer {
         if summary.counts.failed == 0 {
             return Ok(Vec::new());
         }
-        let (state, begun) = self.driver.freeze()?;
+        let (state, begun) = self.driver.copy_of_run(&summary.run_id)?;
         let Some(view) = state.run(run) else { return Ok(Vec::new()) };
         let view = view.with(&begun);
         Ok(notify::failed_steps(view.node_records().map(Ok)).unwrap_or_default())

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use dagmar_common::ids::RunNo;
+use dagmar_common::ids::{RunId, RunNo};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::Command;
@@ -32,6 +32,7 @@ pub enum DriverInput {
     Propose(Vec<Proposal>),
     Read(Look),
     Freeze(Box<dyn FnOnce(Frozen) + Send>),
+    CopyRun(RunId, Box<dyn FnOnce(State) + Send>),
     /// The last field dangles once the [`Subscription`] is dropped.
     Watch(Interest, Sender<Watched>, Weak<()>),
     /// The write with this token is durable.
@@ -210,19 +211,25 @@ impl Handle {
         found.downcast().map(|found| *found).map_err(|_| Stopped)
     }
 
-    /// Copies the state (copy-on-write), for reads that take long, with the attempts that have
-    /// begun.
-    pub fn freeze(&self) -> Result<(State, RunningTrials), Stopped> {
+    /// Copies one run (copy-on-write), for reads that take long, with the attempts that have begun.
+    pub fn copy_of_run(&self, run: &RunId) -> Result<(State, RunningTrials), Stopped> {
         // A read goes first, so that the copy holds everything acknowledged before.
         let begun = self.read_with_begun(|_, begun| begun.clone())?;
+        let (answer, copy) = bounded(1);
+        // The client may have gone away meanwhile.
+        let take = move |copy: State| drop(answer.send(Box::new(copy)));
+        self.send(DriverInput::CopyRun(run.clone(), Box::new(take)))?;
+        Ok((*copy.recv().map_err(|_| Stopped)?, begun))
+    }
+
+    /// Freezes the whole state, with everything acknowledged before, to be written elsewhere.
+    pub fn freeze(&self) -> Result<Frozen, Stopped> {
+        self.read(|_| ())?;
         let (answer, frozen) = bounded(1);
-        let take = move |frozen: Frozen| {
-            // The client may have gone away meanwhile.
-            let _ = answer.send(frozen);
-        };
+        // The client may have gone away meanwhile.
+        let take = move |frozen: Frozen| drop(answer.send(frozen));
         self.send(DriverInput::Freeze(Box::new(take)))?;
-        let frozen = frozen.recv().map_err(|_| Stopped)?;
-        Ok((frozen.into_state(), begun))
+        frozen.recv().map_err(|_| Stopped)
     }
 
     /// Subscribes to events from now on.

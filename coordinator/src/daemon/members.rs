@@ -149,7 +149,7 @@ pub fn share(
     if let Some(roster) = &roster {
         runtime.spawn(watch_store(store.clone(), roster.clone()));
     }
-    let around = (runtime.clone(), roster.clone());
+    let (around, quarantine) = ((runtime.clone(), roster.clone()), driver.quarantine().clone());
     let backups = Arc::new(Backups {
         store: store.clone(),
         driver: driver.clone(),
@@ -157,10 +157,9 @@ pub fn share(
         scratch: history.directory().join("backup").into(),
         leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::Here)),
     });
-    let mirror = backups
-        .clone()
-        .start()
-        .and_then(|()| Mirror::start(store.clone(), history.clone(), output.clone(), around));
+    let mirror = backups.clone().start().and_then(|()| {
+        Mirror::start(store.clone(), history.clone(), output.clone(), around, quarantine)
+    });
     Ok((mirror.map_err(|error| no_thread(&error))?, backups))
 }
 
