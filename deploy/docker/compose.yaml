@@ -25,13 +25,15 @@ services:
     # The first service with this image builds it; else Compose would ask a registry.
     build: {context: ., target: worker}
     entrypoint: [sh, -c]
-    command: ["dagmar token create worker --uses 100 --quiet >/invitation/token"]
+    command: ["umask 077 && dagmar token create worker --uses 100 --quiet >/invitation/token"]
     volumes: ["coordinator:/coordinator:ro", "invitation:/invitation"]
     depends_on:
       coordinator: {condition: service_healthy}
 
   worker:
     image: dagmar-worker
+    # Steps then run as `nobody`, who can read neither the worker's key nor the token.
+    user: root
     restart: unless-stopped
     command: [worker, --data, /data, --join, coordinator, --token-file, /invitation/token]
     volumes: [/data, "invitation:/invitation:ro"]

@@ -58,6 +58,7 @@ services:
     entrypoint: [sh, -ec]
     command:
       - |
+        umask 077
         dagmar token create worker --uses 100 --quiet >/invitation/token
         dagmar token create admin --quiet | dagmar context add three c2 --as client --token-file -
     volumes: ["c2:/coordinator:ro", "invitation:/invitation", "client:/data"]
@@ -66,9 +67,11 @@ services:
 
   worker:
     image: dagmar-worker
+    # Steps then run as `nobody`, who can read neither the worker's key nor the token.
+    user: root
     restart: unless-stopped
     command: [worker, --data, /data, --join, "c1,c2,c3", --token-file, /invitation/token]
-    volumes: [/data, "invitation:/invitation:ro", "store:/store"]
+    volumes: [/data, "invitation:/invitation:ro"]
     depends_on:
       invitation: {condition: service_completed_successfully}
 

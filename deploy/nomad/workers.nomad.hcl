@@ -9,6 +9,12 @@ variable "coordinator" {
   description = "HOST:PORT of the coordinator"
 }
 
+variable "task_user" {
+  type        = string
+  default     = "nobody"
+  description = "The user of steps, who cannot read the worker's key"
+}
+
 job "dagmar-workers" {
   type        = "system"
   datacenters = var.datacenters
@@ -41,6 +47,7 @@ job "dagmar-workers" {
           "--join", var.coordinator,
           "--name", "${node.unique.name}",
           "--data", "/var/lib/dagmar-worker",
+          "--task-user", var.task_user,
           "--token-file", "/etc/dagmar/token",
         ]
       }

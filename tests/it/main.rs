@@ -21,6 +21,7 @@ mod faults;
 mod files;
 mod graphs;
 mod hosts;
+mod isolation;
 mod kills;
 mod local_runs;
 mod losses;

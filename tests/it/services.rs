@@ -73,6 +73,18 @@ fn unit_files_have_no_fault() {
     }
 }
 
+/// `tests/deploy` runs these files on real hosts, and needs root and many tools for that.
+#[test]
+fn shipped_workers_run_steps_as_a_separate_user() {
+    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+    let read = |name: &str| std::fs::read_to_string(deploy.join(name)).expect("the file is there");
+    let unit = read("systemd/dagmar-worker.service");
+    assert!(unit.contains(" --task-user dagmar-task ") && !unit.contains("\nUser="), "{unit}");
+    assert!(read("systemd/dagmar.sysusers").contains("\nu dagmar-task "));
+    let role = read("ansible/roles/dagmar/tasks/worker.yml");
+    assert!(role.contains("dagmar_user: dagmar-task") && role.contains("owner: root"), "{role}");
+}
+
 /// The body of an HTTP answer behind its status.
 fn get(address: &str, path: &str, token: &str) -> (String, String) {
     use std::io::{Read, Write};

@@ -3,6 +3,9 @@
 //! `spawn_bench [TASKS] [ROUNDS] [WINDOW]`; WINDOW is how many trials are under way at once. With
 //! no rounds it runs ours once and measures nothing, for a profiler.
 
+// The bare loops start processes themselves.
+#![allow(clippy::disallowed_methods)]
+
 use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 //! The agent runs on the thread that owns the worker. This crate starts:
 //! * `supervisor.rs`: `supervisor`, which reads events from the supervisor process
 //! * `stages/mod.rs`: two `stages`, which bring the files of trials and store what they hand on
+//! * `stages/overflow.rs`: more `stages`, while slow jobs occupy the others
 //! * `stages/progress.rs`: `progress`, which stores the folders that running steps keep
 //! * `stages/left.rs`: one that helps to look for files which a step left behind
 //! * `container/client.rs` and `container/terminal.rs`: a task and a thread for what somebody types
@@ -15,7 +16,7 @@
 //! * `daemon/link.rs`: the network threads of a daemon, and its tasks: signals, the connection, the
 //!   upload of output
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod container;
 pub mod daemon;
@@ -27,6 +28,7 @@ pub mod mutexes;
 pub mod offer;
 pub mod records;
 pub mod regular;
+mod removal;
 pub mod shell;
 pub mod stages;
 pub mod supervisor;

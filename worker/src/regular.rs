@@ -1,47 +1,40 @@
-//! Files that a pipeline names, read without trust in what lies there.
+//! Files at paths that a submitter controls: opened as the task user, and only if they are regular.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Write};
 use std::path::Path;
 
-use rustix::fs::{Mode, OFlags};
+use dagmar_catalog::regular::{self, FLAGS, checked};
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::io::Errno;
 
-/// Opens a regular file. A pipe would keep the worker waiting, and a device may have no end.
+use crate::tenant;
+
 pub fn open(path: &Path) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is no regular file"));
-    }
-    Ok(file)
+    open_with(path, OFlags::RDONLY)
 }
 
-/// Reads a regular file of at most `most` bytes.
+/// Reads a file, or fails with `FileTooLarge` if it has more than `most` bytes.
 pub fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    open(path)?.take(most + 1).read_to_end(&mut bytes)?;
-    match bytes.len() as u64 > most {
-        true => Err(io::Error::other(format!("it has more than {most} bytes"))),
-        false => Ok(bytes),
-    }
+    regular::read(open(path)?, most)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::Directory;
+/// Replaces the content of a file that exists.
+pub fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    open_with(path, OFlags::WRONLY | OFlags::TRUNC)?.write_all(content)
+}
 
-    #[test]
-    fn only_regular_files_of_some_size_are_read() {
-        let directory = Directory::new();
-        let path = |name: &str| directory.path().join(name);
-        std::fs::write(path("file"), "12345").unwrap();
-        assert_eq!(read(&path("file"), 5).unwrap(), b"12345");
-        assert_eq!(read(&path("file"), 4).unwrap_err().to_string(), "it has more than 4 bytes");
-        rustix::fs::mkfifoat(rustix::fs::CWD, path("pipe"), Mode::RUSR | Mode::WUSR).unwrap();
-        for other in [path("pipe"), "/dev/zero".into(), directory.path().to_owned()] {
-            let why = read(&other, 5).unwrap_err().to_string();
-            assert_eq!(why, "it is no regular file", "{}", other.display());
-        }
-    }
+fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
+    let (flags, mode) = (FLAGS | access, Mode::empty());
+    let plain = || rustix::fs::open(path, flags, mode);
+    let opened = tenant::act(|| match tenant::current() {
+        None => plain(),
+        // `/proc/self/fd` and `/proc/self/cwd` lead past closed directories to the daemon's files.
+        Some(_) => match openat2(CWD, path, flags, mode, ResolveFlags::NO_MAGICLINKS) {
+            // Linux before 5.6, or a seccomp filter of that time.
+            Err(Errno::NOSYS | Errno::PERM) => plain(),
+            opened => opened,
+        },
+    });
+    checked(opened?.into())
 }

@@ -100,7 +100,7 @@ impl Shell {
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Shell> {
         if let Some(stages) = &stages {
-            config.vault = stages.vault();
+            config.vaults = stages.vaults();
             config.texts = stages.texts();
             config.workspaces = stages.workspaces().to_owned();
             stages.inherit(config.for_secrets());

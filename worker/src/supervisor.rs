@@ -10,7 +10,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -22,7 +22,7 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::process::Signal;
 use tracing::{debug, warn};
 
-use crate::tenant::Tenant;
+use crate::tenant;
 pub use marked::kill_marked;
 use marked::{is_helper, is_marked, kill_all};
 
@@ -106,7 +106,7 @@ impl Supervisor {
     /// Starts `program` as supervisor with `cpu_millis` for all of its tasks. Returns at once;
     /// requests can be sent before the supervisor is up.
     pub fn start(
-        (program, tenant): (&Path, Option<&Tenant>),
+        program: &Path,
         mark: Mark,
         cpu_millis: u32,
         on_disconnect: &OnDisconnect,
@@ -115,7 +115,7 @@ impl Supervisor {
         // If the supervisor dies, its processes become ours, and can be found and ended.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (ours, theirs) = UnixStream::pair()?;
-        let mut command = Command::new(program);
+        let mut command = tenant::command(program);
         command
             .arg0("dagmar-supervisor")
             .arg(dagmar_supervisor::ARGUMENT)
@@ -126,10 +126,7 @@ impl Supervisor {
             // supervisor's end.
             .stdout(on_disconnect.listener()?)
             .stderr(on_disconnect.unread()?);
-        let child = match tenant {
-            Some(tenant) => tenant.start(&mut command),
-            None => command.spawn(),
-        }?;
+        let child = command.spawn()?;
         debug!(pid = child.id(), "a supervisor is started");
         let hello = on_disconnect.hello(&mark, cpu_millis);
         let supervisor = Supervisor::over(

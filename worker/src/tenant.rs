@@ -1,4 +1,9 @@
-//! The user as which steps run, if that is another one than the user of the worker.
+//! The task user: the only way for a worker to start a process or use a path of a submitter.
+//!
+//! A daemon that runs as root [installs](Tenant::install) one task user for the whole process, so
+//! that no caller has to pass it along or can forget to. [`command`] and [`run`] start programs as
+//! that user (`clippy.toml` forbids other ways), and [`act`] and [`crate::regular`] use files with
+//! its rights. Without a task user, all of them use the rights of this process.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -8,21 +13,59 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
+use std::sync::OnceLock;
 
 use dagmar_common::problem::{Code, Problem};
+use dagmar_daemon::program;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use crate::task::exports;
+static CURRENT: OnceLock<Tenant> = OnceLock::new();
+
+/// The task user of this process; None if steps run as the user of the process.
+pub fn current() -> Option<&'static Tenant> {
+    CURRENT.get()
+}
+
+/// A command that runs as the task user, without the daemon's environment and terminal.
+#[allow(clippy::disallowed_methods)]
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    if let Some(tenant) = current() {
+        command.env_clear().envs(tenant.environment.iter().cloned());
+        // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
+        unsafe { command.pre_exec(move || tenant.drop_privileges()) };
+    }
+    command
+}
+
+/// Runs a helper program from [`command`] with a deadline, and returns what it prints.
+#[allow(clippy::disallowed_methods)]
+pub fn run(command: &mut Command, directory: &Path, input: &[u8]) -> Result<Vec<u8>, String> {
+    match current() {
+        Some(_) => program::run_leader(command, directory, input),
+        None => program::run(command, directory, input),
+    }
+}
+
+/// Does work on this thread with the rights of the task user, so that no link leads to a file that
+/// steps cannot open themselves. Calls may be nested. Starting a process inside fails.
+pub fn act<T>(work: impl FnOnce() -> T) -> T {
+    let tenant = current().filter(|_| rustix::process::geteuid().is_root());
+    let _back = tenant.map(|tenant| tenant.assume().expect("`install` has tried the same"));
+    work()
+}
 
 /// A user without rights on what belongs to the worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tenant {
     pub uid: u32,
     pub gid: u32,
+    /// Supplementary groups, such as `docker` or `video`.
+    groups: Vec<Gid>,
     pub name: String,
     /// All that its programs find in their environment.
     pub environment: Vec<(OsString, OsString)>,
@@ -41,13 +84,18 @@ impl Tenant {
             let [name, _, uid, gid, ..] = fields[..] else { return None };
             let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
             let is_wanted = name == wanted || wanted.parse() == Ok(uid);
-            is_wanted.then(|| Tenant { uid, gid, name: name.to_owned(), environment: Vec::new() })
+            is_wanted.then(|| Tenant::new(uid, gid, name))
         });
         let by_number = || {
             let uid = wanted.parse().ok()?;
-            Some(Tenant { uid, gid: uid, name: wanted.to_owned(), environment: Vec::new() })
+            Some(Tenant::new(uid, uid, wanted))
         };
         found.or_else(by_number).ok_or_else(|| format!("there is no user `{wanted}`"))
+    }
+
+    fn new(uid: u32, gid: u32, name: &str) -> Tenant {
+        let groups = groups_of(name, &fs::read_to_string("/etc/group").unwrap_or_default());
+        Tenant { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
     }
 
     /// Finds the user of steps for a worker that runs as `own`, with its files in `data`. None
@@ -93,6 +141,10 @@ impl Tenant {
     /// Gives the user a directory with everything in it. Other steps of the user may replace what
     /// it has already with links, so each directory is opened once and given away last.
     pub fn take(&self, path: &Path) -> io::Result<()> {
+        // Steps may have put hard links to the files of others into a directory of theirs.
+        if fs::symlink_metadata(path)?.uid() == self.uid {
+            return Ok(());
+        }
         let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
         let around = fs::File::open(path.parent().unwrap_or(Path::new("/")))?;
         self.take_in(around.as_fd(), name)
@@ -116,64 +168,56 @@ impl Tenant {
         Ok(chownat(around, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
     }
 
-    /// Lets the user pass through the data directory of the worker to `open`, whose files it can
-    /// read. All else there is closed to it, also what this process makes from now on.
-    pub fn admit(&self, data: &Path, open: &[&str]) -> io::Result<()> {
+    /// Lets the user pass through the data directory of the worker to its `home`, and to `open`,
+    /// whose files it can read. All else there is closed to it, also what this process makes from
+    /// now on.
+    pub fn admit(&self, data: &Path, home: &Path, open: &[&str]) -> io::Result<()> {
         rustix::process::umask(Mode::from_bits_retain(0o027));
+        // The directory may have belonged to this user, who could then open it again.
+        lchown(data, Some(0), Some(self.gid))?;
+        set_mode(data, 0o710)?;
         for entry in fs::read_dir(data)? {
             let entry = entry?;
-            if !open.iter().any(|name| entry.file_name() == *name) {
+            let is_open = open.iter().any(|name| entry.file_name() == *name);
+            if !is_open && entry.path() != home {
+                lchown(entry.path(), Some(0), None)?;
                 set_mode(&entry.path(), 0o700)?;
             }
         }
-        lchown(data, None, Some(self.gid))?;
-        set_mode(data, 0o710)?;
         for directory in open.iter().map(|name| data.join(name)) {
             fs::create_dir_all(&directory)?;
-            lchown(&directory, None, Some(self.gid))?;
+            lchown(&directory, Some(0), Some(self.gid))?;
             // Files made inside get the group of this directory.
             set_mode(&directory, 0o2710)?;
         }
-        Ok(())
+        self.take(home)
     }
 
-    /// Lets a program run as this user, without the variables of the worker, which this user could
-    /// read.
-    pub fn run<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command.env_clear().envs(self.environment.iter().cloned()).uid(self.uid).gid(self.gid)
+    /// Makes this the task user for the rest of the life of the process.
+    pub fn install(self) -> io::Result<()> {
+        drop(self.assume()?);
+        CURRENT.set(self).map_err(|_| io::ErrorKind::AlreadyExists.into())
     }
 
-    /// Starts a program as this user, with the usual mask for the files that it makes.
-    pub fn start(&self, command: &mut Command) -> io::Result<Child> {
-        let own = rustix::process::umask(Mode::from_bits_retain(0o022));
-        let child = self.run(command).spawn();
-        rustix::process::umask(own);
-        child
-    }
-
-    /// Does something on this thread with the rights of this user: whatever its steps have put in
-    /// the way, it leads to no file that they cannot open themselves.
-    pub fn act<T>(&self, work: impl FnOnce() -> T) -> io::Result<T> {
+    /// Gives this thread the rights of the user, until the result is dropped.
+    fn assume(&self) -> io::Result<Back> {
         let own = (rustix::process::getegid(), rustix::process::getgroups()?);
-        set_thread_groups(&[])?;
+        set_thread_groups(&self.groups)?;
         let back = Back(own);
-        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
-        set_thread_res_gid(None, group, None)?;
-        set_thread_res_uid(None, user, None)?;
-        let done = work();
-        drop(back);
-        Ok(done)
+        set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
+        set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+        Ok(back)
     }
 
-    /// Gives the user the file of a trial's outputs, its directory, and its file of exports if
-    /// there is one.
-    pub fn take_outputs(&self, output: &Path) -> io::Result<()> {
-        let folder = output.parent().unwrap_or(output);
-        let own = [folder, output, &exports::file(output)];
-        own.iter().try_for_each(|path| match lchown(path, Some(self.uid), Some(self.gid)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        })
+    /// Turns a forked child into a process of this user, for good.
+    fn drop_privileges(&self) -> io::Result<()> {
+        // In the daemon's session the program could type into root's terminal.
+        rustix::process::setsid()?;
+        rustix::process::umask(Mode::from_bits_retain(0o022));
+        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        set_thread_groups(&self.groups)?;
+        set_thread_res_gid(group, group, group)?;
+        Ok(set_thread_res_uid(user, user, user)?)
     }
 
     /// Sets the environment of its programs: that of others, but for the variables that name the
@@ -200,7 +244,21 @@ impl Drop for Back {
     }
 }
 
-fn open_directory(around: BorrowedFd<'_>, name: &OsStr) -> Result<OwnedFd, Errno> {
+/// The groups that have this member in the text of `/etc/group`.
+fn groups_of(user: &str, groups: &str) -> Vec<Gid> {
+    let group = |line: &str| {
+        let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else { return None };
+        let gid = gid.parse().ok().filter(|_| members.split(',').any(|name| name == user))?;
+        Some(Gid::from_raw(gid))
+    };
+    groups.lines().filter_map(group).collect()
+}
+
+/// Opens a directory, but no link to one.
+pub(crate) fn open_directory(
+    around: BorrowedFd<'_>,
+    name: impl rustix::path::Arg,
+) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     openat(around, name, flags, Mode::empty())
 }
@@ -225,7 +283,7 @@ mod tests {
         // Only root can give files away; anybody else can give them to itself.
         let uid = if own.0.is_root() { 61_999 } else { own.0.as_raw() };
         let gid = if own.0.is_root() { 61_999 } else { own.1.as_raw() };
-        let user = Tenant { uid, gid, name: "user".to_owned(), environment: Vec::new() };
+        let user = Tenant::new(uid, gid, "user");
         user.take(&path("given")).unwrap();
         let owner = |name: &str| path(name).symlink_metadata().unwrap().uid();
         for name in ["given", "given/inner", "given/inner/file", "given/inner/link"] {
@@ -235,9 +293,14 @@ mod tests {
     }
 
     #[test]
+    fn a_user_has_the_groups_that_list_it() {
+        let groups = "root:x:0:\nvideo:x:44:anna,etl\nadm:x:4:etl2\ndocker:x:999:etl\n";
+        assert_eq!(groups_of("etl", groups), [44, 999].map(Gid::from_raw));
+    }
+
+    #[test]
     fn users_are_found_by_name_and_number() {
-        let environment = Vec::new();
-        let root = Tenant { uid: 0, gid: 0, name: "root".to_owned(), environment };
+        let root = Tenant::new(0, 0, "root");
         assert_eq!((Tenant::find("root"), Tenant::find("0")), (Ok(root.clone()), Ok(root)));
         assert_eq!(Tenant::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
         assert_eq!(Tenant::find("no such"), Err("there is no user `no such`".to_owned()));

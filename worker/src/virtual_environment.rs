@@ -25,8 +25,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use self::local::Local;
-use crate::regular;
+use crate::removal::remove_all;
 use crate::task::packages::{by_content, folders_of};
+use crate::{regular, tenant};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
@@ -40,6 +41,9 @@ const NOT_BUILT: u8 = 125;
 /// Lockfiles with the hashes of a thousand packages are smaller.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
+/// The number of files that a list of requirements may include, directly or not.
+const INCLUDES_MAX: usize = 1_000;
+
 /// The file that lists the installed packages. Only a whole environment has it.
 const PACKAGES: &str = "dagmar-packages.txt";
 
@@ -48,6 +52,9 @@ const HASHES: &str = "dagmar-hashes.json";
 
 /// Environments in which this process has found all packages.
 static WHOLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+
+/// The environment that a task describes, if any; or the reason why it cannot have it.
+pub type Inspected = Result<Option<VirtualEnvironment>, String>;
 
 /// The environment of a task, as its executor describes it to the builder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,24 +69,31 @@ pub struct VirtualEnvironment {
     project: PathBuf,
     /// The folders of packages of which the environment gets copies.
     copied: Vec<PathBuf>,
+    /// Whether the environment was whole when it was inspected.
+    #[serde(skip)]
+    pub is_built: bool,
 }
 
 impl VirtualEnvironment {
     /// The environment of a task of the project in `directory`, among `all` that were built. None
     /// if the task describes none. `is_copy`: the directory goes with the trial.
-    pub fn of(
-        task: &Task,
+    pub fn of(task: &Task, project: (&Path, bool), all: &Path) -> Inspected {
+        let wanted = task.surroundings.python.as_ref();
+        wanted.map(|wanted| tenant::act(|| Self::inspect(wanted, project, all))).transpose()
+    }
+
+    fn inspect(
+        wanted: &PythonEnvironment,
         (directory, is_copy): (&Path, bool),
         all: &Path,
-    ) -> Result<Option<Self>, String> {
-        let Some(wanted) = &task.surroundings.python else { return Ok(None) };
+    ) -> Result<Self, String> {
         let PythonEnvironment { version, packages, requirements, lockfile } = wanted;
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
         let file = (!name.is_empty()).then(|| directory.join(name));
         let mut text = format!("{version}\n{is_locked}\n{}\n", packages.join("\n"));
         if let Some(file) = &file {
-            add_text(file, &mut text, 0)
+            add_text(file, &mut text, 0, &mut 0)
                 .map_err(|error| format!("its packages cannot be read from {name}: {error}"))?;
         }
         let local = text.lines().filter_map(|line| Local::named_by(line, directory, is_copy));
@@ -94,7 +108,9 @@ impl VirtualEnvironment {
         let hash = Digest::of(text.as_bytes()).to_string();
         let (version, packages) = (version.clone(), packages.clone());
         let (place, project) = (all.join(&hash[..32]), directory.to_owned());
-        Ok(Some(VirtualEnvironment { place, version, packages, file, is_locked, project, copied }))
+        let is_built = false;
+        let found = Self { place, version, packages, file, is_locked, project, copied, is_built };
+        Ok(Self { is_built: found.is_whole(), ..found })
     }
 
     /// The variables that make this the active environment of a task.
@@ -118,31 +134,32 @@ impl VirtualEnvironment {
 
     /// Whether the environment is whole, and neither its interpreter nor a package has been
     /// removed or changed since.
-    pub fn is_built(&self) -> bool {
-        self.place.join(PACKAGES).exists() && self.interpreter().exists() && self.has_packages()
+    fn is_whole(&self) -> bool {
+        self.place.join(PACKAGES).is_file() && self.interpreter().exists() && self.has_packages()
     }
 
     /// Compares the packages with those that were installed. Each process looks until it has found
     /// all of them once. A step may have added others.
     fn has_packages(&self) -> bool {
-        let mut whole = WHOLE.lock().unwrap_or_else(PoisonError::into_inner);
-        if whole.contains(&self.place) {
+        let whole = || WHOLE.lock().unwrap_or_else(PoisonError::into_inner);
+        if whole().contains(&self.place) {
             return true;
         }
-        // Earlier versions have written no hashes.
-        let Ok(noted) = fs::read(self.place.join(HASHES)) else { return true };
+        let Ok(noted) = regular::read(&self.place.join(HASHES), LIST_BYTES_MAX) else {
+            return false;
+        };
         let noted: Packages = serde_json::from_slice(&noted).unwrap_or_default();
         let found = hashes(&self.place);
         let has_all = noted.iter().all(|(name, hash)| found.get(name) == Some(hash));
         if has_all {
-            whole.insert(self.place.clone());
+            whole().insert(self.place.clone());
         }
         has_all
     }
 
     /// The hash of all installed packages; None before the environment is built.
     pub fn identity(&self) -> Option<String> {
-        let packages = fs::read(self.place.join(PACKAGES)).ok()?;
+        let packages = regular::read(&self.place.join(PACKAGES), LIST_BYTES_MAX).ok()?;
         Some(format!("sha256:{}", Digest::of(&packages)))
     }
 
@@ -159,17 +176,21 @@ impl VirtualEnvironment {
         let around = self.place.parent().unwrap_or(&self.place);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(around).map_err(cannot)?;
         let lock = self.place.with_extension("lock");
+        // Opening a named pipe would block every step that needs this environment.
+        if fs::metadata(&lock).is_ok_and(|found| !found.is_file()) {
+            fs::remove_file(&lock).map_err(cannot)?;
+        }
         let lock = File::options().create(true).append(true).mode(0o600).open(lock);
         let lock = lock.map_err(cannot)?;
         flock(&lock, FlockOperation::LockExclusive).map_err(|error| cannot(error.into()))?;
-        if self.is_built() {
+        if self.is_whole() {
             return Ok(());
         }
         eprintln!("building the Python environment {}", self.place.display());
         if self.place.exists() {
-            fs::remove_dir_all(&self.place).map_err(cannot)?;
+            remove_all(&self.place).map_err(cannot)?;
         }
-        let has_uv = Command::new("uv").arg("--version").output().is_ok();
+        let has_uv = tenant::command("uv").arg("--version").output().is_ok();
         let python = self.interpreter();
         let mut make = match (has_uv, self.version.as_str()) {
             (true, "") => command("uv", &["venv", "--quiet"]),
@@ -206,7 +227,7 @@ impl VirtualEnvironment {
 
     fn installer(&self, has_uv: bool) -> Command {
         let python = self.interpreter();
-        let mut pip = Command::new(if has_uv { Path::new("uv") } else { &python });
+        let mut pip = tenant::command(if has_uv { Path::new("uv") } else { &python });
         match has_uv {
             true => pip.args(["pip", "install", "--python"]).arg(&python),
             false => pip.args(["-m", "pip", "install", "--disable-pip-version-check"]),
@@ -220,7 +241,7 @@ impl VirtualEnvironment {
         let list = "import platform; from importlib.metadata import distributions\n\
                     print('python', platform.python_version())\n\
                     print(*sorted({f'{d.name}=={d.version}' for d in distributions()}), sep='\\n')";
-        let listed = Command::new(python).args(["-I", "-c", list]).output()?;
+        let listed = tenant::command(python).args(["-I", "-c", list]).output()?;
         if !listed.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&listed.stderr).into_owned()));
         }
@@ -253,13 +274,18 @@ pub fn place(inherited: &[(OsString, OsString)], otherwise: &Path) -> PathBuf {
 pub fn packages(identity: &str) -> Option<String> {
     let inherited: Vec<_> = std::env::vars_os().collect();
     let all = fs::read_dir(place(&inherited, Path::new(""))).ok()?;
-    let lists = all.flatten().filter_map(|entry| fs::read(entry.path().join(PACKAGES)).ok());
+    let lists = all.flatten().map(|entry| entry.path().join(PACKAGES));
+    let lists = lists.filter_map(|list| regular::read(&list, LIST_BYTES_MAX).ok());
     let mut lists = lists.filter(|list| format!("sha256:{}", Digest::of(list)) == identity);
     String::from_utf8(lists.next()?).ok()
 }
 
 /// Adds the text of a file of requirements, and of those that it includes.
-fn add_text(file: &Path, text: &mut String, depth: usize) -> io::Result<()> {
+fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> io::Result<()> {
+    *files += 1;
+    if *files > INCLUDES_MAX || text.len() as u64 > LIST_BYTES_MAX {
+        return Err(io::Error::other("it includes too many other files; does it include itself?"));
+    }
     let own = regular::read(file, LIST_BYTES_MAX)
         .and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other))
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))?;
@@ -270,7 +296,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize) -> io::Result<()> {
             && let Some(other) = words.next()
             && depth < 8
         {
-            add_text(&file.with_file_name(other), text, depth + 1)?;
+            add_text(&file.with_file_name(other), text, depth + 1, files)?;
         }
     }
     text.extend(own.lines().flat_map(|line| [line, "\n"]));
@@ -279,7 +305,7 @@ fn add_text(file: &Path, text: &mut String, depth: usize) -> io::Result<()> {
 
 /// A command whose output goes into the log of the step.
 fn command(program: &str, arguments: &[&str]) -> Command {
-    let mut command = Command::new(program);
+    let mut command = tenant::command(program);
     command.args(arguments);
     command
 }
@@ -304,7 +330,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let why = match (built, arguments.next()) {
         (Err(why), _) => why,
         (Ok(()), None) => "there is no step".to_owned(),
-        (Ok(()), Some(program)) => Command::new(program).args(arguments).exec().to_string(),
+        (Ok(()), Some(program)) => tenant::command(program).args(arguments).exec().to_string(),
     };
     eprintln!("dagmar: no Python environment for this step: {why}");
     ExitCode::from(NOT_BUILT)

@@ -13,6 +13,7 @@ mod manifest;
 mod named;
 mod notes;
 mod outside;
+pub mod regular;
 mod shared;
 mod sources;
 mod spelled;

@@ -87,7 +87,7 @@ impl Manifest {
             return false;
         };
         fs::metadata(copy).is_ok_and(|metadata| is_marked(&metadata, FOUND_AT))
-            && File::open(copy).and_then(hash).is_ok_and(|found| found == *blob)
+            && crate::regular::open(copy).and_then(hash).is_ok_and(|found| found == *blob)
     }
 
     /// The blobs of all files.

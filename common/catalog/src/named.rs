@@ -14,8 +14,8 @@ use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
 
 use crate::handed::patterns;
-use crate::is_left_out;
 use crate::spelled::{self, Spelled, is_separator, leads_out, plain, resolved, seen_from};
+use crate::{is_left_out, regular};
 
 /// The file by which a folder is known as a virtual environment.
 const VIRTUAL: &str = "pyvenv.cfg";
@@ -399,8 +399,7 @@ impl Named {
 
 /// The text of a file that may name others.
 pub fn text_of(path: &Path) -> Option<String> {
-    let is_short = fs::metadata(path).is_ok_and(|it| it.len() <= TEXT_BYTES_MAX);
-    text(is_short.then(|| fs::read(path).ok())??)
+    text(regular::read(regular::open(path).ok()?, TEXT_BYTES_MAX).ok()?)
 }
 
 /// The content of a file as a text that may name others.

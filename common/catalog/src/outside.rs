@@ -6,10 +6,16 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::regular;
+
 const FILE: &str = ".gitignore";
+/// A larger file has other rules than `*`.
+const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_left_out(directory: &Path) -> bool {
-    let text = fs::read_to_string(directory.join(FILE)).unwrap_or_default();
+    let file = regular::open(&directory.join(FILE));
+    let text = file.and_then(|file| regular::read(file, FILE_BYTES_MAX)).unwrap_or_default();
+    let text = String::from_utf8(text).unwrap_or_default();
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_comment = |line: &str| line.starts_with('#');
     text.lines().any(|line| line.trim() == "*") && lines.all(|line| line == "*" || is_comment(line))

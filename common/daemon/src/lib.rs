@@ -1,9 +1,5 @@
 //! The manners of a daemon: its log, its news for systemd, its limit of open files, and the
 //! programs that it asks.
-//!
-//! # Threads
-//!
-//! * `program.rs`: two for each program that is asked: one ends it in time, one reads its stderr
 
 pub mod log;
 pub mod manager;

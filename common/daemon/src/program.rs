@@ -1,69 +1,150 @@
-//! Programs that the owner of a machine has installed to answer a daemon.
+//! Helper programs that a daemon runs, with a deadline and a limit on their output.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
-use std::time::Duration;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{Errno, ioctl_fionbio};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The time in which a program has to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// The longest answer of a program.
 pub const ANSWER_BYTES_MAX: u64 = 1 << 20;
+/// The interval of checks whether a program that has closed its pipes has exited.
+const CHECKED_EVERY: Duration = Duration::from_millis(1);
 
 /// Runs a program to its end, and returns what it prints. Its last words say why it failed.
 pub fn run(command: &mut Command, directory: &Path, input: &[u8]) -> Result<Vec<u8>, String> {
-    command.current_dir(directory).process_group(0);
+    run_leader(command.process_group(0), directory, input)
+}
+
+/// Like [`run`], for a command that already creates a process group or a session of its own.
+pub fn run_leader(
+    command: &mut Command,
+    directory: &Path,
+    input: &[u8],
+) -> Result<Vec<u8>, String> {
+    run_within(command.current_dir(directory), input, ANSWER_WITHIN)
+}
+
+fn run_within(command: &mut Command, input: &[u8], limit: Duration) -> Result<Vec<u8>, String> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => "is not in PATH".to_owned(),
         _ => format!("cannot be started: {error}"),
     })?;
-    let group = Pid::from_child(&child);
-    let (ended, end) = mpsc::channel::<()>();
-    let watch = thread::spawn(move || {
-        let is_late = end.recv_timeout(ANSWER_WITHIN) == Err(RecvTimeoutError::Timeout);
-        if is_late {
-            let _ = kill_process_group(group, Signal::KILL);
+    let ended = communicate(&mut child, input, Instant::now() + limit);
+    let (status, [answer, errors]) = ended.map_err(|error| {
+        // Each of these fails only if there is nothing left to kill.
+        let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+        let _ = child.kill().and_then(|()| child.wait());
+        match error.kind() {
+            io::ErrorKind::TimedOut => format!("did not answer within {} s", limit.as_secs()),
+            io::ErrorKind::FileTooLarge => {
+                format!("prints more than {} KiB", ANSWER_BYTES_MAX >> 10)
+            }
+            _ => format!("cannot be waited for: {error}"),
         }
-        is_late
-    });
-    if let Some(mut stdin) = child.stdin.take() {
-        // A program that ends without reading has said why.
-        let _ = stdin.write_all(input);
-    }
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let said = thread::spawn(move || read(stderr));
-    let answer = read(stdout);
-    let status = child.wait();
-    drop(ended);
-    let said = said.join().unwrap_or_default();
-    if watch.join().unwrap_or(false) {
-        return Err(format!("did not answer within {} s", ANSWER_WITHIN.as_secs()));
-    }
-    if answer.len() as u64 > ANSWER_BYTES_MAX {
-        return Err(format!("prints more than {} KiB", ANSWER_BYTES_MAX >> 10));
-    }
-    let status = status.map_err(|error| format!("cannot be waited for: {error}"))?;
+    })?;
     if status.success() {
         return Ok(answer);
     }
-    let said = String::from_utf8_lossy(&said);
-    let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
+    let errors = String::from_utf8_lossy(&errors);
+    let last = errors.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
     let status = status.code().map_or("a signal".to_owned(), |code| format!("exit {code}"));
     Err(format!("failed with {status}: {last}").trim_end_matches(": ").to_owned())
 }
 
-/// Reads one byte more than an answer may have. Closing the pipe then ends the program.
-fn read(pipe: Option<impl Read>) -> Vec<u8> {
-    let mut text = Vec::new();
-    if let Some(pipe) = pipe {
-        // The text before an error still says why the program failed.
-        let _ = pipe.take(ANSWER_BYTES_MAX + 1).read_to_end(&mut text);
+/// Writes the input, and returns the exit status with stdout and stderr. No call blocks beyond the
+/// deadline: a descendant that has left the process group survives a kill with the pipes open.
+fn communicate(
+    child: &mut Child,
+    mut input: &[u8],
+    deadline: Instant,
+) -> io::Result<(ExitStatus, [Vec<u8>; 2])> {
+    let mut stdin = nonblocking(child.stdin.take())?;
+    let mut pipes = [nonblocking(child.stdout.take())?, nonblocking(child.stderr.take())?];
+    let mut texts = [Vec::new(), Vec::new()];
+    loop {
+        stdin.take_if(|pipe| write(pipe, &mut input));
+        for (pipe, text) in pipes.iter_mut().zip(&mut texts) {
+            pipe.take_if(|pipe| read(pipe, text));
+        }
+        if texts[0].len() as u64 > ANSWER_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let mut left = deadline.saturating_duration_since(Instant::now());
+        if pipes.iter().all(Option::is_none) {
+            if let Some(status) = child.try_wait()? {
+                return Ok((status, texts));
+            }
+            left = left.min(CHECKED_EVERY);
+        }
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let readable = pipes.iter().flatten().map(|pipe| PollFd::new(pipe, PollFlags::IN));
+        let writable = stdin.iter().map(|pipe| PollFd::new(pipe, PollFlags::OUT));
+        let mut awaited: Vec<_> = readable.chain(writable).collect();
+        match poll(&mut awaited, Some(&Timespec::try_from(left).map_err(io::Error::other)?)) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
     }
-    text
+}
+
+fn nonblocking(pipe: Option<impl Into<OwnedFd>>) -> io::Result<Option<File>> {
+    let pipe: Option<OwnedFd> = pipe.map(Into::into);
+    pipe.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
+    Ok(pipe.map(File::from))
+}
+
+/// Writes as much as fits, and returns whether the pipe can be closed.
+fn write(pipe: &mut File, input: &mut &[u8]) -> bool {
+    match pipe.write(input) {
+        Ok(written) => {
+            *input = &input[written..];
+            input.is_empty()
+        }
+        // A program that exits without reading reports the reason itself.
+        Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+    }
+}
+
+/// Reads what has arrived, up to one byte more than an answer may have, and returns whether the
+/// pipe can be closed.
+fn read(pipe: &mut File, text: &mut Vec<u8>) -> bool {
+    let read = pipe.take(ANSWER_BYTES_MAX + 1 - text.len() as u64).read_to_end(text);
+    !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str, input: &[u8], limit: Duration) -> Result<Vec<u8>, String> {
+        run_within(Command::new("/bin/sh").args(["-c", script]).process_group(0), input, limit)
+    }
+
+    #[test]
+    fn input_and_output_may_be_larger_than_a_pipe() {
+        let text = vec![b'x'; 500_000];
+        assert_eq!(shell("cat", &text, ANSWER_WITHIN), Ok(text));
+    }
+
+    #[test]
+    fn the_deadline_holds_whatever_happens_to_the_pipes() {
+        // The first descendant survives the kill, and ends when its pipe is closed.
+        let escapes = "setsid sh -c 'while echo; do sleep 0.1; done' &";
+        for script in [escapes, "exec sleep 1000 >&- 2>&-", "exec sleep 1000"] {
+            let late = shell(script, &vec![0; 500_000], Duration::from_millis(200));
+            assert_eq!(late, Err("did not answer within 0 s".to_owned()), "{script}");
+        }
+    }
 }

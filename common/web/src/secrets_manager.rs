@@ -28,7 +28,14 @@ impl SecretsManager {
         let usual = builder.get_config_value(&AmazonS3ConfigKey::Region);
         let region = match region {
             "" => usual.unwrap_or_else(|| USUAL_REGION.to_owned()),
-            region => region.to_owned(),
+            region if is_region(region) => region.to_owned(),
+            region => {
+                return Err(format!(
+                    "`region: {}` is not an AWS region; use a name such as `eu-west-1`, or leave \
+                     it out and set AWS_REGION where the step runs",
+                    region.escape_debug()
+                ));
+            }
         };
         let store = builder.with_region(&region).build().map_err(|it| Fault::of(&it).message)?;
         let credential = http.wait(store.credentials().get_credential());
@@ -61,6 +68,37 @@ impl SecretsManager {
         match &answer["SecretString"] {
             Json::String(text) => Ok(text.clone()),
             _ => Err("AWS has it as bytes, and Dagmar reads text".to_owned()),
+        }
+    }
+}
+
+/// Whether a name has the form of a region, such as `eu-west-1` or `us-gov-east-1`.
+///
+/// A run chooses the region, and it becomes part of the host names that receive this process's
+/// credentials. Allowing any DNS label is not enough: `secretsmanager.s3.amazonaws.com` is a bucket
+/// that anybody may own.
+fn is_region(name: &str) -> bool {
+    let parts: Vec<&str> = name.split('-').collect();
+    let [words @ .., number] = &parts[..] else { return false };
+    let consists_of =
+        |part: &str, class: fn(&u8) -> bool| !part.is_empty() && part.as_bytes().iter().all(class);
+    words.len() >= 2
+        && words.iter().all(|word| consists_of(word, u8::is_ascii_lowercase))
+        && consists_of(number, u8::is_ascii_digit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_cannot_name_another_host() {
+        for name in ["eu-west-1", "us-gov-east-1", "eusc-de-east-1", "ap-southeast-10"] {
+            assert!(is_region(name), "{name}");
+        }
+        let hosts = ["x@host/", "evil.example/", "evil.example#eu-west-1", "eu-west-1.evil:1?"];
+        for name in hosts.into_iter().chain(["s3", "s3-us-west-2", "compute-1", "eu-west-1\n"]) {
+            assert!(!is_region(name), "{name}");
         }
     }
 }

@@ -6,6 +6,7 @@ use bollard::models::ImageInspect;
 
 use super::engine::Engine;
 use super::order::Order;
+use crate::tenant;
 
 /// The variable of a task with the digest of the image that the task had in an earlier run. No
 /// graph may have a variable that begins with `DAGMAR_`.
@@ -20,7 +21,9 @@ pub fn digests_here(name: &str) -> Vec<String> {
     let ask = async { Engine::connect().await.ok()?.image_here(name).await };
     let ask = async { tokio::time::timeout(ANSWERS_WITHIN, ask).await.ok()? };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.ok().and_then(|runtime| runtime.block_on(ask)).map(digests).unwrap_or_default()
+    // A submitter's text becomes part of the request, so the engine must see the task user.
+    let image = runtime.ok().and_then(|runtime| tenant::act(|| runtime.block_on(ask)));
+    image.map(digests).unwrap_or_default()
 }
 
 /// All digests of an image. Run logs have the first.

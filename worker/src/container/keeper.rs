@@ -5,12 +5,13 @@
 
 use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
 use dagmar_supervisor::family::KEEPER;
 
 use super::ARGUMENT;
 use super::engine::Engine;
+use crate::tenant;
 
 /// The second argument of a keeper; the name of the container follows.
 pub const ARGUMENT_OF_KEEPER: &str = "keep";
@@ -19,7 +20,7 @@ pub struct Keeper(Child);
 
 impl Keeper {
     pub fn start(container: &str) -> io::Result<Keeper> {
-        let child = Command::new("/proc/self/exe")
+        let child = tenant::command("/proc/self/exe")
             .arg0(KEEPER)
             .args([ARGUMENT, ARGUMENT_OF_KEEPER, container])
             // A signal to the group of the client does not reach it.

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use tokio::runtime::Runtime;
 
 use crate::stages::Remote;
+use crate::tenant;
 
 /// A store that this host could not use is tried again after this time.
 const TRIED_AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -103,6 +105,15 @@ fn go_round(problem: &Problem) {
 
 /// Opens the store of the cluster, if it is the same one from here.
 async fn open(named: &v1::GetStoreResponse) -> Result<SharedStore, Problem> {
+    // The coordinator could neither read nor remove the files that root writes into its directory.
+    let directory = named.url.strip_prefix("file://").and_then(|path| std::fs::metadata(path).ok());
+    if tenant::current().is_some() && directory.is_some_and(|directory| directory.uid() != 0) {
+        return Err(Problem::new(
+            Code::Forbidden,
+            format!("{} belongs to another user", named.url),
+        )
+        .because("this worker runs as root"));
+    }
     let store = SharedStore::open(&named.url)?;
     if store.probe(None).await? == named.name {
         return Ok(store);

@@ -85,7 +85,7 @@ pub struct WorkerArguments {
     pub token_file: Option<PathBuf>,
     /// The user as which steps run, by name or number. Only root can name another than itself; its
     /// steps run as `nobody` unless given
-    #[arg(long, value_name = "USER")]
+    #[arg(long, value_name = "USER", overrides_with = "task_user")]
     pub task_user: Option<String>,
     /// End when there was nothing to do for this time, such as 5m
     #[arg(long, value_name = "TIME", value_parser = offer::duration)]
@@ -352,12 +352,15 @@ fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<Tenant>, Problem> 
         tracing::warn!("steps run as the user of this worker, and can read its files");
         return Ok(None);
     };
-    let admitted = tenant.admit(data, &["workspaces", "python", "tasks"]);
-    admitted.map_err(|error| Problem::storage("open", data, &error))?;
     let home = data.join("work");
     make(&home)?;
-    tenant.take(&home).map_err(|error| Problem::storage("open", &home, &error))?;
+    let admitted = tenant.admit(data, &home, &["workspaces", "python", "tasks"]);
+    admitted.map_err(|error| Problem::storage("open", data, &error))?;
     tenant.equip(inherited(), &home);
+    tenant.clone().install().map_err(|error| {
+        Problem::new(Code::Usage, format!("cannot act as the user `{}`: {error}", tenant.name))
+            .try_this("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
+    })?;
     Ok(Some(tenant))
 }
 
@@ -411,13 +414,7 @@ fn config(data: &Path, gpus: Vec<String>, tenant: Option<Tenant>) -> Result<Conf
     // A step that asks for no gpu sees none, so that nobody's gpu is shared by accident.
     let for_others = (!gpus.is_empty()).then(String::new);
     let gpus = Offered { names: gpus, for_others };
-    Ok(Config {
-        environment,
-        on_disconnect,
-        gpus,
-        tenant,
-        ..Config::in_place(data.to_owned(), tasks)
-    })
+    Ok(Config { environment, on_disconnect, gpus, ..Config::in_place(data.to_owned(), tasks) })
 }
 
 /// Ends the tasks that a daemon which no longer runs left in its data directory.

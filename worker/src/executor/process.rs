@@ -41,10 +41,10 @@ use crate::stages::{Ended, Workspace, directory_of, objects_of};
 use crate::supervisor::{Mark, Supervisor};
 use crate::task::environment::{Environments, Prepared};
 use crate::task::python::Python;
-use crate::task::vault::Vault;
+use crate::task::vault::Vaults;
 use crate::task::warm::Cold;
 use crate::task::{exports, outputs, secrets};
-use crate::tenant::Tenant;
+use crate::tenant;
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct Processes {
@@ -56,9 +56,8 @@ pub struct Processes {
     python: Python,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
-    vault: Arc<Vault>,
+    vaults: Arc<Vaults>,
     workspaces: PathBuf,
-    tenant: Option<Tenant>,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
@@ -130,18 +129,13 @@ impl Processes {
         let mut listener = Listener::new(shared.clone());
         unread::recover(config, &starts, &mut left.open, &shared, &mut listener);
         let (program, on_disconnect) = (&config.program, &config.on_disconnect);
-        let supervisor = Supervisor::start(
-            (program, config.tenant.as_ref()),
-            mark,
-            cpu_millis,
-            on_disconnect,
-            move |notice| {
+        let supervisor =
+            Supervisor::start(program, mark, cpu_millis, on_disconnect, move |notice| {
                 let reports = listener.take(notice);
                 if !reports.is_empty() {
                     tell(reports);
                 }
-            },
-        )?;
+            })?;
         if !config.outlives() {
             hello.push(&Request::Deadline { at_us: NEVER });
         }
@@ -171,9 +165,8 @@ impl Processes {
             project,
             python,
             environment: config.for_secrets(),
-            vault: config.vault.clone(),
+            vaults: config.vaults.clone(),
             workspaces: config.workspaces.clone(),
-            tenant: config.tenant.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
@@ -306,9 +299,9 @@ impl Processes {
             return Err(NotAsked::Returned(None));
         }
         let project = self.base(workspace.as_ref());
-        let words = self.words(start, command, project)?;
-        let places = [project, &self.project];
-        let secrets = secrets::look_up(&start.task, &self.environment, &self.vault, places)
+        let words = self.words(start, command, workspace.as_ref())?;
+        let (places, vault) = ([project, &self.project], self.vaults.of(start));
+        let secrets = secrets::look_up(&start.task, &self.environment, &vault, places)
             .map_err(|why| NotAsked::never(fence, &why, Errno::NOKEY))?;
         if !trials.gpus.take(fence, &start.task) {
             return Err(NotAsked::Returned(None));
@@ -321,13 +314,11 @@ impl Processes {
         let Prepared { key, number, mut additions, output } = prepared;
         trials.gpus.add_variable(start, &mut additions);
         let place = (project, workspace.is_some());
+        let python = (&self.python, words.environment.as_ref());
         let may_fork = self.terminal.is_none() && !self.is_adopted;
-        let fork =
-            may_fork.then(|| trials.cold.ask(&self.python, start, place, &mut additions, spawns));
+        let fork = may_fork.then(|| trials.cold.ask(python, start, place, &mut additions, spawns));
         let directory = self.working_dir_of(start, workspace.as_ref());
         let publishes = self.publishes(start, workspace.as_ref(), &output)?;
-        let taken = self.tenant.as_ref().map_or(Ok(()), |tenant| tenant.take_outputs(&output));
-        taken.map_err(|error| NotAsked::unwritten("the outputs", &error))?;
         push_lock_and_secrets(fence, lock.as_ref(), &secrets.values, spawns);
         spawns.push(&Request::Spawn(Spawn {
             fence: fence.0,
@@ -361,9 +352,18 @@ impl Processes {
         Ok(())
     }
 
-    fn words(&self, start: &Start, line: &TaskCommand, project: &Path) -> Result<Words, NotAsked> {
-        let terminal = self.terminal.as_deref();
-        let words = command_line(line, &start.task, &self.python, project, terminal);
+    fn words(
+        &self,
+        start: &Start,
+        line: &TaskCommand,
+        workspace: Option<&Workspace>,
+    ) -> Result<Words, NotAsked> {
+        let (task, project, terminal) = (&start.task, self.base(workspace), &self.terminal);
+        let inspected = workspace.map(Workspace::python);
+        let words = inspected.unwrap_or_else(|| self.python.environment(task)).and_then(|found| {
+            let python = (&self.python, found);
+            tenant::act(|| command_line(line, task, python, project, terminal.as_deref()))
+        });
         words.map_err(|why| NotAsked::never(start.fence, &why, Errno::INVAL))
     }
 

@@ -36,11 +36,11 @@ until [ -e "$0/end" ]; do sleep 0.1; done"#;
 pub(super) fn command_line(
     command: &TaskCommand,
     task: &Task,
-    python: &Python,
+    (python, environment): (&Python, Option<VirtualEnvironment>),
     directory: &Path,
     terminal: Option<&Path>,
 ) -> Result<Words, String> {
-    let mut words = words_of(command, task, python, directory);
+    let mut words = words_of(command, task, (python, environment.as_ref()), directory);
     if let Some(order) = Order::of(task, directory, python.library()) {
         words = words.and_then(|words| words.behind(&order.words()));
     }
@@ -48,8 +48,7 @@ pub(super) fn command_line(
         words = words.and_then(|words| words.on_terminal(terminal));
     }
     // The builder comes first, so that a shell in the step finds the packages, too.
-    let environment = python.environment(task, directory)?;
-    if let Some(environment) = environment.as_ref().filter(|it| !it.is_built()) {
+    if let Some(environment) = environment.as_ref().filter(|it| !it.is_built) {
         words = words.and_then(|words| words.behind(&environment.words()));
     }
     let words = words.ok_or("its command is empty or holds a NUL character")?;
@@ -94,7 +93,7 @@ impl Words {
 fn words_of(
     command: &TaskCommand,
     task: &Task,
-    python: &Python,
+    (python, environment): (&Python, Option<&VirtualEnvironment>),
     directory: &Path,
 ) -> Option<Words> {
     match command {
@@ -103,11 +102,11 @@ fn words_of(
             pack(words, program, false)
         }
         TaskCommand::Python(function) => {
-            let (words, program) = python.words(function, task, directory)?;
+            let (words, program) = python.words(function, task, directory, environment)?;
             Some(Words { words, program, tells_exports: false, environment: None })
         }
         TaskCommand::Notebook(notebook) => {
-            let (words, program) = python.notebook_words(notebook, task, directory)?;
+            let (words, program) = python.notebook_words(notebook, task, directory, environment)?;
             Some(Words { words, program, tells_exports: false, environment: None })
         }
         TaskCommand::Script { text, shell } => {

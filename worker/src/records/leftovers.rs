@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use super::form::{Record, VERSION};
 use super::synced;
 use super::{OpenTrial, RecordedProcess, boot_id};
 use crate::supervisor::{Mark, kill_marked};
+use crate::tenant;
 
 /// The time limit for the end of killed processes.
 const SWEEP_WITHIN: Duration = Duration::from_secs(5);
@@ -146,6 +148,11 @@ fn group_of(began: &RecordedProcess) -> Vec<Shown> {
     let ticks = u128::from(began.boot_us) * TICKS_PER_SECOND;
     let expected = u64::try_from(ticks / 1_000_000).unwrap_or(u64::MAX);
     if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != began.pid {
+        return Vec::new();
+    }
+    // The supervisor has reported this pid, and steps can take over a process of their own user.
+    let owner = fs::metadata(format!("/proc/{}", began.pid)).map(|found| found.uid());
+    if tenant::current().is_some_and(|user| owner.ok() != Some(user.uid)) {
         return Vec::new();
     }
     let everyone = family::everyone().filter_map(family::show);

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use dagmar_catalog::Manifest;
 use dagmar_common::ids::Digest;
 
+use crate::removal::remove_all;
+
 /// Seconds and nanoseconds by the clock of the file system.
 type Time = (i64, i64);
 
@@ -74,8 +76,7 @@ impl ProjectCopy {
             let entry = entry?;
             let found = entry.metadata()?;
             let Some(node) = known.inner.get(&entry.file_name()) else {
-                let remove = if found.is_dir() { fs::remove_dir_all } else { fs::remove_file };
-                remove(entry.path())?;
+                remove_all(&entry.path())?;
                 continue;
             };
             let is_whole = if Stamp::of(&found) != node.stamp {

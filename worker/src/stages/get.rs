@@ -1,7 +1,7 @@
 //! The files that a task gets: chosen among those of earlier steps, and copied to their place.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,6 +13,9 @@ use dagmar_common::ids::Fence;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::view::Scope;
+
+use crate::regular;
+use crate::removal::remove_all;
 
 /// Names in a message about a file that nobody put.
 const NAMED_MAX: usize = 10;
@@ -127,8 +130,13 @@ pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Problem> 
     if !can_be_path(name) || !stays_inside(Path::new(name), target) {
         return Err(leads_out(name));
     }
-    make_parent(directory, name)?;
     let path = directory.join(name);
+    // Through another link, the real place of this one may be less deep than its name.
+    let real = |path: &Path| path.canonicalize().map_err(|e| Problem::storage("find", path, &e));
+    let (parent, root) = (real(&make_parent(directory, name)?)?, real(directory)?);
+    if !parent.strip_prefix(root).is_ok_and(|inner| stays_inside(&inner.join("link"), target)) {
+        return Err(leads_out(name));
+    }
     let free = if path.is_symlink() { fs::remove_file(&path) } else { Ok(()) };
     free.and_then(|()| symlink(target, &path)).map_err(|e| Problem::storage("write", &path, &e))
 }
@@ -150,8 +158,7 @@ fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Problem> {
 /// folder.
 pub fn clear(directory: &Path, path: &str) -> Result<(), Problem> {
     let Some(place) = obstacle(directory, path) else { return Ok(()) };
-    let removed = if place.is_dir() { fs::remove_dir_all(&place) } else { fs::remove_file(&place) };
-    removed.map_err(|error| Problem::storage("remove", &place, &error))
+    remove_all(&place).map_err(|error| Problem::storage("remove", &place, &error))
 }
 
 /// The folder in place of a file, or the file in place of a folder on the way to it.
@@ -172,7 +179,7 @@ fn obstacle(directory: &Path, path: &str) -> Option<PathBuf> {
 fn is_there(file: &DataFile, path: &Path) -> bool {
     let is_as_large =
         fs::symlink_metadata(path).is_ok_and(|found| found.is_file() && found.len() == file.size);
-    is_as_large && File::open(path).and_then(hash).is_ok_and(|found| found == file.blob)
+    is_as_large && regular::open(path).and_then(hash).is_ok_and(|found| found == file.blob)
 }
 
 pub fn leads_out(path: &str) -> Problem {

@@ -5,6 +5,7 @@
 mod copy;
 mod get;
 mod left;
+mod overflow;
 mod progress;
 mod put;
 mod recipe;
@@ -34,10 +35,12 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 use tracing::warn;
 
-use crate::task::vault::Vault;
+use crate::task::vault::Vaults;
 use crate::tenant::Tenant;
+use crate::virtual_environment::Inspected;
 use copy::ProjectCopy;
 pub use get::{choose, place};
+use overflow::Overflow;
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
 use site::{Made, Site, trial_of};
@@ -87,6 +90,7 @@ pub struct Stages {
     done: Receiver<Done>,
     /// The ends of both channels for threads that have not started yet.
     idle: Option<(Receiver<Job>, Sender<Done>)>,
+    overflow: Option<Overflow>,
     wake: Arc<dyn Fn() + Send + Sync>,
     preparing: HashSet<Fence>,
     publishing: HashMap<Fence, Publishing>,
@@ -108,6 +112,7 @@ pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
+    python: Box<Inspected>,
     /// No process of the trial is left, so the copy can serve another one.
     pub(crate) is_free: bool,
     run: Option<RunId>,
@@ -194,11 +199,12 @@ impl Stages {
             // Without the thread, what the trial has kept until now still counts.
             let _ = progress::watch(&self.site, &self.keeps_progress);
         }
-        path.exists().then(|| self.workspace(Made { path, copy: None }, run))
+        path.exists()
+            .then(|| self.workspace(Made { path, copy: None, python: Box::new(Ok(None)) }, run))
     }
 
-    fn workspace(&self, Made { path, copy }: Made, run: Option<RunId>) -> Workspace {
-        Workspace { path, copy, is_free: false, run, jobs: self.jobs.clone() }
+    fn workspace(&self, Made { path, copy, python }: Made, run: Option<RunId>) -> Workspace {
+        Workspace { path, copy, python, is_free: false, run, jobs: self.jobs.clone() }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
@@ -223,6 +229,7 @@ impl Stages {
             jobs,
             done,
             idle: Some((orders, sender)),
+            overflow: None,
             wake: Arc::new(wake),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
@@ -241,11 +248,14 @@ impl Stages {
                     || !get.iter().all(|pattern| data::is_object(pattern))
                     || !get.is_empty() && has_objects()
             }
-            false => start.code.is_some() || !start.task.catalog.is_empty(),
+            false => {
+                let has_python = start.task.surroundings.python.is_some();
+                start.code.is_some() || !start.task.catalog.is_empty() || has_python
+            }
         };
         start.task.cache
             || has_files
-            || self.site.vault.has_to_ask(&start.task)
+            || self.site.vaults.of(start).has_to_ask(&start.task)
             || self.site.lacks_texts(start)
     }
 
@@ -279,8 +289,8 @@ impl Stages {
     }
 
     /// The secrets that were asked for.
-    pub fn vault(&self) -> Arc<Vault> {
-        self.site.vault.clone()
+    pub fn vaults(&self) -> Arc<Vaults> {
+        self.site.vaults.clone()
     }
 
     pub fn prepare(&mut self, start: Start) -> io::Result<()> {
@@ -308,6 +318,7 @@ impl Stages {
                 let work = move || serve(&site, &orders, &done, &*wake);
                 std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
             }
+            self.overflow = Some(Overflow::new(orders, done));
         }
         // The threads end only after this sender.
         let _ = self.jobs.send(job);
@@ -327,6 +338,9 @@ impl Stages {
 
     /// The next trial that has passed a stage.
     pub fn take(&mut self) -> Option<Staged> {
+        if let Some(overflow) = &mut self.overflow {
+            overflow.check(&self.site, &self.wake);
+        }
         loop {
             match self.done.try_recv().ok()? {
                 Done::Prepared(start, made) => {
@@ -377,6 +391,7 @@ fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn
 }
 
 fn perform(site: &Site, job: Job) -> Option<Done> {
+    site.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {
             match copy {
@@ -423,6 +438,11 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
 impl Workspace {
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The virtual environment that the trial's task describes.
+    pub fn python(&self) -> Inspected {
+        (*self.python).clone()
     }
 }
 

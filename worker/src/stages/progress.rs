@@ -20,7 +20,7 @@ use tracing::warn;
 
 use super::site::{Site, is_passing};
 use super::{directory_of, get, put};
-use crate::tenant::Tenant;
+use crate::tenant;
 
 /// How often the folders of running steps are looked at.
 const STORED_EVERY: Duration = Duration::from_secs(10);
@@ -121,15 +121,14 @@ impl Site {
             return self.point(key, (&note.run, fence), None);
         }
         let look = || put::state_of(&note.patterns, &note.directory);
-        let mut state = put::as_step(self.tenant.as_ref(), look)??;
+        let mut state = tenant::act(look)?;
         let look = || put::links(&note.patterns, &note.directory);
-        let links = put::as_step(self.tenant.as_ref(), look)??;
+        let links = tenant::act(look)?;
         state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
         if state.is_empty() || state == note.stored {
             return Ok(());
         }
-        let files =
-            store_files(self.store()?, &note.patterns, &note.directory, self.tenant.as_ref())?;
+        let files = store_files(self.store()?, &note.patterns, &note.directory)?;
         let list = self.store_list(&files, links)?;
         self.point(key, (&note.run, fence), Some(list))?;
         self.note(fence, &Note { stored: state, ..note })
@@ -239,7 +238,7 @@ pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<D
     if !directory.is_dir() {
         return Ok(None);
     }
-    let files = store_files(store, &task.keep, &directory, None)?;
+    let files = store_files(store, &task.keep, &directory)?;
     let links = put::links(&task.keep, &directory)?;
     (!files.is_empty()).then(|| write_list(store, &files, links)).transpose()
 }
@@ -248,11 +247,9 @@ fn store_files(
     store: &Store,
     patterns: &[String],
     directory: &Path,
-    tenant: Option<&Tenant>,
 ) -> Result<Vec<DataFile>, Problem> {
     let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
-    let step =
-        put::Step { directory, objects: directory, tenant, has_succeeded: false, project: None };
+    let step = put::Step { directory, objects: directory, has_succeeded: false, project: None };
     put::keep(store, &catalog, &step)
 }
 

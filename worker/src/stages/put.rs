@@ -1,7 +1,7 @@
 //! The files that a task hands on: found by its patterns, and copied into the store.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -13,18 +13,19 @@ use dagmar_common::problem::{Code, Problem};
 
 use super::Ended;
 use super::get::leads_out;
-use crate::tenant::Tenant;
+use crate::{regular, tenant};
 
 /// Directories of ours and of git, which no pattern with wildcards means.
 const NEVER: [&str; 2] = [".dagmar", ".git"];
 /// More names fit into no outcome, so the search ends there.
 const FILES_MAX: usize = 10_000;
+/// A larger notebook cannot be masked in memory, and fails its step.
+const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
 
 /// A step whose files are looked at.
 pub struct Step<'a> {
     pub directory: &'a Path,
     pub objects: &'a Path,
-    pub tenant: Option<&'a Tenant>,
     pub has_succeeded: bool,
     /// The copy of a project in which the step ran, if it had one of its own.
     pub project: Option<(&'a Path, &'a Manifest)>,
@@ -44,7 +45,7 @@ pub fn take(
     catalog: &Catalog,
     step: &Step<'_>,
 ) -> Result<Vec<DataFile>, Problem> {
-    let Step { directory, objects, tenant, has_succeeded, project } = *step;
+    let Step { directory, objects, has_succeeded, project } = *step;
     let is_needed = has_succeeded && !catalog.is_optional;
     let mut found = BTreeMap::new();
     for text in &catalog.put {
@@ -58,13 +59,13 @@ pub fn take(
             }
         };
         let links = objects.join(LINKS);
-        if links.exists() {
-            let mut removed = as_step(tenant, || find(text, &links, false))??;
-            removed.retain(|path, _| !directory.join(path).exists());
+        if tenant::act(|| links.exists()) {
+            let mut removed = tenant::act(|| find(text, &links, false))?;
+            tenant::act(|| removed.retain(|path, _| !directory.join(path).exists()));
             is_needed &= removed.is_empty();
             found.extend(removed);
         }
-        let mut chosen = as_step(tenant, || find(text, directory, is_needed))??;
+        let mut chosen = tenant::act(|| find(text, directory, is_needed))?;
         if let Some((root, manifest)) = project {
             // In a folder, a file that this step has only found may be older than what others
             // write.
@@ -72,14 +73,14 @@ pub fn take(
                 place.strip_prefix(root).is_ok_and(|path| manifest.has(path, place))
             };
             let is_named = |path: &String| path == text.trim_start_matches("./");
-            as_step(tenant, || chosen.retain(|path, place| is_named(path) || !is_found(place)))?;
+            tenant::act(|| chosen.retain(|path, place| is_named(path) || !is_found(place)));
         }
         found.extend(chosen);
     }
     let mut files = Vec::with_capacity(found.len());
     for (path, place) in found {
         let fault = |error| Problem::storage("read", &place, &error);
-        let source = as_step(tenant, || File::open(&place))?.map_err(fault)?;
+        let source = regular::open(&place).map_err(fault)?;
         let metadata = source.metadata().map_err(fault)?;
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
         let (blob, size) = match is_hash_only {
@@ -107,31 +108,27 @@ pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Problem
     Ok(state)
 }
 
-/// Looks at files of a step with the rights of steps.
-pub fn as_step<T>(tenant: Option<&Tenant>, look: impl FnOnce() -> T) -> Result<T, Problem> {
-    let Some(tenant) = tenant else { return Ok(look()) };
-    tenant.act(look).map_err(|error| {
-        let message = format!("cannot act as the user `{}`: {error}", tenant.name);
-        Problem::new(Code::Internal, message)
-    })
-}
-
 /// Masks the secrets that cells have printed into an executed notebook, as the output of all steps.
-pub fn mask_notebook(ended: &Ended, tenant: Option<&Tenant>) -> Result<(), Problem> {
+pub fn mask_notebook(ended: &Ended) -> Result<(), Problem> {
     let (Function::Process(TaskCommand::Notebook(notebook)), Some(masks)) =
         (&ended.task.function, &ended.masks)
     else {
         return Ok(());
     };
     let path = ended.directory.join(&notebook.output_path);
-    // A notebook that never began has written none.
-    let Ok(text) = as_step(tenant, || fs::read(&path))? else { return Ok(()) };
+    let text = match regular::read(&path, NOTEBOOK_BYTES_MAX) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+            return Err(Problem::storage("mask the secrets in", &path, &error));
+        }
+        // A notebook that never began has written none.
+        Err(_) => return Ok(()),
+    };
     let masked = masks.whole(&text);
     if masked == text {
         return Ok(());
     }
-    let written = as_step(tenant, || fs::write(&path, masked))?;
-    written.map_err(|error| Problem::storage("write", &path, &error))
+    regular::overwrite(&path, &masked).map_err(|error| Problem::storage("write", &path, &error))
 }
 
 /// All files that a pattern chooses, by their names.

@@ -3,7 +3,6 @@
 //! Each part is kept by itself, so that a changed one can be named.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,6 +12,8 @@ use dagmar_common::data::{Pattern, is_object};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
+
+use crate::regular;
 
 /// Hashes by name, such as `file clean.py` or `parameter city`.
 pub type Recipe = BTreeMap<String, String>;
@@ -59,7 +60,7 @@ pub fn recipe(
         if recipe.len() >= FILES_MAX {
             return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
         }
-        let file = File::open(path)?;
+        let file = regular::open(path)?;
         let is_program = file.metadata()?.mode() & 0o111 != 0;
         add_file(&mut recipe, name, hash(file)?, is_program);
         Ok(())

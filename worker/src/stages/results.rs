@@ -23,10 +23,11 @@ use tracing::warn;
 
 use super::recipe::{Recipe, recipe, with_coming_files};
 use super::site::Site;
-use super::{Ended, Workspace, directory_of, get, put};
+use super::{Ended, Workspace, directory_of, get};
 use crate::container::digests_here;
 use crate::executor::not_started;
 use crate::task::outside;
+use crate::tenant;
 
 /// The run log names this many changes.
 const NAMED_MAX: usize = 20;
@@ -195,10 +196,10 @@ impl Site {
     /// trial has run: the name may have moved on since.
     fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<Recipe, Problem> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
-        let outside =
-            outside::facts([&*start.task], environment, (base, &self.vault), self.salt()?);
+        let vault = self.vaults.of(start);
+        let outside = outside::facts([&*start.task], environment, (base, &vault), self.salt()?);
         // Steps may have left links to files that only this process can read.
-        let found = put::as_step(self.tenant.as_ref(), || recipe(start, base, outside))?;
+        let found = tenant::act(|| recipe(start, base, outside));
         let mut recipe =
             found.map_err(|error| Problem::storage("read the files in", base, &error))?;
         // A name with a digest says all, also to a worker that has not pulled the image.

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -18,9 +18,11 @@ use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::problem::{Code, Problem};
 use tracing::warn;
 
+use crate::removal::remove_all;
 use crate::task::secrets::{mask_path, mask_value};
-use crate::task::vault::Vault;
-use crate::tenant::Tenant;
+use crate::task::vault::Vaults;
+use crate::tenant::{self, Tenant};
+use crate::virtual_environment::{self, Inspected, VirtualEnvironment};
 
 use super::copy::ProjectCopy;
 use super::progress::KEEPS;
@@ -55,6 +57,7 @@ pub fn trial_of(path: &Path) -> Option<Fence> {
 pub struct Made {
     pub path: PathBuf,
     pub copy: Option<Box<ProjectCopy>>,
+    pub python: Box<Inspected>,
 }
 
 /// The part of the stages that their threads share.
@@ -68,10 +71,11 @@ pub struct Site {
     /// None: the store here is the only one, and trials without a project run in place.
     pub(super) remote: Option<Box<dyn Remote>>,
     pub(super) results: Results,
-    /// The user of steps, if that is not the one of this process.
+    /// The owner of prepared workspaces, if that is not the user of this process.
     pub(super) tenant: Option<Tenant>,
     projects: Mutex<HashMap<Digest, Project>>,
-    pub vault: Arc<Vault>,
+    pub vaults: Arc<Vaults>,
+    pub(super) jobs_started: AtomicU64,
     /// Variables that trials inherit, and those with secrets.
     pub environment: OnceLock<Vec<(OsString, OsString)>>,
     pub(super) spares: Spares,
@@ -92,7 +96,8 @@ impl Site {
             results: Results::default(),
             tenant: None,
             projects: Mutex::default(),
-            vault: Arc::default(),
+            vaults: Arc::default(),
+            jobs_started: AtomicU64::new(0),
             environment: OnceLock::new(),
             spares: Spares::new(),
             stuck: Mutex::default(),
@@ -106,8 +111,7 @@ impl Site {
         (remote, tenant): (Box<dyn Remote>, Option<Tenant>),
     ) -> Result<Site, Problem> {
         let site = Site::in_place(workspaces, workspaces, blobs);
-        let vault = Arc::new(Vault::of(tenant.clone()));
-        let site = Site { remote: Some(remote), tenant, vault, ..site };
+        let site = Site { remote: Some(remote), tenant, ..site };
         site.store()?;
         Ok(site)
     }
@@ -132,7 +136,7 @@ impl Site {
         if self.is_left() {
             return;
         }
-        if let Err(error) = fs::remove_dir_all(path)
+        if let Err(error) = remove_all(path)
             && error.kind() != std::io::ErrorKind::NotFound
         {
             warn!("cannot remove the workspace {}: {error}", path.display());
@@ -176,8 +180,9 @@ impl Site {
 
     /// Brings the project and the files of a trial. Returns its workspace; None: it runs in place.
     pub fn prepare(&self, start: &Start) -> Result<Option<Made>, Problem> {
+        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         if self.is_in_place(start) {
-            self.vault.ask(&start.task, &self.root);
+            self.vaults.of(start).ask(&start.task, &self.root, environment);
             return self.get(start, &self.root).map(|()| None);
         }
         let path = self.workspace_of(start.fence);
@@ -204,10 +209,15 @@ impl Site {
                 let given = given.and_then(|()| tenant.take(&path));
                 given.map_err(|error| Problem::storage("give", &path, &error))?;
             }
-            self.vault.ask(&start.task, &path);
+            self.vaults.of(start).ask(&start.task, &path, environment);
             Ok(copy)
         });
-        made.inspect_err(|_| self.remove(&path)).map(|copy| Some(Made { path, copy }))
+        let copy = made.inspect_err(|_| self.remove(&path))?;
+        // Done here, not in the worker's loop: the submitter decides how much there is to read.
+        let all =
+            virtual_environment::place(environment, self.workspaces.parent().unwrap_or(&path));
+        let python = Box::new(VirtualEnvironment::of(&start.task, (&path, true), &all));
+        Ok(Some(Made { path, copy, python }))
     }
 
     fn get(&self, start: &Start, base: &Path) -> Result<(), Problem> {
@@ -270,12 +280,11 @@ impl Site {
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });
-        let masked = put::mask_notebook(ended, self.tenant.as_ref());
+        let masked = put::mask_notebook(ended);
         let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
         let step = put::Step {
             directory: &ended.directory,
             objects: &objects,
-            tenant: self.tenant.as_ref(),
             has_succeeded,
             project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
         };
@@ -290,8 +299,7 @@ impl Site {
         let added = files.and_then(|mut files| {
             let kept = if has_succeeded { &[][..] } else { &ended.task.keep };
             let behind = || left::behind(&ended.directory, &files, kept);
-            let look = |_| put::as_step(self.tenant.as_ref(), behind);
-            let mut left = ended.workspace.as_ref().map(look).transpose()?.flatten();
+            let mut left = ended.workspace.as_ref().and_then(|_| tenant::act(behind));
             let mut outcome = outcome.clone();
             values::take(self.store()?, &mut intake, &mut outcome.outputs)?;
             if let Some(masks) = &ended.masks {

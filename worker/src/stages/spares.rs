@@ -1,6 +1,5 @@
 //! The copies of projects that no trial has: made ahead, or given back by trials that have ended.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +10,7 @@ use dagmar_common::problem::Problem;
 
 use super::copy::ProjectCopy;
 use super::site::{Site, lock};
+use crate::removal::remove_all;
 
 /// Copies that stay while no trial comes. Each takes as much space as its project.
 const SPARES_KEPT: usize = 2;
@@ -122,7 +122,7 @@ impl Site {
             // A file may be missing in the store, or damaged: all of them are checked again.
             self.doubt(code);
             if path.exists() {
-                let removed = fs::remove_dir_all(&path);
+                let removed = remove_all(&path);
                 removed.map_err(|error| Problem::storage("remove", &path, &error))?;
             }
             unpack(&path)

@@ -13,6 +13,9 @@ const ESCAPES: [(char, char); 7] = [
     ('v', '\x0b'),
 ];
 
+/// The bytes that all `${…}` of a file may stand for: each line can double the one before it.
+const EXPANDED_BYTES_MAX: usize = 1 << 20;
+
 /// By name, each value or its mistake. A mistake shows no part of the value.
 pub type Values = BTreeMap<String, Result<String, &'static str>>;
 
@@ -20,6 +23,7 @@ pub type Values = BTreeMap<String, Result<String, &'static str>>;
 pub fn read(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Values {
     let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
     let (mut values, mut rest) = (Values::new(), text.as_str());
+    let mut budget = EXPANDED_BYTES_MAX;
     while !rest.is_empty() {
         let (line, next) = first_line(rest);
         let entry = line.split_once('=').filter(|_| !line.trim_start().starts_with('#'));
@@ -38,7 +42,7 @@ pub fn read(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Values {
             |name: &str| values.get(name).map_or_else(|| outside(name), |it| it.clone().ok());
         let value = match quote {
             Some('\'') => value,
-            _ => value.and_then(|value| expanded(&value, &known)),
+            _ => value.and_then(|value| expanded(&value, &known, &mut budget)),
         };
         let name = name.trim();
         let bare = ["export ", "set "].iter().find_map(|word| name.strip_prefix(word));
@@ -79,17 +83,25 @@ fn quoted(text: &str, quote: char) -> Option<(String, &str)> {
 }
 
 /// Replaces `${NAME}` and `${NAME:-default}`.
-fn expanded(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<String, &'static str> {
+fn expanded(
+    text: &str,
+    known: &dyn Fn(&str) -> Option<String>,
+    budget: &mut usize,
+) -> Result<String, &'static str> {
     let (mut value, mut rest) = (String::new(), text);
     while let Some((before, inside)) = rest.split_once("${")
         && let Some((inside, behind)) = inside.split_once('}')
     {
+        if *budget == 0 {
+            return Err("has a `${…}`, and those before it stand for too much text");
+        }
         let found = match inside.split_once(":-") {
             Some((name, default)) => known(name).or_else(|| Some(default.to_owned())),
             None => known(inside),
         };
-        value += before;
-        value += &found.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
+        let found = found.ok_or("has a `${…}` that is not set; single quotes keep such a text")?;
+        *budget = budget.saturating_sub(found.len());
+        value.extend([before, &found]);
         rest = behind;
     }
     Ok(value + rest)

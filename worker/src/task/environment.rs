@@ -11,6 +11,7 @@ use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::lchown;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -31,7 +32,9 @@ use self::written::{Written, write_once};
 use super::parameters::Parameters;
 use super::variables::{PYTHON_UNBUFFERED, is_ours};
 use super::{exports, parameters};
+use crate::removal::remove_all;
 use crate::stages::objects_of;
+use crate::tenant;
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
@@ -178,6 +181,9 @@ impl Environments {
             self.known.insert(key, shared);
         }
         let output = self.output_of(start.name.run, start.fence);
+        if let (Some(user), Some(folder)) = (tenant::current(), output.parent()) {
+            lchown(folder, Some(user.uid), Some(user.gid))?;
+        }
         if tells_exports {
             exports::create_file(&output)?;
         }
@@ -390,7 +396,7 @@ impl Environments {
         self.forget_idle(batch);
         if is_idle {
             for run in fs::read_dir(&self.root).into_iter().flatten() {
-                fs::remove_dir_all(run?.path())?;
+                remove_all(&run?.path())?;
             }
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::fchown;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::graph::{ParameterKinds, Return, ReturnKind};
@@ -21,6 +22,7 @@ use dagmar_common::view::Scope;
 
 use super::bad_output::{BadOutput, Place};
 use super::quoted::Commands;
+use crate::tenant;
 
 /// An EXIT trap that writes the exports, and an alias for `trap` that keeps it.
 ///
@@ -102,12 +104,16 @@ pub fn file(output: &Path) -> PathBuf {
     name.into()
 }
 
-/// Creates a file in place of whatever lies there. A link from a step is not followed.
+/// Creates a file of the task user in place of whatever lies there. A link from a step is not
+/// followed.
 pub fn create_anew(path: &Path) -> io::Result<fs::File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => fs::File::create_new(path),
+    super::outputs::remove(path, false);
+    let file = fs::File::create_new(path)?;
+    if let Some(user) = tenant::current() {
+        // By now the path may name another file.
+        fchown(&file, Some(user.uid), Some(user.gid))?;
     }
+    Ok(file)
 }
 
 /// Creates the exports file of a script, so that a full disk cannot pass for a script without

@@ -24,6 +24,8 @@ use rustix::io::Errno;
 
 use super::bad_output::{BadOutput, Place};
 use super::exports;
+use crate::removal::remove_all;
+use crate::tenant;
 
 /// The character in front of typed lines, which no name of a parameter can have.
 const MARK: char = '\u{1e}';
@@ -73,7 +75,7 @@ fn read(path: &Path, place: Place, most: usize) -> Result<Option<Vec<u8>>, BadOu
     let whole = |reason: String| BadOutput { place: place.clone(), reason };
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    let file = match rustix::fs::open(path, flags, Mode::empty()) {
+    let file = match tenant::act(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
         Err(Errno::LOOP) => return Err(whole("is a symbolic link; write a plain file".into())),
@@ -128,7 +130,7 @@ fn remove_one(path: &Path) {
         Ok(()) => {}
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
         Err(_) => {
-            if let Err(error) = fs::remove_dir_all(path) {
+            if let Err(error) = remove_all(path) {
                 tracing::warn!("cannot remove {}: {error}", path.display());
             }
         }

@@ -11,6 +11,7 @@ use dagmar_common::ids::Digest;
 
 use super::vault::Vault;
 use super::{packages, secrets};
+use crate::tenant;
 
 /// Variables that differ from one shell to the next, and tell steps nothing.
 const CHANGING: &[&str] = &["OLDPWD", "SHLVL", "_"];
@@ -41,15 +42,13 @@ pub fn facts<'t>(
         }
         let Some(of) = interpreter(task).filter(|of| known.insert(*of)) else { continue };
         let folder = root.join(of);
-        let packages = match folder.is_dir() {
-            true => packages::by_time(&packages::folders_of(&folder)),
-            false => {
-                let found = packages::of_interpreter(of, environment);
-                let (version, packages) = found.unwrap_or_default();
-                facts.insert(format!("{PYTHON}{of}"), Some(Digest::of(version.as_bytes())));
-                packages
-            }
-        };
+        let in_folder =
+            || folder.is_dir().then(|| packages::by_time(&packages::folders_of(&folder)));
+        let packages = tenant::act(in_folder).unwrap_or_else(|| {
+            let (version, packages) = packages::of_interpreter(of, environment).unwrap_or_default();
+            facts.insert(format!("{PYTHON}{of}"), Some(Digest::of(version.as_bytes())));
+            packages
+        });
         let packages = packages.into_iter();
         facts.extend(packages.map(|(name, hash)| (format!("{PACKAGE}{name} of {of}"), Some(hash))));
     }

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_catalog::hash;
 use dagmar_common::ids::Digest;
+
+use crate::{regular, tenant};
 
 /// Hashes by package. Another version of a package has another one.
 pub type Packages = BTreeMap<String, Digest>;
@@ -23,6 +25,8 @@ print('\\n'.join(path for path in sys.path if path.endswith('-packages')))";
 const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// The file in which an installer notes the hash of each file of a package.
 const RECORD: &str = "RECORD";
+/// Only this much of such a file is hashed. Real ones have a few megabytes at most.
+const RECORD_BYTES_MAX: u64 = 64 << 20;
 
 /// The version of an interpreter, and the folders of its packages.
 type Answer = (String, Vec<PathBuf>);
@@ -48,28 +52,35 @@ pub fn of_interpreter(
     let active = variable("VIRTUAL_ENV").map(|folder| Path::new(folder).join("bin"));
     let others = variable("PATH").into_iter().flat_map(std::env::split_paths);
     let program = active.into_iter().chain(others).map(|folder| folder.join(name));
-    let program = program.into_iter().find(|program| program.is_file())?;
+    let program = tenant::act(|| program.into_iter().find(|program| program.is_file()))?;
     let (version, folders) = ask(&program, environment)?;
     let mut packages = Packages::new();
     // The first folder wins, as for an import.
-    folders.iter().rev().for_each(|folder| packages.extend(installed(folder)));
+    folders.iter().rev().for_each(|folder| packages.extend(tenant::act(|| installed(folder))));
     Some((version, packages))
 }
 
 fn ask(program: &Path, environment: &[(OsString, OsString)]) -> Option<Answer> {
-    let mut answers = lock(&ANSWERS);
-    if let Some((at, answer)) = answers.get(program)
+    // The lock is not held while the interpreter runs: a slow one must not delay other steps.
+    if let Some((at, answer)) = lock(&ANSWERS).get(program)
         && at.elapsed() < ASKED_AGAIN_AFTER
     {
         return answer.clone();
     }
-    let mut question = Command::new(program);
-    question.args(["-c", QUESTION]).env_clear().envs(environment.iter().cloned());
-    let said = question.stdin(Stdio::null()).stderr(Stdio::null()).output().ok();
-    let said = said.and_then(|said| String::from_utf8(said.stdout).ok()).unwrap_or_default();
+    // The interpreter runs whatever steps have left in their home directory.
+    let mut question = tenant::command(program);
+    let directory = match tenant::current() {
+        Some(_) => Path::new("/"),
+        None => {
+            question.env_clear().envs(environment.iter().cloned());
+            Path::new(".")
+        }
+    };
+    let said = tenant::run(question.args(["-c", QUESTION]), directory, b"").ok();
+    let said = said.and_then(|said| String::from_utf8(said).ok()).unwrap_or_default();
     let mut lines = said.lines().filter(|line| !line.is_empty());
     let answer = lines.next().map(|version| (version.to_owned(), lines.map(Into::into).collect()));
-    answers.insert(program.to_owned(), (Instant::now(), answer.clone()));
+    lock(&ANSWERS).insert(program.to_owned(), (Instant::now(), answer.clone()));
     answer
 }
 
@@ -77,12 +88,11 @@ fn ask(program: &Path, environment: &[(OsString, OsString)]) -> Option<Answer> {
 fn installed(folder: &Path) -> Packages {
     let Ok(found) = fs::metadata(folder) else { return Packages::new() };
     let changed = (found.mtime(), found.mtime_nsec());
-    let mut folders = lock(&FOLDERS);
-    if let Some((_, packages)) = folders.get(folder).filter(|(at, _)| *at == changed) {
+    if let Some((_, packages)) = lock(&FOLDERS).get(folder).filter(|(at, _)| *at == changed) {
         return packages.clone();
     }
     let packages = by_content(&[folder.to_owned()]);
-    folders.insert(folder.to_owned(), (changed, packages.clone()));
+    lock(&FOLDERS).insert(folder.to_owned(), (changed, packages.clone()));
     packages
 }
 
@@ -111,7 +121,8 @@ pub fn by_content(folders: &[PathBuf]) -> Packages {
             // The name of a folder for notes has the version.
             return (inside.components().count() == 1).then(|| format!("{}\n", inside.display()));
         }
-        let noted = path.ends_with(RECORD).then(|| File::open(path).and_then(hash).ok()).flatten();
+        let record = path.ends_with(RECORD).then(|| regular::open(path).ok()).flatten();
+        let noted = record.and_then(|file| hash(file.take(RECORD_BYTES_MAX)).ok());
         let noted = noted.map(|hash| hash.to_string()).unwrap_or_default();
         Some(format!("{} {} {noted}\n", inside.display(), found.len()))
     })

@@ -13,8 +13,8 @@ use dagmar_common::graph::{Notebook, PythonFunction, Task};
 use dagmar_common::ids::Digest;
 use dagmar_supervisor::packed::Packed;
 
-use crate::tenant::Tenant;
-use crate::virtual_environment::{self, VIRTUAL_ENV, VirtualEnvironment};
+use crate::tenant;
+use crate::virtual_environment::{self, Inspected, VIRTUAL_ENV, VirtualEnvironment};
 
 /// Declares the files of `sdk/python/dagmar` with their texts.
 macro_rules! package {
@@ -78,17 +78,11 @@ pub struct Python {
     environments: PathBuf,
     /// The project of the trials that have no copy.
     in_place: PathBuf,
-    /// The user of steps, if that is not the one of this process.
-    tenant: Option<Tenant>,
 }
 
 impl Python {
     /// Writes the package to the worker's directory, unless it is there.
-    pub fn install(
-        root: &Path,
-        inherited: &[(OsString, OsString)],
-        tenant: Option<Tenant>,
-    ) -> io::Result<Python> {
+    pub fn install(root: &Path, inherited: &[(OsString, OsString)]) -> io::Result<Python> {
         let texts = PACKAGE.iter().flat_map(|(name, text)| [*name, *text]);
         let all: Vec<&str> = texts.chain([STAND_IN]).collect();
         // Steps that outlive a worker go on with the package that they began with.
@@ -109,7 +103,7 @@ impl Python {
         let virtual_env = inherited.iter().find(is_it).map(|(_, path)| PathBuf::from(path));
         let environments = virtual_environment::place(inherited, root);
         let (library, in_place) = (fs::canonicalize(library)?, PathBuf::new());
-        Ok(Python { library, virtual_env, environments, in_place, tenant })
+        Ok(Python { library, virtual_env, environments, in_place })
     }
 
     /// Names the project that outlives its trials.
@@ -122,19 +116,10 @@ impl Python {
         &self.library
     }
 
-    /// The virtual environment that a task of the project in `directory` describes.
-    pub fn environment(
-        &self,
-        task: &Task,
-        directory: &Path,
-    ) -> Result<Option<VirtualEnvironment>, String> {
-        let project = (directory, directory != self.in_place);
-        // The task names files, which its user must be able to read.
-        let look = || VirtualEnvironment::of(task, project, &self.environments);
-        match &self.tenant {
-            None => look(),
-            Some(tenant) => tenant.act(look).map_err(|error| error.to_string())?,
-        }
+    /// The virtual environment of a task that runs in place. That of any other comes with its
+    /// workspace.
+    pub fn environment(&self, task: &Task) -> Inspected {
+        VirtualEnvironment::of(task, (&self.in_place, false), &self.environments)
     }
 
     /// The command line for a function of the project in `directory`, and its interpreter. None if
@@ -144,9 +129,11 @@ impl Python {
         function: &PythonFunction,
         task: &Task,
         directory: &Path,
+        environment: Option<&VirtualEnvironment>,
     ) -> Option<(Packed, String)> {
         let program = if function.reduces { "_reduce.py" } else { "_main.py" };
-        let interpreter = self.interpreter(function.interpreter.as_deref(), task, directory);
+        let interpreter =
+            self.interpreter(function.interpreter.as_deref(), task, directory, environment);
         let words = [&function.path, &function.import_as.join(",")];
         self.pack(&interpreter, program, &words, task)
     }
@@ -157,9 +144,10 @@ impl Python {
         notebook: &Notebook,
         task: &Task,
         directory: &Path,
+        environment: Option<&VirtualEnvironment>,
     ) -> Option<(Packed, String)> {
         let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
-        let interpreter = self.interpreter(interpreter.as_deref(), task, directory);
+        let interpreter = self.interpreter(interpreter.as_deref(), task, directory, environment);
         let words = [path, &import_as.join(","), output_path, output_tag];
         self.pack(&interpreter, "_notebook.py", &words, task)
     }
@@ -188,6 +176,7 @@ impl Python {
         chosen: Option<&str>,
         task: &Task,
         directory: &Path,
+        environment: Option<&VirtualEnvironment>,
     ) -> PathBuf {
         if let Some(chosen) = chosen {
             let path = directory.join(chosen);
@@ -201,7 +190,7 @@ impl Python {
         if task.surroundings.container.is_some() {
             return "python3".into();
         }
-        if let Ok(Some(environment)) = self.environment(task, directory) {
+        if let Some(environment) = environment {
             return environment.interpreter();
         }
         let own = task.surroundings.env.iter().find(|(name, _)| name == VIRTUAL_ENV);
@@ -212,7 +201,7 @@ impl Python {
 
 fn in_virtual_env(path: &Path) -> Option<PathBuf> {
     let names = ["bin/python3", "bin/python"];
-    names.iter().map(|name| path.join(name)).find(|python| python.exists())
+    names.iter().map(|name| path.join(name)).find(|python| tenant::act(|| python.exists()))
 }
 
 #[cfg(test)]
@@ -226,7 +215,7 @@ mod tests {
         let env = env.iter().map(|(name, value)| (name.to_string(), value.to_string()));
         task.surroundings.env = env.collect();
         let project = python.library.join("project");
-        assert_eq!(python.interpreter(chosen, &task, &project), expected);
+        assert_eq!(python.interpreter(chosen, &task, &project, None), expected);
     }
 
     #[test]
@@ -242,7 +231,6 @@ mod tests {
             library: root.clone(),
             virtual_env: virtual_env.map(|name| root.join(name)),
             environments: root.join("environments"),
-            tenant: None,
         };
         let local = root.join("project/.venv/bin/python3");
         let active = root.join("active/bin/python3");
@@ -259,13 +247,13 @@ mod tests {
     #[test]
     fn the_package_is_written_once_and_whole() {
         let directory = Directory::new();
-        let python = Python::install(directory.path(), &[], None).unwrap();
+        let python = Python::install(directory.path(), &[]).unwrap();
         for (name, text) in PACKAGE {
             assert_eq!(fs::read_to_string(python.library.join("dagmar").join(name)).unwrap(), text);
         }
         let main = python.library.join("dagmar/_main.py");
         fs::write(&main, "changed").unwrap();
-        let again = Python::install(directory.path(), &[], None).unwrap();
+        let again = Python::install(directory.path(), &[]).unwrap();
         assert_eq!(
             (again.library, fs::read_to_string(&main).unwrap()),
             (python.library, "changed".into())

@@ -9,12 +9,14 @@ use dagmar_common::data;
 use dagmar_common::graph::{SecretPlace, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::value::Value;
+use dagmar_daemon::program::ANSWER_BYTES_MAX;
 use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::Packed;
 use serde_json::Value as Json;
 
 use super::dotenv;
-use super::vault::{Vault, read_secrets, without_line_end};
+use super::vault::{Vault, without_line_end};
+use crate::{regular, tenant};
 
 /// The folder of secrets that systemd gives to a service.
 pub const SYSTEMD_FOLDER: &str = "CREDENTIALS_DIRECTORY";
@@ -41,7 +43,8 @@ impl Known {
     /// Adds the values with which a process began: its secrets may have been replaced since.
     pub fn add_given(&mut self, task: &Task, pid: u32) {
         // The process may have ended meanwhile.
-        let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        let environment =
+            tenant::act(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
         for entry in environment.split(|byte| *byte == 0) {
             let given = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
             task.secrets.given().filter_map(given).for_each(|value| {
@@ -189,7 +192,7 @@ enum Source<'a> {
     /// A folder with a file for each secret. The owner of this machine has filled it.
     Files(PathBuf),
     /// Such a folder that the pipeline names.
-    NamedFiles(PathBuf, &'a Vault),
+    NamedFiles(PathBuf),
     /// A source that was asked before.
     Asked(&'a Vault, &'a SecretSource),
 }
@@ -201,13 +204,14 @@ impl<'a> Source<'a> {
         vault: &'a Vault,
         [copy, project]: [&Path; 2],
     ) -> Source<'a> {
-        let path = |name: &str| if copy.join(name).exists() { copy } else { project }.join(name);
+        let is_in_copy = |name: &str| tenant::act(|| copy.join(name).exists());
+        let path = |name: &str| if is_in_copy(name) { copy } else { project }.join(name);
         match source {
             SecretSource::Environment { prefix, suffix } => {
                 Source::Environment { variables, prefix, suffix }
             }
             SecretSource::Dotenv { file } => {
-                let text = vault.read(&path(file));
+                let text = regular::read(&path(file), ANSWER_BYTES_MAX).ok();
                 let text = text.and_then(|text| String::from_utf8(text).ok());
                 let outside = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
                 Source::Dotenv(file, text.map(|text| dotenv::read(&text, &outside)))
@@ -215,7 +219,7 @@ impl<'a> Source<'a> {
             SecretSource::Files { folder } if folder.is_empty() => {
                 Source::Files(folder_of_owner(variables))
             }
-            SecretSource::Files { folder } => Source::NamedFiles(path(folder), vault),
+            SecretSource::Files { folder } => Source::NamedFiles(path(folder)),
             SecretSource::Command { .. }
             | SecretSource::Program { .. }
             | SecretSource::Aws { .. } => Source::Asked(vault, source),
@@ -236,9 +240,13 @@ impl<'a> Source<'a> {
             Source::Dotenv(_, values) => {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
-            Source::Files(folder) => read_secrets(&folder.join(name)).map(without_line_end),
-            Source::NamedFiles(folder, vault) => {
-                vault.read(&folder.join(name)).map(without_line_end)
+            Source::Files(folder) => {
+                // The operator has chosen this folder, so it is read with the daemon's rights.
+                let file = dagmar_catalog::regular::open(&folder.join(name)).ok()?;
+                dagmar_catalog::regular::read(file, ANSWER_BYTES_MAX).ok().map(without_line_end)
+            }
+            Source::NamedFiles(folder) => {
+                regular::read(&folder.join(name), ANSWER_BYTES_MAX).ok().map(without_line_end)
             }
             Source::Asked(vault, source) => vault.find(source, name)?.ok(),
         }
@@ -259,7 +267,7 @@ impl<'a> Source<'a> {
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
             Source::Files(folder) => format!("there is no file {}", folder.join(name).display()),
-            Source::NamedFiles(folder, _) => {
+            Source::NamedFiles(folder) => {
                 format!("there is no file {} that steps can read", folder.join(name).display())
             }
             Source::Asked(vault, source) => match vault.find(source, name) {

@@ -2,33 +2,88 @@
 //! the answers stay in memory for the trials after it.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsString;
 use std::path::Path;
-use std::process::Command;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::data::{DataFile, Pattern, is_object};
 use dagmar_common::graph::{SecretSource, Task};
-use dagmar_daemon::program::{ANSWER_BYTES_MAX, run};
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::lease::Start;
 use dagmar_web::secrets_manager::SecretsManager;
 use serde_json::{Value as Json, json};
 
-use crate::regular;
-use crate::tenant::Tenant;
+use crate::tenant;
 
 /// The time after which a secret is asked for again: it may have been replaced.
 const FRESH_FOR: Duration = Duration::from_secs(60);
+/// Beyond this number of vaults, the least recently used one is dropped.
+const VAULTS_MAX: usize = 4_096;
 /// The variable with the name of the secret that a command has to print.
 const NAME: &str = "DAGMAR_SECRET";
 
 /// A secret, or the reason why there is none.
 pub type Found = Result<Vec<u8>, String>;
 
-/// The answers of all sources.
+/// The variables that a command for secrets gets: those of steps, and those that steps can name.
+type Variables = [(OsString, OsString)];
+
+/// The secret cache of a worker: a vault for each directory content in which commands run.
+#[derive(Debug, Default)]
+pub struct Vaults(Mutex<HashMap<VaultKey, (Instant, Arc<Vault>)>>);
+
+/// Everything of a trial that a command can see. The variables are the same for all trials of a
+/// worker, and a vault itself distinguishes sources with all their settings.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum VaultKey {
+    /// A run without a code snapshot, whose project has no identity.
+    Run(RunNo),
+    /// A copy of a project, and the paths and hashes of the artifacts in it.
+    Workspace { code: Digest, artifacts: Vec<(String, Digest)> },
+}
+
+impl Vaults {
+    /// The answers that are valid for this trial.
+    pub fn of(&self, start: &Start) -> Arc<Vault> {
+        if !start.task.secrets.all().any(|(source, _)| source.is_asked()) {
+            return Arc::default();
+        }
+        let key = VaultKey::of(start);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= VAULTS_MAX
+            && !all.contains_key(&key)
+            && let Some(oldest) = all.values().map(|(used, _)| *used).min()
+        {
+            all.retain(|_, (used, _)| *used > oldest);
+        }
+        let (used, vault) = all.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
+        *used = Instant::now();
+        vault.clone()
+    }
+}
+
+impl VaultKey {
+    fn of(start: &Start) -> VaultKey {
+        // Kept folders differ from run to run.
+        let Some(code) = start.code.filter(|_| start.task.keep.is_empty()) else {
+            return VaultKey::Run(start.name.run);
+        };
+        let patterns = start.task.catalog.get.iter().filter_map(|text| Pattern::new(text).ok());
+        let patterns: Vec<Pattern> = patterns.collect();
+        let is_placed = |file: &DataFile| {
+            !is_object(&file.path) && patterns.iter().any(|pattern| pattern.matches(&file.path))
+        };
+        let folder = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
+        let artifacts = start.scope.files().into_values().filter(is_placed);
+        let artifacts = artifacts.map(|file| (format!("{folder}/{}", file.path), file.blob));
+        VaultKey::Workspace { code, artifacts: artifacts.collect() }
+    }
+}
+
+/// The answers of all sources for one project.
 #[derive(Debug, Default)]
 pub struct Vault {
-    /// The user of steps, if that is not the one of this process. A pipeline names files and
-    /// commands, so they are read and run with the rights of its steps.
-    tenant: Option<Tenant>,
     known: Mutex<HashMap<SecretSource, HashMap<String, Kept>>>,
 }
 
@@ -39,18 +94,6 @@ struct Kept {
 }
 
 impl Vault {
-    pub fn of(tenant: Option<Tenant>) -> Vault {
-        Vault { tenant, ..Vault::default() }
-    }
-
-    /// Reads a file that a pipeline names; None if steps cannot read it, or if it is too large.
-    pub fn read(&self, path: &Path) -> Option<Vec<u8>> {
-        match &self.tenant {
-            None => read_secrets(path),
-            Some(tenant) => tenant.act(|| read_secrets(path)).ok().flatten(),
-        }
-    }
-
     /// Whether something has to be asked before this task can start.
     pub fn has_to_ask(&self, task: &Task) -> bool {
         !self.wanted(task).is_empty()
@@ -58,15 +101,14 @@ impl Vault {
 
     /// Asks for the secrets that are not known, or no longer fresh. A task that runs in `directory`
     /// is the reason.
-    pub fn ask(&self, task: &Task, directory: &Path) {
+    pub fn ask(&self, task: &Task, directory: &Path, variables: &Variables) {
         for (source, names) in self.wanted(task) {
             let found = match source {
                 SecretSource::Command { text } => {
-                    let print = |name: &&str| self.print(text, name, directory);
-                    names.iter().map(print).collect()
+                    names.iter().map(|name| print(text, name, directory, variables)).collect()
                 }
                 SecretSource::Program { name } => {
-                    ask_program(&format!("dagmar-{name}"), &names, directory)
+                    ask_program(&format!("dagmar-{name}"), &names, directory, variables)
                 }
                 SecretSource::Aws { region, prefix, location } => {
                     ask_aws(region, prefix, location, &names)
@@ -103,29 +145,22 @@ impl Vault {
         wanted
     }
 
-    /// Runs a command that prints one secret.
-    fn print(&self, text: &str, name: &str, directory: &Path) -> Found {
-        let mut command = Command::new("/bin/sh");
-        if let Some(tenant) = &self.tenant {
-            tenant.run(&mut command);
-        }
-        command.args(["-c", text]).env(NAME, name);
-        let value = run(&mut command, directory, b"").map_err(|why| format!("`{text}` {why}"))?;
-        match without_line_end(value) {
-            value if value.is_empty() => Err(format!("`{text}` prints nothing")),
-            value => Ok(value),
-        }
-    }
-
     fn lock(&self) -> MutexGuard<'_, HashMap<SecretSource, HashMap<String, Kept>>> {
         // Every change is whole before anything can panic.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Reads a file with secrets, unless it is too large to be one.
-pub fn read_secrets(path: &Path) -> Option<Vec<u8>> {
-    regular::read(path, ANSWER_BYTES_MAX).ok()
+/// Runs a command that prints one secret. A submitter wrote it, so it never gets the daemon's own
+/// variables, not even on a worker without a task user.
+fn print(text: &str, name: &str, directory: &Path, variables: &Variables) -> Found {
+    let mut command = tenant::command("/bin/sh");
+    command.args(["-c", text]).env_clear().envs(variables.iter().cloned()).env(NAME, name);
+    let value = tenant::run(&mut command, directory, b"");
+    match without_line_end(value.map_err(|why| format!("`{text}` {why}"))?) {
+        value if value.is_empty() => Err(format!("`{text}` prints nothing")),
+        value => Ok(value),
+    }
 }
 
 /// Editors and `echo` end a secret with a line break that is no part of it.
@@ -136,12 +171,18 @@ pub fn without_line_end(mut value: Vec<u8>) -> Vec<u8> {
     value
 }
 
-/// Runs a program that gets a line of JSON for each secret, and answers each. The owner of this
-/// machine has installed it, so it runs as the worker does.
-fn ask_program(program: &str, names: &[&str], directory: &Path) -> Vec<Found> {
+/// Runs a program that gets a line of JSON for each secret, and answers each.
+fn ask_program(
+    program: &str,
+    names: &[&str],
+    directory: &Path,
+    variables: &Variables,
+) -> Vec<Found> {
     let questions = names.iter().map(|name| json!({"version": 1, "get": "secret", "name": name}));
     let questions: String = questions.map(|question| format!("{question}\n")).collect();
-    let said = match run(&mut Command::new(program), directory, questions.as_bytes()) {
+    let mut command = tenant::command(program);
+    command.envs(variables.iter().cloned());
+    let said = match tenant::run(&mut command, directory, questions.as_bytes()) {
         Ok(said) => said,
         Err(why) => return vec![Err(format!("`{program}` {why}")); names.len()],
     };
@@ -202,7 +243,7 @@ mod tests {
         let source = SecretSource::Command { text: text.to_owned() };
         let task = task(source.clone(), &["TOKEN"]);
         assert!(vault.has_to_ask(&task) && vault.find(&source, "TOKEN").is_none());
-        vault.ask(&task, directory.path());
+        vault.ask(&task, directory.path(), &[]);
         match (vault.find(&source, "TOKEN").unwrap(), expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected.as_bytes()),
             (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
@@ -233,11 +274,11 @@ mod tests {
         fs::write(&program, text).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
         let program = program.display().to_string();
-        let found = ask_program(&program, &["A", "B", "C"], directory.path());
+        let found = ask_program(&program, &["A", "B", "C"], directory.path(), &[]);
         let sealed = Err(format!("`{program}` says: sealed"));
         let silent = Err(format!("`{program}` says nothing about it"));
         assert_eq!(found, [Ok(b"a b".to_vec()), sealed, silent]);
-        let found = ask_program("dagmar-not-there", &["A"], directory.path());
+        let found = ask_program("dagmar-not-there", &["A"], directory.path(), &[]);
         assert_eq!(found, [Err("`dagmar-not-there` is not in PATH".to_owned())]);
     }
 }

@@ -1,7 +1,6 @@
 //! Warm starts of Python functions: which of them are forked, and from which process.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
@@ -13,13 +12,17 @@ use dagmar_supervisor::protocol::{Request, RequestBatch};
 
 use super::environment::{BASE, PYTHON_PATH, with_library};
 use super::python::Python;
+use crate::regular;
 use crate::stages::directory_of;
+use crate::virtual_environment::VirtualEnvironment;
 
 /// The variable with the file in which the first function notes the modules that it has loaded.
 const AHEAD: &str = "DAGMAR_AHEAD";
 
 /// Files in which a shim in PATH looks up what `python3` is in a directory.
 const VERSIONS: [&str; 3] = [".python-version", ".tool-versions", "mise.toml"];
+/// A larger one of these files is ignored.
+const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 
 /// Steps that are not forked any more, since a fork of theirs was killed or took too long.
 #[derive(Default)]
@@ -33,7 +36,7 @@ impl Cold {
     /// `is_copy` tells that its `project` is a directory for this trial alone.
     pub fn ask(
         &self,
-        python: &Python,
+        (python, environment): (&Python, Option<&VirtualEnvironment>),
         start: &Start,
         (project, is_copy): (&Path, bool),
         additions: &mut Packed,
@@ -48,11 +51,11 @@ impl Cold {
         if function.is_cold || is_inside || start.name.attempt > 1 || self.0.contains(&step) {
             return None;
         }
-        let environment = python.environment(&start.task, project).ok().flatten();
-        if environment.is_some_and(|environment| !environment.is_built()) {
+        if environment.is_some_and(|environment| !environment.is_built) {
             return None;
         }
-        let interpreter = python.interpreter(function.interpreter.as_deref(), &start.task, project);
+        let interpreter =
+            python.interpreter(function.interpreter.as_deref(), &start.task, project, environment);
         if is_copy && interpreter.starts_with(project) {
             return None;
         }
@@ -107,7 +110,8 @@ fn step_of(name: &TrialName) -> Step {
 /// The files by which a shim in PATH chooses a version of Python, up to the folder `top`.
 fn versions(directory: &Path, top: &Path) -> Vec<u8> {
     let folders = directory.ancestors().take_while(|folder| folder.starts_with(top));
-    let nearest = |name| folders.clone().find_map(|folder| fs::read(folder.join(name)).ok());
+    let read = |file: &Path| regular::read(file, VERSIONS_BYTES_MAX).ok();
+    let nearest = |name| folders.clone().find_map(|folder| read(&folder.join(name)));
     VERSIONS.into_iter().filter_map(nearest).flatten().collect()
 }
 

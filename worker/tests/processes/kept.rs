@@ -40,7 +40,7 @@ impl Daemon {
     fn start(place: &Place) -> Self {
         let (tell, heard) = channel();
         let supervisor = Supervisor::start(
-            (&this_program(), None),
+            &this_program(),
             place.mark.clone(),
             CPUS,
             &place.on_disconnect(),

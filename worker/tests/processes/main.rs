@@ -2,7 +2,7 @@
 //!
 //! The test program also plays the supervisor and the workers that are killed: it executes itself.
 
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod exporting;
 mod kept;

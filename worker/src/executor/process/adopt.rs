@@ -154,9 +154,10 @@ pub(in crate::executor) fn restored(
     let start = kept.map(|kept| &kept.start);
     let base = workspace.as_ref().map_or(&*config.directory, Workspace::path);
     let secrets = |start: &Start| {
-        config.vault.ask(&start.task, base);
+        let (vault, environment) = (config.vaults.of(start), config.for_secrets());
+        vault.ask(&start.task, base, &environment);
         let places = [base, &config.directory];
-        let known = secrets::look_up(&start.task, &config.for_secrets(), &config.vault, places);
+        let known = secrets::look_up(&start.task, &environment, &vault, places);
         let mut known = known.unwrap_or_default();
         if let Some(pid) = pid {
             known.add_given(&start.task, pid);

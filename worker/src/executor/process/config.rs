@@ -14,8 +14,7 @@ use crate::executor::unread;
 use crate::offer::{self, VISIBLE_GPUS};
 use crate::supervisor::{OnDisconnect, this_program};
 use crate::task::python::Python;
-use crate::task::vault::Vault;
-use crate::tenant::Tenant;
+use crate::task::vault::Vaults;
 
 /// The settings of the process executor.
 #[derive(Clone)]
@@ -39,14 +38,12 @@ pub struct Config {
     /// holds one.
     pub mutexes: Option<PathBuf>,
     pub gpus: Offered,
-    /// The user of tasks, if that is not the one of this process.
-    pub tenant: Option<Tenant>,
     /// The directory in which trials have their own.
     pub workspaces: PathBuf,
     /// Reads the texts of large values.
     pub texts: large::Read,
     /// Secrets that were asked for.
-    pub vault: Arc<Vault>,
+    pub vaults: Arc<Vaults>,
     /// The terminal that tasks read and write instead of pipes, for debuggers. A folder: the task
     /// writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
@@ -68,9 +65,8 @@ impl Config {
             grace: GRACE,
             on_disconnect,
             mutexes: None,
-            tenant: None,
             texts: large::no_texts(),
-            vault: Arc::default(),
+            vaults: Arc::default(),
             terminal: None,
         }
     }
@@ -84,7 +80,7 @@ impl Config {
 
     /// The Python side of this worker.
     pub(super) fn python(&self) -> io::Result<Python> {
-        Python::install(&self.root, &self.environment, self.tenant.clone())
+        Python::install(&self.root, &self.environment)
             .map(|python| python.in_place(&self.directory))
     }
 

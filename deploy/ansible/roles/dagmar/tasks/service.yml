@@ -11,7 +11,7 @@
   ansible.builtin.user:
     name: "{{ dagmar_user }}"
     system: true
-    home: "/var/lib/{{ dagmar_user }}"
+    home: "{{ dagmar_home | default('/var/lib/' + dagmar_user) }}"
     create_home: false
     shell: /usr/sbin/nologin
 

@@ -2,7 +2,9 @@
   ansible.builtin.import_tasks: service.yml
   vars: &service
     dagmar_service: worker
-    dagmar_user: dagmar-worker
+    # The user of steps. The daemon is root, and keeps its key from them.
+    dagmar_user: dagmar-task
+    dagmar_home: /var/lib/dagmar-worker/work
     dagmar_began: /var/lib/dagmar-worker/worker
     dagmar_options: >-
       --join {{ dagmar_addresses }} --token-file /etc/dagmar/token {{ dagmar_worker_options }}
@@ -49,8 +51,8 @@
       ansible.builtin.copy:
         content: "{{ dagmar_token.stdout }}\n"
         dest: /etc/dagmar/token
-        owner: dagmar-worker
-        group: dagmar-worker
+        owner: root
+        group: root
         mode: "0600"
       no_log: true
 

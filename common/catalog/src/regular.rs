@@ -1,0 +1,34 @@
+//! Regular files at paths where a step may have left a named pipe, a device or a huge file.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+
+/// Flags with which opening a named pipe or a terminal returns at once and has no effect.
+pub const FLAGS: OFlags = OFlags::CLOEXEC.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
+
+/// Opens a regular file for reading.
+pub fn open(path: &Path) -> io::Result<File> {
+    checked(rustix::fs::open(path, FLAGS, Mode::empty())?.into())
+}
+
+/// Rejects anything but a regular file: a pipe would block its reader, and a device may not end.
+pub fn checked(file: File) -> io::Result<File> {
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is no regular file"));
+    }
+    Ok(file)
+}
+
+/// Reads a file, or fails with `FileTooLarge` if it has more than `most` bytes.
+pub fn read(file: File, most: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    // The size is checked twice, because the file may grow.
+    if file.metadata()?.len() > most || file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+        let message = format!("it has more than {most} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(bytes)
+}

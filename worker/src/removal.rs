@@ -1,0 +1,64 @@
+//! Removal of directories that steps have filled, however deeply these are nested.
+//!
+//! `fs::remove_dir_all` needs a stack frame and a file descriptor for each level, so a step could
+//! abort the worker with a stack overflow, again after each restart.
+
+use std::ffi::CStr;
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
+
+use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
+use rustix::io::Errno;
+
+use crate::tenant::open_directory;
+
+/// Deeper directories are moved to the top, and removed from there.
+const DEPTH_MAX: usize = 64;
+
+/// Removes a file, or a directory with its content. Links are not followed.
+pub fn remove_all(path: &Path) -> io::Result<()> {
+    let top = match open_directory(CWD, path) {
+        Err(Errno::NOTDIR | Errno::LOOP) => return fs::remove_file(path),
+        opened => opened?,
+    };
+    while empty(top.as_fd(), top.as_fd(), 0)? {}
+    fs::remove_dir(path)
+}
+
+/// Empties a directory, and returns whether anything was moved to `top` for that.
+fn empty(top: BorrowedFd<'_>, directory: BorrowedFd<'_>, depth: usize) -> io::Result<bool> {
+    let mut has_moved = false;
+    for entry in Dir::read_from(directory)? {
+        let entry = entry?;
+        if [c".", c".."].contains(&entry.file_name()) {
+            continue;
+        }
+        match remove_entry(top, directory, entry.file_name(), depth) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            moved => has_moved |= moved?,
+        }
+    }
+    Ok(has_moved)
+}
+
+fn remove_entry(
+    top: BorrowedFd<'_>,
+    directory: BorrowedFd<'_>,
+    name: &CStr,
+    depth: usize,
+) -> io::Result<bool> {
+    match unlinkat(directory, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) => {}
+        removed => return Ok(removed.map(|()| false)?),
+    }
+    if depth == DEPTH_MAX {
+        let unique = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        renameat(directory, name, top, format!("{unique:x}"))?;
+        return Ok(true);
+    }
+    let has_moved = empty(top, open_directory(directory, name)?.as_fd(), depth + 1)?;
+    unlinkat(directory, name, AtFlags::REMOVEDIR)?;
+    Ok(has_moved)
+}

@@ -1,0 +1,65 @@
+//! Extra threads for the stages, so that one submitter's huge file or slow secret command does not
+//! stop the steps of everybody else.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender};
+
+use super::site::Site;
+use super::{Done, Job, perform};
+
+/// A thread is added when jobs wait and none has started for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// An extra thread ends after this time without a job.
+const IDLE_FOR: Duration = Duration::from_secs(30);
+/// With this many extra threads, further jobs wait.
+const THREADS_MAX: usize = 64;
+
+pub struct Overflow {
+    jobs: Receiver<Job>,
+    done: Sender<Done>,
+    /// Since when jobs wait, and how many had started by then.
+    waiting: Option<(Instant, u64)>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Overflow {
+    pub(super) fn new(jobs: Receiver<Job>, done: Sender<Done>) -> Overflow {
+        Overflow { jobs, done, waiting: None, threads: Vec::new() }
+    }
+
+    /// Adds a thread if the queue has stalled. Call it regularly.
+    pub fn check(&mut self, site: &Arc<Site>, wake: &Arc<dyn Fn() + Send + Sync>) {
+        let started = site.jobs_started.load(Ordering::Relaxed);
+        match self.waiting {
+            _ if self.jobs.is_empty() => self.waiting = None,
+            Some((since, before)) if before == started => {
+                if since.elapsed() >= STALLED_AFTER {
+                    self.waiting = None;
+                    self.add_thread(site.clone(), wake.clone());
+                }
+            }
+            _ => self.waiting = Some((Instant::now(), started)),
+        }
+    }
+
+    fn add_thread(&mut self, site: Arc<Site>, wake: Arc<dyn Fn() + Send + Sync>) {
+        self.threads.retain(|thread| !thread.is_finished());
+        if self.threads.len() >= THREADS_MAX {
+            return;
+        }
+        let (jobs, done) = (self.jobs.clone(), self.done.clone());
+        let work = move || {
+            while let Ok(job) = jobs.recv_timeout(IDLE_FOR) {
+                if perform(&site, job).is_some_and(|one| done.send(one).is_ok()) {
+                    wake();
+                }
+            }
+        };
+        // If no thread can start now, the next check tries again.
+        self.threads.extend(std::thread::Builder::new().name("stages".to_owned()).spawn(work));
+    }
+}
