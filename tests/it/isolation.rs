@@ -291,6 +291,15 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
 }
 
 #[test]
+fn deeply_nested_directories_are_searched_and_abort_no_worker() {
+    let cluster = cluster(&[], &[]);
+    // Nearly the longest path that the system allows.
+    cluster.room.write("nest.py", "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')");
+    let catalog = "{put: ['**/*.x'], optional: true}";
+    succeeds(&cluster, &format!("steps: {{a: {{command: python3 nest.py, catalog: {catalog}}}}}"));
+}
+
+#[test]
 fn a_dotenv_file_cannot_expand_without_limit() {
     let room = Room::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
     room.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));

@@ -316,7 +316,7 @@ impl Stages {
                 let (site, wake) = (self.site.clone(), self.wake.clone());
                 let (orders, done) = (orders.clone(), done.clone());
                 let work = move || serve(&site, &orders, &done, &*wake);
-                std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
+                thread("stages").spawn(work)?;
             }
             self.overflow = Some(Overflow::new(orders, done));
         }
@@ -364,6 +364,11 @@ impl Stages {
             }
         }
     }
+}
+
+/// A thread that can search a workspace recursively, down to the longest path that Linux allows.
+fn thread(name: &str) -> std::thread::Builder {
+    std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
 }
 
 /// The life of one thread.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 
 use super::site::Site;
-use super::{Done, Job, perform};
+use super::{Done, Job, perform, thread};
 
 /// A thread is added when jobs wait and none has started for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ impl Overflow {
     }
 
     fn add_thread(&mut self, site: Arc<Site>, wake: Arc<dyn Fn() + Send + Sync>) {
-        self.threads.retain(|thread| !thread.is_finished());
+        self.threads.retain(|handle| !handle.is_finished());
         if self.threads.len() >= THREADS_MAX {
             return;
         }
@@ -60,6 +60,6 @@ impl Overflow {
             }
         };
         // If no thread can start now, the next check tries again.
-        self.threads.extend(std::thread::Builder::new().name("stages".to_owned()).spawn(work));
+        self.threads.extend(thread("stages").spawn(work));
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::site::{Site, is_passing};
-use super::{directory_of, get, put};
+use super::{directory_of, get, put, thread};
 use crate::tenant;
 
 /// How often the folders of running steps are looked at.
@@ -228,7 +228,7 @@ pub fn watch(site: &Arc<Site>, has_begun: &AtomicBool) -> std::io::Result<()> {
             site.keep_all();
         }
     };
-    std::thread::Builder::new().name("progress".to_owned()).spawn(work).map(|_| ())
+    thread("progress").spawn(work).map(|_| ())
 }
 
 /// Stores the folders of a task that has run in the directory of its project. Returns their list,

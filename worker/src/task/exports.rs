@@ -107,8 +107,10 @@ pub fn file(output: &Path) -> PathBuf {
 /// Creates a file of the task user in place of whatever lies there. A link from a step is not
 /// followed.
 pub fn create_anew(path: &Path) -> io::Result<fs::File> {
-    super::outputs::remove(path, false);
-    let file = fs::File::create_new(path)?;
+    let file = match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => fs::File::create_new(path),
+    }?;
     if let Some(user) = tenant::current() {
         // By now the path may name another file.
         fchown(&file, Some(user.uid), Some(user.gid))?;
