@@ -4,7 +4,8 @@
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use crate::cluster::{Cluster, Settings};
 use crate::room::{Room, Said, until};
@@ -124,7 +125,7 @@ fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
         succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
     }
     // Recipes are stored as JSON with the coordinator, and run logs name their changed parts.
-    let mut grep = std::process::Command::new("grep");
+    let mut grep = Command::new("grep");
     let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.room.path("c")).output();
     assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
 }
@@ -278,9 +279,19 @@ fn a_pipe_that_the_cache_comes_across_blocks_no_worker() {
     succeeds(&cluster, "steps: {a: {cache: true, command: 'mkdir d; mkfifo d/.gitignore; ls d'}}");
 }
 
+/// Removes a tree on drop that would overflow the stack of the test's own cleanup.
+struct DeepTree(PathBuf);
+
+impl Drop for DeepTree {
+    fn drop(&mut self) {
+        let _ = Command::new("rm").arg("-rf").arg(&self.0).output();
+    }
+}
+
 #[test]
 fn deeply_nested_directories_are_removed_and_abort_no_worker() {
     let cluster = cluster(&[], &[]);
+    let _tree = DeepTree(cluster.room.path("w/workspaces"));
     let nest = "import os\nfor _ in range(19000): os.mkdir('d'); os.chdir('d')\n";
     cluster.room.write("nest.py", nest);
     succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
