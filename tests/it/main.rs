@@ -28,6 +28,7 @@ mod files;
 mod graphs;
 mod hosts;
 mod inspection;
+mod isolation;
 mod kills;
 mod local_runs;
 mod losses;

@@ -5,6 +5,7 @@
 //! The agent runs on the thread that owns the worker. This crate starts:
 //! * `supervisor.rs`: `supervisor`, which reads events from the supervisor process
 //! * `stages/mod.rs`: two `stages`, which bring the files of trials and store what they hand on
+//! * `stages/overflow.rs`: more `stages`, while slow jobs occupy the others
 //! * `path_locks.rs`: `path-locks`, which waits for paths that steps of other runs hold
 //! * `stages/progress.rs`: `progress`, which stores the folders that running steps keep
 //! * `stages/left.rs`: one that helps to look for files which a step left behind
@@ -16,7 +17,7 @@
 //! * `daemon/link.rs`: the network threads of a daemon, and its tasks: signals, the connection, the
 //!   upload of output
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
 pub mod container;
 pub mod daemon;
@@ -29,6 +30,7 @@ pub mod offer;
 pub mod path_locks;
 pub mod records;
 pub mod regular;
+mod removal;
 pub mod shell;
 pub mod stages;
 pub mod supervisor;

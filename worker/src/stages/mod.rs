@@ -6,6 +6,7 @@ mod copy;
 mod get;
 mod inputs;
 mod left;
+mod overflow;
 mod progress;
 mod put;
 mod recipe;
@@ -36,10 +37,12 @@ use dagmar_worker_core::AgentInput;
 use tracing::warn;
 
 use crate::path_locks::{PathLock, PathLocks};
-use crate::task::vault::Vault;
+use crate::task::vault::Vaults;
 use crate::tenant::Tenant;
+use crate::virtual_environment::Inspected;
 use copy::ProjectCopy;
 pub use get::{choose, place};
+use overflow::Overflow;
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
 use site::{Made, Site, trial_of};
@@ -89,6 +92,7 @@ pub struct Stages {
     done: Receiver<Done>,
     /// The ends of both channels for threads that have not started yet.
     idle: Option<(Receiver<Job>, Sender<Done>)>,
+    overflow: Option<Overflow>,
     wake: Arc<dyn Fn() + Send + Sync>,
     preparing: HashSet<Fence>,
     publishing: HashMap<Fence, Publishing>,
@@ -112,6 +116,7 @@ pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
+    python: Box<Inspected>,
     /// No process of the trial is left, so the copy can serve another one.
     pub(crate) is_free: bool,
     run: Option<RunId>,
@@ -200,11 +205,12 @@ impl Stages {
             // Without the thread, what the trial has kept until now still counts.
             let _ = progress::watch(&self.site, &self.keeps_progress);
         }
-        path.exists().then(|| self.workspace(Made { path, copy: None }, run))
+        path.exists()
+            .then(|| self.workspace(Made { path, copy: None, python: Box::new(Ok(None)) }, run))
     }
 
-    fn workspace(&self, Made { path, copy }: Made, run: Option<RunId>) -> Workspace {
-        Workspace { path, copy, is_free: false, run, jobs: self.jobs.clone() }
+    fn workspace(&self, Made { path, copy, python }: Made, run: Option<RunId>) -> Workspace {
+        Workspace { path, copy, python, is_free: false, run, jobs: self.jobs.clone() }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
@@ -229,6 +235,7 @@ impl Stages {
             jobs,
             done,
             idle: Some((orders, sender)),
+            overflow: None,
             wake: Arc::new(wake),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
@@ -248,12 +255,15 @@ impl Stages {
                     || !get.iter().all(|pattern| data::is_object(pattern))
                     || !get.is_empty() && has_objects()
             }
-            false => start.code.is_some() || !start.task.catalog.is_empty(),
+            false => {
+                let has_python = start.task.surroundings.python.is_some();
+                start.code.is_some() || !start.task.catalog.is_empty() || has_python
+            }
         };
         start.task.cache
             || has_files
             || self.locks.is_some() && PathLocks::is_needed(start)
-            || self.site.vault.has_to_ask(&start.task)
+            || self.site.vaults.of(start).has_to_ask(&start.task)
             || self.site.lacks_texts(start)
     }
 
@@ -287,8 +297,8 @@ impl Stages {
     }
 
     /// The secrets that were asked for.
-    pub fn vault(&self) -> Arc<Vault> {
-        self.site.vault.clone()
+    pub fn vaults(&self) -> Arc<Vaults> {
+        self.site.vaults.clone()
     }
 
     pub fn prepare(&mut self, start: Start) -> io::Result<()> {
@@ -325,8 +335,9 @@ impl Stages {
                 let (site, wake) = (self.site.clone(), self.wake.clone());
                 let (orders, done) = (orders.clone(), done.clone());
                 let work = move || serve(&site, &orders, &done, &*wake);
-                std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
+                thread("stages").spawn(work)?;
             }
+            self.overflow = Some(Overflow::new(orders, done));
         }
         Ok(())
     }
@@ -345,6 +356,9 @@ impl Stages {
 
     /// The next trial that has passed a stage.
     pub fn take(&mut self) -> Option<Staged> {
+        if let Some(overflow) = &mut self.overflow {
+            overflow.check(&self.site, &self.wake);
+        }
         loop {
             match self.done.try_recv().ok()? {
                 Done::Prepared(start, made, lock) => {
@@ -373,6 +387,11 @@ impl Stages {
     }
 }
 
+/// A thread that can search a workspace recursively, down to the longest path that Linux allows.
+fn thread(name: &str) -> std::thread::Builder {
+    std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
+}
+
 /// The life of one thread.
 fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn()) {
     loop {
@@ -398,6 +417,7 @@ fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn
 }
 
 fn perform(site: &Site, job: Job) -> Option<Done> {
+    site.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {
             match copy {
@@ -446,6 +466,11 @@ fn perform(site: &Site, job: Job) -> Option<Done> {
 impl Workspace {
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The virtual environment that the trial's task describes.
+    pub fn python(&self) -> Inspected {
+        (*self.python).clone()
     }
 }
 

@@ -28,10 +28,11 @@ use tracing::warn;
 use super::inputs::{FileRoles, Inputs, Snapshot};
 use super::recipe::{Recipe, recipe, with_coming_files};
 use super::site::Site;
-use super::{Ended, Workspace, directory_of, get, put};
+use super::{Ended, Workspace, directory_of, get};
 use crate::container::digests_here;
 use crate::executor::not_started;
 use crate::task::outside;
+use crate::tenant;
 
 /// The run log names this many changes.
 const NAMED_MAX: usize = 20;
@@ -146,7 +147,7 @@ impl Site {
             None => serde_json::json!({}),
             Some(latest) => {
                 let changed = || latest.changed(&start.task, (&recipe, &before), &conflicts);
-                let changed = self.as_step(changed)?;
+                let changed = tenant::act(changed);
                 serde_json::json!({
                     "since": format!("{}/{}", latest.run, latest.step), "changed": changed,
                 })
@@ -159,18 +160,18 @@ impl Site {
 
     fn snapshot(&self, start: &Start, base: &Path) -> Result<Snapshot, Problem> {
         let directory = directory_of(&start.task, base);
-        self.as_step(|| Snapshot::take(start, directory, self.is_in_place(start)))?
+        tenant::act(|| Snapshot::take(start, directory, self.is_in_place(start)))
     }
 
     /// Finds the result with this recipe and these inputs, if it can be restored without loss.
     fn look_up(&self, start: &Start, recipe: &Recipe, now: &Snapshot) -> Result<Lookup, Problem> {
         let mut stored: Option<Stored> = self.read_note(&key(recipe))?;
         let mut roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
-        let mut inputs = self.as_step(|| now.inputs(&roles))?;
+        let mut inputs = tenant::act(|| now.inputs(&roles));
         if inputs != roles.inputs {
             stored = self.read_note(&key(&with_inputs(recipe, &start.task, &inputs)))?;
             roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
-            inputs = self.as_step(|| now.inputs(&roles))?;
+            inputs = tenant::act(|| now.inputs(&roles));
         }
         let Some(stored) = stored.filter(|_| inputs == roles.inputs) else {
             return Ok(Lookup::Miss(Vec::new()));
@@ -222,7 +223,7 @@ impl Site {
             return remote.send(store, &blobs);
         }
         let mut missing = files_in(outputs);
-        self.as_step(|| missing.retain(|file| !now.has(file)))?;
+        tenant::act(|| missing.retain(|file| !now.has(file)));
         // A file without a copy cannot be placed, so it goes first.
         missing.sort_by_key(|file| file.is_stored);
         missing.iter().try_for_each(|file| get::place(store, file, now.directory(), fence))
@@ -246,7 +247,7 @@ impl Site {
         let image = image.map(|output| output.value.bare());
         let kept = self.recipe(&start, base, image).and_then(|recipe| {
             let (store, put) = (self.store()?, files_in(&outcome.outputs));
-            let files = self.as_step(|| before.roles(&start, &put, store))?;
+            let files = tenant::act(|| before.roles(&start, &put, store));
             let stored = Stored { run, step, outputs: outputs.collect(), files };
             self.write_note(&key(&recipe), &stored)?;
             if !stored.files.inputs.is_empty() {
@@ -266,9 +267,10 @@ impl Site {
     /// trial has run: the name may have moved on since.
     fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<Recipe, Problem> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
-        let outside =
-            outside::facts([&*start.task], environment, (base, &self.vault), self.salt()?);
-        let found = self.as_step(|| recipe(start, base, outside))?;
+        let vault = self.vaults.of(start);
+        let outside = outside::facts([&*start.task], environment, (base, &vault), self.salt()?);
+        // Steps may have left links to files that only this process can read.
+        let found = tenant::act(|| recipe(start, base, outside));
         let mut recipe =
             found.map_err(|error| Problem::storage("read the files in", base, &error))?;
         // A name with a digest says all, also to a worker that has not pulled the image.
@@ -279,11 +281,6 @@ impl Site {
             recipe.insert("image".to_owned(), format!("{name} {}", digest.unwrap_or_default()));
         }
         Ok(recipe)
-    }
-
-    /// Steps may have left links to files that only this process can read.
-    fn as_step<T>(&self, look: impl FnOnce() -> T) -> Result<T, Problem> {
-        put::as_step(self.tenant.as_ref(), look)
     }
 
     fn salt(&self) -> Result<&[u8], Problem> {
