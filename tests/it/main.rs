@@ -75,6 +75,7 @@ mod trace;
 mod tracker;
 mod transcripts;
 mod ui;
+mod unreachable;
 mod users;
 mod values;
 mod virtual_environments;

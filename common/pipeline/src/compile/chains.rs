@@ -16,6 +16,8 @@ use crate::spec::{SectionSpec, StepSpec};
 pub(super) struct Plan {
     /// True for the head of a chain, for each declared step.
     pub heads: Vec<bool>,
+    /// True for each node that can never run.
+    pub unreachable: Vec<bool>,
     pub edges: Vec<(NodeNo, EdgeKind, NodeNo)>,
 }
 
@@ -52,13 +54,15 @@ pub(super) fn plan<'t>(
     report_reached_heads(steps, free_start, &links, report);
     closing::check(steps, &links, report);
     let chains = chains(steps, &heads, &links, &order, report);
-    if spec.start_at.is_none() || start.is_some() {
-        report_unreached(steps, &chains, &links, &order, report);
-    }
+    let unreachable = if spec.start_at.is_none() || start.is_some() {
+        report_unreached(steps, &chains, &links, &order, report)
+    } else {
+        vec![false; links.nodes()]
+    };
     let excludes = |one: NodeNo, other: NodeNo| chains[one.0 as usize] == chains[other.0 as usize];
     writers::check(steps, &links, &order, excludes, report);
     let edges = links.all().iter().map(|link| (link.from, link.kind, link.to)).collect();
-    Plan { heads, edges }
+    Plan { heads, unreachable, edges }
 }
 
 fn find_start(
@@ -190,14 +194,14 @@ fn report_two_chains(
     report.add(finding.note(first.span, "and from here").help(help));
 }
 
-/// Warns of each step that can never run.
+/// Finds the nodes that can never run, and warns of each.
 fn report_unreached(
     steps: &[StepSpec<'_>],
     chains: &[Chain],
     links: &Links,
     order: &[NodeNo],
     report: &mut Report<'_>,
-) {
+) -> Vec<bool> {
     // For each step, the unreached step that keeps it from running, if there is one.
     let mut blocked_by: Vec<Option<NodeNo>> = vec![None; links.nodes()];
     let mut never = vec![false; links.nodes()];
@@ -230,6 +234,7 @@ fn report_unreached(
             blocked_by[link.to.0 as usize].get_or_insert(*node);
         }
     }
+    never
 }
 
 /// True for the links that make chains: `next` and `on_failure`.

@@ -68,11 +68,14 @@ impl Lowering {
         }
         let mut names = Names::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
-        let conditions = spec
-            .steps
-            .iter()
-            .enumerate()
-            .filter_map(|(place, step)| condition(number, node_at(place), step, &names));
+        let conditions = spec.steps.iter().enumerate().filter_map(|(place, step)| {
+            let mut condition = condition(number, node_at(place), step, &names)?;
+            if plan.unreachable[place] {
+                // With states the condition would decide alone. Without, the join skips the step.
+                condition.states.clear();
+            }
+            Some(condition)
+        });
         self.graph.conditions.extend(conditions);
         let implied = names.implied();
         let mut section = SectionBuilder::default();

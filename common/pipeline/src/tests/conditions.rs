@@ -118,3 +118,21 @@ fn an_approval_asks_people_once_its_condition_is_true() {
                `failure()` and no `always()`";
     check(closing, &[why]);
 }
+
+#[test]
+fn an_unreachable_step_does_not_decide_alone() {
+    let text = "start_at: a
+steps:
+  a: {type: stub}
+  orphan: {type: stub, next: b, on_failure: c}
+  b: {type: stub, when: steps.a.state == 'succeeded'}
+  c: {type: stub, when: steps.a.state == 'succeeded'}
+  blocked: {type: stub, needs: [orphan], next: d}
+  d: {type: stub, when: steps.a.state == 'succeeded'}
+  head: {type: stub, when: steps.orphan.state == 'skipped'}
+";
+    let graph = crate::compile("p.yaml", text).graph.expect("there are only warnings");
+    assert_eq!(graph.verify(), Ok(()));
+    let alone = graph.conditions.iter().filter(|condition| !condition.states.is_empty());
+    assert_eq!(alone.map(|it| graph.root().name(it.node)).collect::<Vec<_>>(), ["head"]);
+}
