@@ -129,7 +129,8 @@ pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
-/// A worker that is away for this long (log time) can lose its leases.
+/// A worker that is away for this long (log time) can lose its leases: the default of
+/// `--lost-after`.
 pub const LOST_AFTER: Span = Span::from_secs(300);
 /// The shortest time after which a worker may be declared lost.
 pub const LOST_AFTER_MIN: Span = Span::from_secs(60);
@@ -141,6 +142,17 @@ pub const ALONE_AFTER: u8 = 3;
 pub const LOST_ATTEMPTS_MAX: u32 = 32;
 /// If a worker could not start a process, the lease is granted again after this time (log time).
 pub const NOT_STARTED_WAITS: Span = Span::from_secs(1);
+/// Staging failures in a row that cost a step no attempt; the next one fails the step.
+pub const STAGING_FAILURES_MAX: u32 = 5;
+/// How long a retry waits for a busy worker before it takes one on which the step has failed.
+pub const OTHER_WORKER_WAITS: Span = Span::from_secs(15);
+/// The reason for a staging failure or an unhealthy worker; a longer one is cut.
+pub const WORKER_REASON_BYTES_MAX: usize = 1 << 10;
+/// The default of `--min-free-space`, unless that is more than a twentieth of the disk.
+pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
+/// An unhealthy worker stays so for at least this long. Each change opens a new stream, and
+/// exclusive trials need one that lasts until a heartbeat is acknowledged.
+pub const UNHEALTHY_FOR_MIN: Span = HEARTBEATS_LATE;
 /// The interval of heartbeats between worker and leader.
 pub const HEARTBEAT_EVERY: Span = Span::from_secs(5);
 /// A worker that has not heard from its leader for this long looks for another leader.

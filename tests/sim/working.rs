@@ -37,6 +37,8 @@ pub struct Worker {
     /// The row of lifetimes whose records are whole.
     row: u64,
     inputs: Vec<AgentInput>,
+    /// The disk is full until this time.
+    full_until: Option<BootTime>,
 }
 
 impl Worker {
@@ -53,6 +55,7 @@ impl Worker {
             salt: 0,
             row: 1,
             inputs: Vec::new(),
+            full_until: None,
         };
         worker.starts();
         worker
@@ -84,6 +87,7 @@ impl Worker {
             held: self.agent.as_ref().map(Agent::held).unwrap_or_default(),
             born_ready: None,
             lost_after: Some(lost_after),
+            unhealthy: None,
         }
     }
 
@@ -170,6 +174,10 @@ impl Worker {
             self.pass_stages(now, random);
         }
         let Some(agent) = &mut self.agent else { return };
+        if let Some(until) = self.full_until {
+            let fault = (now < until).then(|| "its disk is full".to_owned());
+            self.inputs.push(AgentInput::HealthChecked { fault });
+        }
         let mut outputs = Vec::new();
         agent.turn(Now { boot: now, wall: wall(now) }, &mut self.inputs, &mut outputs);
         agent.check();
@@ -205,6 +213,10 @@ impl Worker {
         }
         for stage in self.stages.pass(now) {
             match stage {
+                // Drawn from the fence, so that no other random choice moves.
+                Stage::Preparing(start) if start.fence.hash().is_multiple_of(12) => {
+                    self.staging_fails(start.fence, now);
+                }
                 Stage::Preparing(start) => self.executor.run(start, now, random),
                 Stage::Publishing(outcome) => {
                     self.executor.published(&outcome);
@@ -212,6 +224,14 @@ impl Worker {
                 }
                 Stage::GivenUp(input) => self.inputs.push(input),
             }
+        }
+    }
+
+    /// Half of the failures fill the disk for a while. The worker of a local run does not check.
+    fn staging_fails(&mut self, fence: Fence, now: BootTime) {
+        self.inputs.push(AgentInput::StagingFailed { fence, reason: "no space left".to_owned() });
+        if fence.hash().is_multiple_of(24) && !self.executor.is_endless {
+            self.full_until = Some(now + Span::from_secs(12));
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
 use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Numbered, Outcome, Start, ToWorker};
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::problem::Problem;
 use dagmar_common::time::{BootTime, Now};
 use dagmar_supervisor::protocol::Cause;
 use dagmar_worker_core::{
@@ -20,7 +20,7 @@ use crate::eviction::Eviction;
 use crate::executor::process::{Config, Processes};
 use crate::executor::{Report, not_started};
 use crate::records::{OpenTrial, RecordedTrial};
-use crate::stages::{Staged, Stages, is_passing, lines_of};
+use crate::stages::{Staged, Stages, is_staging_failure, lines_of};
 
 /// The pause after a supervisor that ended at its start.
 const AGAIN_AFTER: Duration = Duration::from_millis(250);
@@ -152,6 +152,17 @@ impl Shell {
         self.inputs.push(AgentInput::Retiring);
     }
 
+    /// Reports the result of a health check: why this host cannot run trials, or None.
+    pub fn health_checked(&mut self, fault: Option<String>) {
+        self.inputs.push(AgentInput::HealthChecked { fault });
+    }
+
+    /// Frees up to `bytes` of caches.
+    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Problem> {
+        let is_idle = self.is_idle();
+        self.stages.as_mut().map_or(Ok(()), |stages| stages.evict_caches(bytes, is_idle))
+    }
+
     /// Whether no trial waits or runs, and every outcome is in the log.
     pub fn is_idle(&self) -> bool {
         self.agent.is_idle()
@@ -240,7 +251,12 @@ impl Shell {
                         (None, Stop::NotLeased) => self.orders.kills.push(fence),
                     }
                 }
-                AgentOutput::TakeBack(fences) => self.processes.recall(&fences),
+                AgentOutput::TakeBack(fences) => {
+                    if let Some(stages) = &mut self.stages {
+                        self.inputs.extend(fences.iter().filter_map(|it| stages.take_back(*it)));
+                    }
+                    self.processes.recall(&fences);
+                }
                 AgentOutput::Deadline(at) => self.processes.set_deadline(at),
                 AgentOutput::Forget(fences) => self.processes.forget(&fences),
                 AgentOutput::Rejoin => out.push(ShellOutput::Unwelcome),
@@ -330,10 +346,11 @@ impl Shell {
                     self.orders.starts.push(start);
                 }
                 Staged::Prepared(Start { fence, .. }, Err(problem)) => {
-                    if is_passing(&problem) || problem.code == Code::Storage {
-                        let why = lines_of("cannot bring the files of steps", &problem);
-                        self.note_fault(Some(why.replace('\n', "; ")), out);
-                        self.inputs.push(AgentInput::ProcessNotStarted { fence });
+                    if is_staging_failure(&problem) {
+                        let reason = lines_of("cannot bring the files of steps", &problem);
+                        let reason = reason.replace('\n', "; ");
+                        self.note_fault(Some(reason.clone()), out);
+                        self.inputs.push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }
                     let text = lines_of("cannot bring the files of this step", &problem);
@@ -357,10 +374,10 @@ impl Shell {
         let mut fault = None;
         if has_starts {
             for report in self.processes.run(starts) {
-                match report {
-                    Report::HostFault(why) => fault = Some(why),
-                    report => self.inputs.extend(input_of(report)),
+                if let Report::StagingFailed { reason, .. } = &report {
+                    fault = Some(reason.clone());
                 }
+                self.inputs.extend(input_of(report));
             }
             starts.clear();
         }
@@ -424,7 +441,10 @@ fn input_of(report: Report) -> Option<AgentInput> {
         Report::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
         Report::Returned { fence, started: true } => Some(AgentInput::ProcessStopped { fence }),
         Report::Returned { fence, started: false } => Some(AgentInput::ProcessNotStarted { fence }),
+        Report::StagingFailed { fence, reason } => {
+            Some(AgentInput::StagingFailed { fence, reason })
+        }
         // The shell publishes first.
-        Report::Ended(_) | Report::HostFault(_) | Report::SupervisorLost { .. } => None,
+        Report::Ended(_) | Report::SupervisorLost { .. } => None,
     }
 }

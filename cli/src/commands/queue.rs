@@ -57,6 +57,7 @@ fn as_json(kind: &v1::WaitingSteps) -> Json {
             "without_labels": kind.unlabelled_workers,
             "draining": kind.draining_workers,
             "away": kind.away_workers,
+            "unhealthy": kind.unhealthy_workers,
         },
     })
 }

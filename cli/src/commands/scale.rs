@@ -123,7 +123,7 @@ impl Scale<'_> {
         let gone = workers.iter().filter(|worker| {
             is_of_pool(&self.arguments.pool, &worker.name)
                 && !jobs.contains_key(&worker.name)
-                && worker.status() != WorkerStatus::Ready
+                && !matches!(worker.status(), WorkerStatus::Ready | WorkerStatus::Unhealthy)
         });
         gone.into_iter().try_for_each(|worker| self.client.remove_worker(&worker.worker_id))
     }

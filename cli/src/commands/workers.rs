@@ -96,6 +96,8 @@ fn as_json(worker: &v1::WorkerSummary) -> Json {
         "name": worker.name,
         "id": id_text(worker),
         "status": workers::status_word(worker),
+        "unhealthy_reason": worker.unhealthy_reason,
+        "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
         "drains": worker.drains,
         "steps": worker.leases,
         "cpus": f64::from(worker.cpu_millis) / 1_000.0,

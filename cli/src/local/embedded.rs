@@ -246,6 +246,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
         program: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: PROTOCOL,
         resources: room.amounts,
+        lost_after: None,
     }
 }
 
@@ -324,6 +325,7 @@ fn introduction(identity: Identity, held: Vec<HeldFence>) -> WorkerHello {
         held,
         born_ready: None,
         lost_after: None,
+        unhealthy: None,
     }
 }
 

@@ -35,6 +35,7 @@ fn workers(kind: &v1::WaitingSteps) -> String {
         (kind.unlabelled_workers, "without its labels"),
         (kind.draining_workers, "draining"),
         (kind.away_workers, "away"),
+        (kind.unhealthy_workers, "unhealthy"),
     ];
     let there = all.iter().filter(|(count, _)| *count > 0);
     let told: Vec<_> = there.map(|(count, how)| format!("{count} {how}")).collect();

@@ -145,6 +145,7 @@ pub const READY: Mark = mark("✓", "ok", "ready", Some(AnsiColor::Green));
 pub const DRAINING: Mark = mark("◐", "drain", "draining", Some(AnsiColor::Yellow));
 pub const AWAY: Mark = mark("⏸", "away", "away", Some(AnsiColor::Yellow));
 pub const NO_STORE: Mark = mark("!", "STORE", "no store", Some(AnsiColor::Red));
+pub const UNHEALTHY: Mark = mark("!", "UNHEALTHY", "unhealthy", Some(AnsiColor::Red));
 pub const LOST: Mark = mark("✗", "LOST", "lost", Some(AnsiColor::Red));
 
 pub fn mark_of_run(status: RunStatus) -> Mark {

@@ -7,7 +7,7 @@ use dagmar_common::record::words::format_bytes;
 use dagmar_proto::v1;
 
 use super::Screen;
-use super::screen::{AWAY, DRAINING, LOST, Mark, READY};
+use super::screen::{AWAY, DRAINING, LOST, Mark, READY, UNHEALTHY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
@@ -33,7 +33,11 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
             Cell::plain(&escaped(&labels.collect::<Vec<_>>().join(" "))),
         ]);
     }
-    table.lines(screen)
+    let reasons = workers.iter().filter_map(|worker| {
+        let reason = worker.unhealthy_reason.as_ref()?;
+        Some(format!("{} is unhealthy: {}", escaped(&worker.name), escaped(reason)))
+    });
+    table.lines(screen).into_iter().chain(reasons).collect()
 }
 
 /// `gpus 1/2  memory 4.0 GB/16.0 GB`
@@ -54,6 +58,7 @@ fn mark_of(worker: &v1::WorkerSummary) -> Mark {
     match worker.status() {
         v1::WorkerStatus::Lost => LOST,
         v1::WorkerStatus::Away => AWAY,
+        v1::WorkerStatus::Unhealthy => UNHEALTHY,
         _ if worker.drains => DRAINING,
         _ => READY,
     }
@@ -63,6 +68,7 @@ pub fn status_word(worker: &v1::WorkerSummary) -> &'static str {
     match worker.status() {
         v1::WorkerStatus::Lost => "lost",
         v1::WorkerStatus::Away => "away",
+        v1::WorkerStatus::Unhealthy => "unhealthy",
         v1::WorkerStatus::Ready | v1::WorkerStatus::Unspecified => "ready",
     }
 }

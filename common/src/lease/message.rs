@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
-use crate::time::WallTime;
+use crate::limits::WORKER_REASON_BYTES_MAX;
+use crate::time::{Span, WallTime};
 use crate::value::Value;
 use crate::view::Scope;
 
@@ -104,6 +105,10 @@ pub struct Hello {
     pub protocol: u32,
     /// Resources besides cpus, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
+    /// The worker's own `--lost-after`; None: that of the coordinator.
+    pub lost_after: Option<Span>,
+    /// Why the worker takes no leases at the moment; None if it is healthy.
+    pub unhealthy: Option<String>,
     pub held: Vec<HeldFence>,
 }
 
@@ -158,11 +163,35 @@ pub struct Begun {
     pub at: crate::time::WallTime,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Returned {
     pub fence: Fence,
     /// The process may have started, and may have done part of its work.
     pub started: bool,
+    /// Why the worker could not stage the trial, which therefore has not started.
+    pub staging_failure: Option<Arc<str>>,
+}
+
+impl Returned {
+    pub fn new(fence: Fence, started: bool) -> Self {
+        Returned { fence, started, staging_failure: None }
+    }
+
+    pub fn not_staged(fence: Fence, reason: &str) -> Self {
+        Returned { fence, started: false, staging_failure: Some(bounded_reason(reason).into()) }
+    }
+
+    /// An upper bound of the size in the log.
+    pub fn bytes(&self) -> usize {
+        const FIXED: usize = 16;
+        FIXED + self.staging_failure.as_ref().map_or(0, |reason| reason.len())
+    }
+}
+
+/// Cuts a reason that a worker gives to the length that the log takes.
+pub fn bounded_reason(reason: &str) -> &str {
+    let end = (0..=WORKER_REASON_BYTES_MAX).rev().find(|end| reason.is_char_boundary(*end));
+    &reason[..end.unwrap_or(0)]
 }
 
 /// A granted trial with all that is needed to run it. Large parts are shared.

@@ -3,8 +3,24 @@
 mod message;
 mod outcome;
 
+use crate::limits::{LOST_AFTER_MIN, TIME_LIMIT_MAX};
+use crate::time::Span;
+
 pub use message::{
     BEFORE, Before, Begun, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, MapNames,
-    Numbered, PROTOCOL, Returned, Start, ToWorker, TrialName, Verdict,
+    Numbered, PROTOCOL, Returned, Start, ToWorker, TrialName, Verdict, bounded_reason,
 };
 pub use outcome::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};
+
+/// Reads the value of `--lost-after`.
+pub fn parse_lost_after(text: &str) -> Result<Span, &'static str> {
+    match Span::parse(text) {
+        None => Err("a length of time is written 90s, 5m or 1h"),
+        Some(span) if span < LOST_AFTER_MIN => Err(
+            "at least 60s, so that exclusive steps of a lost worker have stopped before they run \
+             elsewhere",
+        ),
+        Some(span) if span > TIME_LIMIT_MAX => Err("at most 366d"),
+        Some(span) => Ok(span),
+    }
+}

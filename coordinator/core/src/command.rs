@@ -60,7 +60,7 @@ pub enum Command {
         by: Option<String>,
     },
     RetryStep(RetryStep),
-    /// A worker is new, or its incarnation, capacity, labels or fences differ from the state.
+    /// A worker is new, or its incarnation, capacity, health or fences differ from the state.
     Hello(WorkerHello),
     /// Void for another incarnation, and for a session older than the worker's latest.
     WorkerReady {
@@ -220,6 +220,8 @@ pub struct WorkerHello {
     /// Time without contact after which its leases end; at least
     /// [`dagmar_common::limits::LOST_AFTER_MIN`], by default [`dagmar_common::limits::LOST_AFTER`].
     pub lost_after: Option<Span>,
+    /// Why the worker takes no leases at the moment; None if it is healthy.
+    pub unhealthy: Option<String>,
 }
 
 impl Command {
@@ -267,13 +269,14 @@ impl Command {
                     let labels: usize = hello.labels.iter().map(label).sum();
                     let resource = |(name, _): &(String, u64)| name.len() + 9;
                     let resources: usize = hello.resources.iter().map(resource).sum();
-                    let texts = hello.name.len() + hello.program.len();
+                    let reason = hello.unhealthy.as_ref().map_or(0, String::len);
+                    let texts = hello.name.len() + hello.program.len() + reason;
                     texts + labels + resources + held(hello.held.len())
                 }
                 Command::WorkerReady { regains, .. } => held(regains.len()),
                 Command::WorkerLost { started, unsent, .. } => held(started.len() + unsent.len()),
                 Command::Outcomes { outcomes, .. } => outcomes.iter().map(Outcome::bytes).sum(),
-                Command::Returned { returned, .. } => held(returned.len()),
+                Command::Returned { returned, .. } => returned.iter().map(Returned::bytes).sum(),
                 Command::Decided {
                     verdict: Verdict::Fault(text) | Verdict::Approved(text),
                     ..

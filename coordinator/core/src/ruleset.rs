@@ -13,11 +13,11 @@ use dagmar_common::time::Span;
 /// A change of what `apply` does with commands that existed before needs a new level, a branch
 /// that keeps the old behaviour for logs of lower levels, and a recorded log of the level that
 /// ends (`stored/levels.rs`). A constant may change without all that: its value stands in the log.
-pub const LEVEL: u32 = 5;
+pub const LEVEL: u32 = 6;
 
 /// The lowest level with which this build can lead: that of the version before. So the coordinators
-/// of a cluster get a new version one after the other.
-pub const LEVEL_BEFORE: u32 = LEVEL - 1;
+/// of a cluster get a new version one after the other. No version had level 5.
+pub const LEVEL_BEFORE: u32 = 4;
 
 /// A type of constant, and the range in which sums and products with it cannot overflow. Zero is
 /// never valid: some constants are divisors.
@@ -132,12 +132,19 @@ constants! {
     /// Level 1 never ran a trial alone.
     23 alone_after: u32 = limits::ALONE_AFTER as u32, unnamed u32::MAX;
     30 closing_time: Span = limits::CLOSING_TIME, unnamed Span::from_secs(300);
+    31 staging_failures: u32 = limits::STAGING_FAILURES_MAX, unnamed 5;
+    32 other_worker_waits: Span = limits::OTHER_WORKER_WAITS, unnamed Span::from_secs(15);
 }
 
 impl Ruleset {
     /// The rule set with which this build leads others of a lower level.
     pub fn at(level: u32) -> Self {
         Ruleset { level: level.clamp(LEVEL_BEFORE, LEVEL), ..Ruleset::current() }
+    }
+
+    /// The `lost_after` of a worker with this setting.
+    pub(crate) fn lost_after_for(&self, setting: Option<Span>) -> Span {
+        setting.unwrap_or(self.lost_after).max(self.lost_after_min)
     }
 
     /// The rule set that a log names; None if this build does not know it.

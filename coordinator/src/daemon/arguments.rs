@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use dagmar_common::lease::parse_lost_after;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_daemon::log::LogArguments;
@@ -46,6 +47,10 @@ pub struct CoordinatorArguments {
     #[arg(long, value_name = "TIME", env = "DAGMAR_ELECT_AFTER", default_value = "1s")]
     #[arg(value_parser = elect_after, global = true)]
     pub elect_after: Span,
+    /// Time without contact after which the steps of a worker run elsewhere; at least 60s, and 5m
+    /// unless given. A worker's own --lost-after overrides it
+    #[arg(long, value_name = "TIME", value_parser = parse_lost_after, global = true)]
+    pub lost_after: Option<Span>,
     /// The highest level of rules to know, to try an upgrade of a cluster out with one program
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
     pub level: u32,

@@ -128,7 +128,7 @@ fn work(
         peers: members.as_ref().map(Members::parts),
         elect_after: Some(arguments.elect_after),
         local_worker: None,
-        lost_after: None,
+        lost_after: arguments.lost_after,
         history: Some(history.clone()),
         mirror: mirror.clone(),
         notifier: arguments.notify.clone().unwrap_or_default(),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::SecretPlace;
+use dagmar_common::problem::visible;
 use dagmar_common::record::words::{self, format_amount, format_count, format_cpus, format_needs};
 use dagmar_common::record::{NodeStatus, follow};
 use dagmar_common::time::LogTime;
@@ -191,6 +192,10 @@ fn lacks(lack: &Lack, now: LogTime) -> String {
         Lack::Suspended { since } => format!("not heard of for {}", seconds(now, *since)),
         Lack::Lost => "lost".to_owned(),
         Lack::Draining => "gets no more work: it is being drained".to_owned(),
+        Lack::Unhealthy { reason } => format!("unhealthy: {}", visible(reason)),
+        Lack::Avoided { until } => {
+            format!("the step failed there; it waits up to {} for another", seconds(*until, now))
+        }
         Lack::TooSmall { cpu_millis } => {
             format!("has {} in all", format_cpus(u64::from(*cpu_millis)))
         }

@@ -125,11 +125,13 @@ fn waiting(kind: Demand) -> v1::WaitingSteps {
         unlabelled_workers: kind.workers.unlabelled,
         draining_workers: kind.workers.draining,
         away_workers: kind.workers.away,
+        unhealthy_workers: kind.workers.unhealthy,
     }
 }
 
 fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     let status = match (worker.ready, worker.is_lost) {
+        (Some(_), _) if worker.unhealthy.is_some() => v1::WorkerStatus::Unhealthy,
         (Some(_), _) => v1::WorkerStatus::Ready,
         (None, true) => v1::WorkerStatus::Lost,
         (None, false) => v1::WorkerStatus::Away,
@@ -158,5 +160,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         leases: worker.leases,
         ends_in: end.map(|(_, end)| duration(Span(end.saturating_sub(now.0)))),
         program_version: worker.program.to_owned(),
+        unhealthy_reason: worker.ready.and(worker.unhealthy).map(str::to_owned),
+        lost_after: Some(duration(worker.lost_after)),
     }
 }

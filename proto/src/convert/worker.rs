@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::lease::{
     Begun, Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, Numbered, Outcome,
-    OutputValue, OutputWay, PROTOCOL, Returned, ToWorker, Verdict,
+    OutputValue, OutputWay, PROTOCOL, Returned, ToWorker, Verdict, bounded_reason,
 };
 use dagmar_common::value::Value;
 
@@ -35,9 +35,10 @@ pub fn lease_request(message: Numbered<FromWorker>) -> v1::LeaseRequest {
             Message::Outcomes(v1::Outcomes { outcomes })
         }
         FromWorker::Returned(returned) => {
-            let leases = returned.iter().map(|Returned { fence, started }| v1::ReturnedLease {
-                fence: fence.0,
-                started: *started,
+            let leases = returned.iter().map(|lease| v1::ReturnedLease {
+                fence: lease.fence.0,
+                started: lease.started,
+                staging_failure: lease.staging_failure.as_deref().map(str::to_owned),
             });
             Message::Returned(v1::ReturnedLeases { leases: leases.collect() })
         }
@@ -64,9 +65,10 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Numbered<FromWorker>, Ma
             FromWorker::Outcomes(outcomes.collect::<Result<_, _>>()?)
         }
         Message::Returned(returned) => {
-            let returned = returned.leases.into_iter();
-            let returned = returned
-                .map(|lease| Returned { fence: Fence(lease.fence), started: lease.started });
+            let returned = returned.leases.into_iter().map(|lease| match lease.staging_failure {
+                Some(reason) if !lease.started => Returned::not_staged(Fence(lease.fence), &reason),
+                _ => Returned::new(Fence(lease.fence), lease.started),
+            });
             FromWorker::Returned(returned.collect())
         }
     };
@@ -155,6 +157,8 @@ fn hello_to_wire(hello: Hello) -> v1::Hello {
         resources: resources.collect(),
         program_version: hello.program,
         protocol_version: hello.protocol,
+        lost_after: hello.lost_after.map(duration),
+        unhealthy_reason: hello.unhealthy,
     }
 }
 
@@ -187,6 +191,8 @@ fn hello_back(hello: v1::Hello) -> Result<Hello, Malformed> {
         program: hello.program_version,
         protocol: hello.protocol_version,
         resources,
+        lost_after: hello.lost_after.as_ref().map(span),
+        unhealthy: hello.unhealthy_reason.map(|reason| bounded_reason(&reason).to_owned()),
         held: held.collect::<Result<_, _>>()?,
     })
 }

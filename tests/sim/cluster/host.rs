@@ -410,6 +410,8 @@ impl Host {
                 {
                     air.judge.granted(&start);
                     let state = self.member.state();
+                    let unhealthy = state.worker(*worker).and_then(|view| view.unhealthy);
+                    assert_eq!(unhealthy, None, "worker {worker} is granted a lease");
                     let lease = state.lease(*fence);
                     if !start.task.placement.amounts.is_empty()
                         || lease.is_some_and(|lease| lease.is_alone)

@@ -117,7 +117,7 @@ fn a_process_that_the_worker_killed_gives_no_outcome() {
         FromWorker::Returned(returned) => Some(returned[..].to_vec()),
         _ => None,
     });
-    let one = Returned { fence: Fence(3), started: true };
+    let one = Returned::new(Fence(3), true);
     assert_eq!(returned.flatten().collect::<Vec<_>>(), [one], "it ran, until we killed it");
 }
 

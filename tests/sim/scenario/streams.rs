@@ -199,7 +199,7 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
     let (first, second) = (Fence(1), Fence(2));
     office.greets_with(OTHER, 1, &[(first, HeldAs::Running), (second, HeldAs::Finished)]);
     office.settles();
-    let returned = vec![Returned { fence: first, started: true }];
+    let returned = vec![Returned::new(first, true)];
     office.hears(OTHER, 1, FromWorker::Returned(returned));
     office.hears(OTHER, 2, FromWorker::Outcomes(vec![outcome(second, Ending::Succeeded, NOW)]));
     office.settles();

@@ -64,7 +64,7 @@ fn an_older_incarnation_returns_nothing() {
     let [(_, fence)] = granted[..] else { panic!("one lease is granted: {granted:?}") };
     desk.greets(ONE, 2, vec![HeldFence { fence, state: HeldAs::Running }]);
     let (incarnation, returned) =
-        (Incarnation { number: 1, nonce: 1 }, vec![Returned { fence, started: true }]);
+        (Incarnation { number: 1, nonce: 1 }, vec![Returned::new(fence, true)]);
     let granted = desk.apply(vec![Command::Returned { worker: ONE, incarnation, returned }]);
     assert_eq!(granted, [], "what the newer one runs is granted again");
     assert!(desk.state.lease(fence).is_some(), "what the newer one runs is taken from it");

@@ -1,14 +1,15 @@
 //! The agent: the worker's side of the lease protocol, as a function from inputs to outputs.
 
 mod farewell;
+mod hello;
 mod speech;
 
 use std::sync::Arc;
 
 use dagmar_common::graph::Function;
-use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
+use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    Begun, Ending, ExitReason, FromWorker, HeldFence, Hello, HelloAnswer, Numbered, Outcome, Start,
+    Begun, Ending, ExitReason, FromWorker, HeldFence, HelloAnswer, Numbered, Outcome, Start,
     ToWorker, Verdict,
 };
 use dagmar_common::limits::{
@@ -17,28 +18,12 @@ use dagmar_common::limits::{
 use dagmar_common::time::{BootTime, Now, WallTime};
 
 use crate::admission::Admission;
+pub use hello::Identity;
 use speech::Outbox;
 
 use crate::held::{FenceTable, Phase, Remembered, RememberedAs, TrialKey, Work};
 use crate::stream::Stream;
 use crate::turn::{AgentInput, AgentOutput, Leaving, Stop};
-
-/// The name and the capacity of a worker, fixed for one incarnation.
-#[derive(Clone, Debug, Default)]
-pub struct Identity {
-    pub worker: WorkerId,
-    pub incarnation: Incarnation,
-    pub name: String,
-    pub cpu_millis: u32,
-    /// Sorted by key.
-    pub labels: Vec<(String, String)>,
-    /// The version of the worker's program, for people.
-    pub program: String,
-    /// The version of the lease messages that it speaks.
-    pub protocol: u32,
-    /// Resources besides cpus, as `memory` in bytes; sorted by name.
-    pub resources: Vec<(String, u64)>,
-}
 
 /// The time until which exclusive processes may live on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +44,8 @@ pub struct Agent {
     held: FenceTable,
     admission: Admission,
     is_leaving: bool,
+    /// Why this worker takes no leases, and since when.
+    unhealthy: Option<(String, BootTime)>,
     outbox: Outbox,
     exclusive_deadline: ExclusiveDeadline,
     /// The time since which outcomes wait in the outbox.
@@ -80,6 +67,7 @@ impl Agent {
             held: FenceTable::default(),
             admission,
             is_leaving: false,
+            unhealthy: None,
             outbox: Outbox::default(),
             exclusive_deadline: ExclusiveDeadline::NotGranted,
             outcomes_wait_since: None,
@@ -164,6 +152,12 @@ impl Agent {
             AgentInput::ProcessStarted { fence, at } => self.process_started(fence, at),
             AgentInput::ProcessEnded(outcome) => self.process_ended(outcome),
             AgentInput::ProcessNotStarted { fence } => self.process_gone(fence, false),
+            AgentInput::StagingFailed { fence, reason } => {
+                if self.leaves_executor(fence).is_some() {
+                    self.becomes(fence, Phase::NotStaged(reason.into()));
+                }
+            }
+            AgentInput::HealthChecked { fault } => self.health_checked(fault, out),
             AgentInput::ProcessStopped { fence } => self.process_gone(fence, true),
             AgentInput::Leaving => self.give_all_back(out),
             AgentInput::Retiring => self.retire(out),
@@ -188,18 +182,7 @@ impl Agent {
             }
         }
         if born.is_none() {
-            let me = self.identity.clone();
-            let hello = Hello {
-                worker: me.worker,
-                incarnation: me.incarnation,
-                name: me.name,
-                cpu_millis: me.cpu_millis,
-                labels: me.labels,
-                program: me.program,
-                protocol: me.protocol,
-                resources: me.resources,
-                held: self.held(),
-            };
+            let hello = self.hello();
             stream.send(FromWorker::Hello(hello), out);
         }
         self.stream = Some(stream);
@@ -296,7 +279,7 @@ impl Agent {
             self.report(fence);
             return;
         }
-        if self.stale || self.is_leaving {
+        if self.stale || self.is_leaving || self.unhealthy.is_some() {
             self.held.insert(fence, Work::new(None, 0, Phase::Gone { started: false }));
             self.report(fence);
             return;

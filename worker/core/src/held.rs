@@ -50,6 +50,8 @@ pub(crate) enum Phase {
     Gone {
         started: bool,
     },
+    /// This host could not stage the trial, for this reason; it is returned like one that is gone.
+    NotStaged(Box<str>),
 }
 
 impl Phase {
@@ -65,7 +67,7 @@ impl Phase {
             Phase::Queued => HeldAs::Queued,
             Phase::Running { .. } => HeldAs::Running,
             Phase::Finished(_) | Phase::NoOp(_) => HeldAs::Finished,
-            Phase::Gone { .. } => HeldAs::Gone,
+            Phase::Gone { .. } | Phase::NotStaged(_) => HeldAs::Gone,
         }
     }
 }

@@ -2,11 +2,13 @@
 
 mod admission;
 mod agent;
+mod disk;
 mod held;
 mod stream;
 mod turn;
 
 pub use agent::{Agent, Identity};
+pub use disk::{DiskFault, DiskSpace};
 pub use held::{Remembered, RememberedAs};
 pub use turn::{AgentInput, AgentOutput, Leaving, Stop};
 

@@ -15,6 +15,7 @@ use dagmar_common::value::Value;
 use super::*;
 
 mod exclusive;
+mod health;
 
 const OTHERS: std::ops::Range<u64> = 91..91 + HANDED_AHEAD as u64;
 

@@ -27,9 +27,18 @@ pub enum AgentInput {
     /// The process ended, ran into its time limit, or could not be started. The agent decides
     /// whether the outcome counts as cancelled.
     ProcessEnded(Outcome),
-    /// The trial never ran, for a reason of this host: for example its start was not recorded.
+    /// The trial never ran, because it was taken back or the host lacks processes.
     ProcessNotStarted {
         fence: Fence,
+    },
+    /// The trial never ran, because this host could not fetch or write what it needs.
+    StagingFailed {
+        fence: Fence,
+        reason: String,
+    },
+    /// The result of a periodic check: why this host cannot run trials, or None.
+    HealthChecked {
+        fault: Option<String>,
     },
     /// The process group is gone because we stopped it, so there is no outcome.
     ProcessStopped {
@@ -53,8 +62,8 @@ pub enum AgentOutput {
         stream: StreamNo,
         why: Leaving,
     },
-    /// Record the start, then start the process. Answered by `ProcessStarted`, `ProcessEnded` or
-    /// `ProcessNotStarted`.
+    /// Record the start, then start the process. Answered by `ProcessStarted`, `ProcessEnded`,
+    /// `ProcessNotStarted` or `StagingFailed`.
     Run(Start),
     /// Send TERM to the group, and KILL after the grace period. Answered by `ProcessEnded` or
     /// `ProcessStopped`.
@@ -86,6 +95,8 @@ pub enum Leaving {
     Replaced,
     /// The next hello offers less.
     Retires,
+    /// The next hello reports another health.
+    HealthChanged,
 }
 
 /// The reason for stopping a process; it decides what is reported when the process is gone.

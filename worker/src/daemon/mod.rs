@@ -2,6 +2,7 @@
 
 mod credentials;
 mod files;
+mod health;
 mod identity;
 mod link;
 mod logs;
@@ -22,7 +23,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_catalog::leave_out;
 use dagmar_common::graph::STAY;
 use dagmar_common::ids::{Digest, StreamNo};
-use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker};
+use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker, parse_lost_after};
 use dagmar_common::limits::GRACE;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
@@ -45,6 +46,7 @@ use crate::task::secrets;
 use crate::tenant::Tenant;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
+use health::HealthCheck;
 use link::Link;
 use retirement::{Duty, Retirement};
 use tokio::sync::{oneshot, watch};
@@ -97,6 +99,14 @@ pub struct WorkerArguments {
     /// `timeout` fits into what is left, and those without one
     #[arg(long, value_name = "TIME", value_parser = offer::duration)]
     pub ends_in: Option<Span>,
+    /// Time without contact after which the steps of this worker run elsewhere, such as 60s for a
+    /// spot instance; at least 60s, and that of the coordinator unless given
+    #[arg(long, value_name = "TIME", value_parser = parse_lost_after)]
+    pub lost_after: Option<Span>,
+    /// Take no steps while less is free on the disk of --data; 250MB unless given, or 5 % of a
+    /// smaller disk. 0 turns the floor off
+    #[arg(long, value_name = "SIZE", value_parser = health::parse_floor)]
+    pub min_free_space: Option<u64>,
     /// A variable of this daemon that steps can name in `secrets`; may be repeated
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
@@ -154,6 +164,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
         program: env!("CARGO_PKG_VERSION").to_owned(),
         protocol: PROTOCOL,
         resources,
+        lost_after: arguments.lost_after,
     };
     let (events, inputs) = unbounded();
     let waker = events.clone();
@@ -178,9 +189,9 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
     // A coordinator may be away for long, and systemd would restart a service that waits for it.
     manager::ready(format_args!("looks for {join}"));
     let retirement = Retirement::new(now().boot, arguments.exit_when_idle, arguments.max_lifetime);
-    let ended =
-        Daemon { shell, link: None, checkpoint: BootTime(0), fault: None, faults, retirement }
-            .serve(&inputs);
+    let (health, checkpoint) = (HealthCheck::new(&data, arguments.min_free_space), BootTime(0));
+    let daemon = Daemon { shell, link: None, checkpoint, fault: None, faults, retirement, health };
+    let ended = daemon.serve(&inputs);
     runtime.shutdown_background();
     ended
 }
@@ -197,6 +208,7 @@ struct Daemon {
     /// Tells the coordinator why this host cannot start steps, or cannot store their files.
     faults: watch::Sender<String>,
     retirement: Retirement,
+    health: HealthCheck,
 }
 
 impl Daemon {
@@ -204,6 +216,7 @@ impl Daemon {
         let mut said = Vec::new();
         loop {
             let now = now();
+            self.health.run_if_due(now.boot, &mut self.shell);
             let wakes_at = self.shell.wakes_at().unwrap_or(self.checkpoint).min(self.checkpoint);
             let patience = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
             let first = match events.recv_timeout(patience) {

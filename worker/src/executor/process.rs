@@ -244,7 +244,7 @@ impl Processes {
     /// Starts trials. Returns reports for those that could not begin; the others are reported by
     /// the listener.
     pub fn run(&self, starts: &[Start]) -> Vec<Report> {
-        let (mut reports, mut fault) = (Vec::new(), None);
+        let mut reports = Vec::new();
         let mut trials = self.shared.trials();
         let mut spawns = RequestBatch::default();
         let mut asked = Vec::with_capacity(starts.len());
@@ -254,9 +254,7 @@ impl Processes {
                 Ok(()) => asked.push(fence),
                 Err(refusal) => {
                     trials.gpus.release(fence);
-                    let (report, why) = refusal.report(fence);
-                    fault = fault.or(why);
-                    reports.push(report);
+                    reports.push(refusal.report(fence));
                 }
             }
         }
@@ -267,12 +265,12 @@ impl Processes {
         let recorded = trials.records.write().and_then(|()| trials.records.sync(is_careful));
         if let Err(error) = kept.and(recorded) {
             // Lease rule L10: without a start record no start.
-            fault = Some(format!("cannot record the start of steps: {error}"));
+            let reason = format!("cannot record the start of steps: {error}");
             for fence in asked {
                 if let Some(running) = trials.end(fence) {
                     outputs::remove(&running.output, running.given.is_some());
                 }
-                reports.push(Report::Returned { fence, started: false });
+                reports.push(Report::StagingFailed { fence, reason: reason.clone() });
             }
             spawns.clear();
         } else {
@@ -286,7 +284,6 @@ impl Processes {
         self.send(&batch);
         batch.clear();
         trials.waiting = batch;
-        reports.extend(fault.map(Report::HostFault));
         reports
     }
 

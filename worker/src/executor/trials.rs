@@ -31,15 +31,16 @@ pub enum Report {
     Finished(Outcome),
     /// The process ended, and its files are still to be stored: see `Processes::take_ended`.
     Ended(Outcome),
-    /// The trial has no outcome: it was killed, taken back before it began, or its start could not
-    /// be recorded.
+    /// The trial has no outcome: it was killed, or taken back before it began.
     Returned {
         fence: Fence,
         started: bool,
     },
-    /// This host cannot start trials at the moment, for this reason. Those that it was asked for
-    /// are reported as returned.
-    HostFault(String),
+    /// The trial has not started, because this host could not write what it needs.
+    StagingFailed {
+        fence: Fence,
+        reason: String,
+    },
     /// The supervisor died. All of its trials were killed and reported as returned before this.
     SupervisorLost {
         /// False if it ended before it could start anything.

@@ -41,7 +41,7 @@ pub use get::{choose, place};
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
 use site::{Made, Site, trial_of};
-pub use site::{is_passing, lines_of, objects_of};
+pub use site::{is_staging_failure, lines_of, objects_of};
 
 /// The time after which people are told that a trial is publishing.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
@@ -255,6 +255,14 @@ impl Stages {
         self.site.forget(blobs, is_idle)
     }
 
+    /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
+    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+        // The threads remove the workspaces of an earlier daemon, and no trial will start them.
+        let started = self.start_threads();
+        started.map_err(|error| Problem::storage("clean up", &self.site.workspaces, &error))?;
+        self.site.evict_caches(bytes, is_idle)
+    }
+
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn stuck(&self) -> Option<String> {
         let is_long = self.publishing.values().any(|one| one.since.elapsed() > TOLD_AFTER);
@@ -301,6 +309,13 @@ impl Stages {
     }
 
     fn order(&mut self, job: Job) -> io::Result<()> {
+        self.start_threads()?;
+        // The threads end only after this sender.
+        let _ = self.jobs.send(job);
+        Ok(())
+    }
+
+    fn start_threads(&mut self) -> io::Result<()> {
         if let Some((orders, done)) = self.idle.take() {
             for _ in 0..THREADS {
                 let (site, wake) = (self.site.clone(), self.wake.clone());
@@ -309,16 +324,19 @@ impl Stages {
                 std::thread::Builder::new().name("stages".to_owned()).spawn(work)?;
             }
         }
-        // The threads end only after this sender.
-        let _ = self.jobs.send(job);
         Ok(())
+    }
+
+    /// Gives up a trial that is being prepared, and returns the input for the agent.
+    pub fn take_back(&mut self, fence: Fence) -> Option<AgentInput> {
+        self.preparing.remove(&fence).then_some(AgentInput::ProcessNotStarted { fence })
     }
 
     /// Gives up a trial that is in one of the stages, and returns what the agent is told; None if
     /// it is in none.
     pub fn give_up(&mut self, fence: Fence) -> Option<AgentInput> {
-        if self.preparing.remove(&fence) {
-            return Some(AgentInput::ProcessNotStarted { fence });
+        if let Some(input) = self.take_back(fence) {
+            return Some(input);
         }
         let Publishing { outcome, is_wanted, .. } = self.publishing.remove(&fence)?;
         is_wanted.store(false, Ordering::Relaxed);

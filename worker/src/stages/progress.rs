@@ -18,7 +18,7 @@ use dagmar_common::problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::site::{Site, is_passing};
+use super::site::{Site, is_staging_failure};
 use super::{directory_of, get, put};
 use crate::tenant::Tenant;
 
@@ -56,7 +56,7 @@ impl Site {
             .take_sent(start, key)
             .and_then(|()| self.place_kept(key, &directory, start.fence))
         {
-            Err(problem) if is_passing(&problem) => return Err(problem),
+            Err(problem) if is_staging_failure(&problem) => return Err(problem),
             Err(problem) => warn!("{} starts anew: {problem}", start.name.path),
             Ok(()) => {}
         }

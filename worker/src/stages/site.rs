@@ -356,6 +356,12 @@ impl Site {
         if is_idle { store.remove(blobs).map(|()| true) } else { store.forget_unused(blobs) }
     }
 
+    pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+        lock(&self.projects).clear();
+        self.remove_spares();
+        self.store()?.evict(bytes, is_idle)
+    }
+
     /// Whether the files of a project are here, and no removal has concerned them since.
     pub(super) fn knows(&self, code: Digest) -> bool {
         lock(&self.projects).contains_key(&code)
@@ -426,6 +432,12 @@ fn add(
 /// are credentials that have expired.
 pub fn is_passing(problem: &Problem) -> bool {
     matches!(problem.code, Code::Unreachable | Code::Busy | Code::Forbidden)
+}
+
+/// Whether a trial could not be prepared because of this host or its connections. Any other problem
+/// is one of the step, such as a file that nobody has put, and would be the same on every worker.
+pub fn is_staging_failure(problem: &Problem) -> bool {
+    is_passing(problem) || matches!(problem.code, Code::Storage | Code::Internal)
 }
 
 /// A problem as the last lines of a step.

@@ -38,13 +38,24 @@ impl Store {
         let Some(Cache { bytes_max, grown }) = &self.cache else { return };
         if grown.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / LOOKS_PER_FILL {
             grown.store(0, Ordering::Relaxed);
-            if let Err(error) = self.shrink(*bytes_max) {
+            if let Err(error) = self.shrink(|all| all.saturating_sub(*bytes_max), KEPT_FOR) {
                 tracing::warn!("cannot bound the files in {}: {error}", self.root.display());
             }
         }
     }
 
-    fn shrink(&self, bytes_max: u64) -> io::Result<()> {
+    /// Frees up to `bytes` of a cache, least recently used blobs first. Without `is_idle` recently
+    /// used ones stay: a step may be about to read them.
+    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+        if self.cache.is_none() {
+            return Ok(());
+        }
+        let evicted = self.shrink(|_| bytes, if is_idle { Duration::ZERO } else { KEPT_FOR });
+        evicted.map_err(|error| Problem::storage("evict files from", &self.root, &error))
+    }
+
+    /// `excess` gives the bytes to remove from the bytes of all blobs.
+    fn shrink(&self, excess: impl Fn(u64) -> u64, kept_for: Duration) -> io::Result<()> {
         let (mut blobs, mut all) = (Vec::new(), 0);
         for entry in fs::read_dir(&self.root)? {
             let entry = entry?;
@@ -55,12 +66,13 @@ impl Store {
             }
         }
         blobs.sort();
+        let mut excess = excess(all);
         for (used, size, path) in blobs {
-            if all <= bytes_max || used.elapsed().is_ok_and(|ago| ago < KEPT_FOR) {
+            if excess == 0 || used.elapsed().is_ok_and(|ago| ago < kept_for) {
                 break;
             }
             fs::remove_file(path)?;
-            all -= size;
+            excess = excess.saturating_sub(size);
         }
         Ok(())
     }

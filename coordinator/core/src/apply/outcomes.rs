@@ -99,7 +99,7 @@ impl State {
         &mut self,
         entry: EntryContext,
         fence: Fence,
-        lapse: Lapse,
+        lapse: Lapse<'_>,
         out: &mut Applied,
     ) {
         let Some(lease) = self.leases.live(fence).cloned() else { return };
@@ -116,7 +116,7 @@ impl State {
     }
 
     /// Makes the queue in which the trial waits if this crash is one after which it runs alone.
-    fn prepare_alone(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse) {
+    fn prepare_alone(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse<'_>) {
         let run = self.runs.get_mut(lease.slot);
         let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(lapse.counts());
         if crashes < self.ruleset.alone_after
@@ -146,13 +146,17 @@ impl State {
             return Reply::Dropped;
         }
         let had_cpus = self.with_cpus(worker, &returned);
-        for Returned { fence, started } in returned {
+        for Returned { fence, started, staging_failure } in returned {
             let its_own = self.leases.live(fence).filter(|row| row.worker == worker);
             if let Some(lease) = its_own {
                 // The worker returned it unasked and unstarted, so it cannot start this trial now.
                 let waits = !started && !lease.is_recalled;
                 let counts = started && (had_cpus.contains(&fence) || self.ruleset.level < 2);
-                self.lapse(entry, fence, Lapse::Returned { started, counts, waits }, out);
+                let lapse = match staging_failure.as_deref() {
+                    Some(reason) if !started && self.ruleset.level >= 6 => Lapse::NotStaged(reason),
+                    _ => Lapse::Returned { started, counts, waits },
+                };
+                self.lapse(entry, fence, lapse, out);
             }
             // Acknowledged in both cases, so that the worker stops repeating it.
             out.effects.push(Effect::Recorded { worker, fence });

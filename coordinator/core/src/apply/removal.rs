@@ -58,8 +58,8 @@ impl State {
     ) {
         *units += self.workers.get(worker).leases;
         self.unreserve_worker(worker);
-        let may_run_for = Some(self.workers.get(worker).lost_after);
         for (fence, started) in self.held_by(worker) {
+            let may_run_for = Some(self.lost_after(worker, fence));
             let loss = Loss { started, counts: false, may_run_for };
             self.lapse(entry, fence, Lapse::Lost(loss), out);
         }

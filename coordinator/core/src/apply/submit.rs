@@ -257,6 +257,7 @@ fn new_run(
         ends_now: false,
         paused: None,
         larger: Default::default(),
+        avoidances: Default::default(),
         past: Default::default(),
         free: Default::default(),
         agenda: Vec::new(),

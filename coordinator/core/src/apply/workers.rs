@@ -78,9 +78,8 @@ impl State {
             *time = before.map_or(entry.now + Span(*time), |before| before).0;
         }
         row.resources = resources.into();
-        let lost_after =
-            hello.lost_after.unwrap_or(self.ruleset.lost_after).max(self.ruleset.lost_after_min);
-        row.lost_after = lost_after;
+        row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
+        row.unhealthy = hello.unhealthy.filter(|_| self.ruleset.level >= 6).map(Arc::from);
         let before = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
         self.workers.capacity += u64::from(hello.cpu_millis);
         self.workers.capacity -= u64::from(before);
@@ -99,6 +98,7 @@ impl State {
                         Loss { started: false, counts: false, may_run_for: None }
                     }
                     (None, None) => {
+                        let lost_after = self.lost_after(worker, fence);
                         Loss { started: is_charged, counts: true, may_run_for: Some(lost_after) }
                     }
                 };
@@ -134,6 +134,7 @@ impl State {
             ahead: 0,
             reserved_for: None,
             drains: false,
+            unhealthy: None,
             program: Arc::default(),
             protocol: 0,
             resources: Arc::default(),
@@ -237,9 +238,9 @@ impl State {
         }
     }
 
-    /// Ends the leases of a worker that has been away for its `lost_after` of log time. Dropped if
-    /// it is too early, or if the entry has no room for all of the leases: the leader asks again,
-    /// and the command comes first in a later entry.
+    /// Ends the leases whose worker has been away for their `lost_after` of log time; with the last
+    /// one the worker is lost. Dropped if it is too early, or if the entry has no room for all of
+    /// the leases: the leader asks again, and the command comes first in a later entry.
     pub(super) fn worker_lost(
         &mut self,
         entry: EntryContext,
@@ -251,17 +252,23 @@ impl State {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let row = self.workers.get(worker);
         let Some(since) = row.away_since(self.reign) else { return Reply::Dropped };
-        let has_room = *units <= 1 || *units + row.leases <= self.ruleset.entry_units;
-        let is_early = since + row.lost_after > entry.now;
+        let is_over = |lost_after: Span| since + lost_after <= entry.now;
+        let mut due = self.held_by(worker);
+        due.retain(|(fence, _)| is_over(self.lost_after(worker, *fence)));
+        let (count, are_all) = (due.len() as u32, due.len() as u32 == row.leases);
+        let has_room = *units <= 1 || *units + count <= self.ruleset.entry_units;
+        let is_early = due.is_empty() && !is_over(row.lost_after);
         if is_early || !has_room {
             return Reply::Dropped;
         }
-        *units += row.leases;
+        *units += count;
         self.suspend(worker, entry);
-        self.workers.get_mut(worker).readiness = Readiness::Lost;
+        if are_all {
+            self.workers.get_mut(worker).readiness = Readiness::Lost;
+        }
         let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =
             (started.iter().collect(), unsent.iter().collect());
-        for (fence, is_charged) in self.held_by(worker) {
+        for (fence, is_charged) in due {
             // A trial not known to have started is not blamed for the loss of its worker.
             let (started, unsent) = (started.contains(&fence), unsent.contains(&fence));
             let counts = started && !unsent;

@@ -37,6 +37,7 @@ pub struct Passed {
     pub unlabelled: u32,
     pub draining: u32,
     pub away: u32,
+    pub unhealthy: u32,
 }
 
 impl State {
@@ -115,10 +116,13 @@ impl State {
                 _ if worker.cpu_millis == 0 => &mut passed.draining,
                 Lack::Draining | Lack::Leaves { .. } => &mut passed.draining,
                 Lack::TooSmall { .. } | Lack::TooLittle { .. } => &mut passed.too_small,
+                Lack::Unhealthy { .. } => &mut passed.unhealthy,
                 Lack::OtherLabel { .. } => &mut passed.unlabelled,
-                Lack::Busy { .. } | Lack::Taken { .. } | Lack::Reserved | Lack::Nothing => {
-                    &mut passed.busy
-                }
+                Lack::Busy { .. }
+                | Lack::Taken { .. }
+                | Lack::Reserved
+                | Lack::Avoided { .. }
+                | Lack::Nothing => &mut passed.busy,
             };
             *count += 1;
         }

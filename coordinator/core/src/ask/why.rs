@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{NodeKind, Placement, amount_of, label_of};
-use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
 use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
@@ -120,6 +120,13 @@ pub enum Lack {
     Lost,
     /// The worker is being drained: it finishes its leases and gets no more.
     Draining,
+    Unhealthy {
+        reason: Arc<str>,
+    },
+    /// The step has failed on this worker, and waits for another one until this time.
+    Avoided {
+        until: LogTime,
+    },
     /// The worker is too small even when idle.
     TooSmall {
         cpu_millis: u32,
@@ -315,10 +322,16 @@ fn ready(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Reason>) {
         return reasons.push(Reason::Mutex { name: name.into(), attempt, holder });
     }
     let need = class.need();
-    let here = |worker: &&WorkerRow| worker.readiness != Readiness::Removed;
-    let workers = state.workers.rows.iter().filter(here);
-    let lacks =
-        workers.map(|worker| (worker.name.clone(), lack(state, worker, queue.class))).collect();
+    let workers = (0..).map(WorkerNo).zip(&state.workers.rows);
+    let workers = workers.filter(|(_, worker)| worker.readiness != Readiness::Removed);
+    let lack_of = |number, worker: &WorkerRow| match (
+        lack(state, worker, queue.class),
+        state.avoids(run, row, queue.class, number),
+    ) {
+        (Lack::Nothing, Some(until)) => Lack::Avoided { until },
+        (lack, _) => lack,
+    };
+    let lacks = workers.map(|(no, worker)| (worker.name.clone(), lack_of(no, worker))).collect();
     let placement = class.placement.clone();
     reasons.push(Reason::Needs { cpu_millis: need, placement, workers: lacks });
     let ahead = std::iter::successors(Some(run.nodes.get(row).other), |before| {
@@ -352,6 +365,8 @@ pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
         Lack::Draining
     } else if let Some(lack) = never(class, worker) {
         lack
+    } else if let Some(reason) = &worker.unhealthy {
+        Lack::Unhealthy { reason: reason.clone() }
     } else if let Some(end) = worker.leaves_at().filter(|_| !class.has_time(worker, now)) {
         Lack::Leaves { left: Span(end.0.saturating_sub(now.0)) }
     } else if worker.reserved_for.is_some_and(|reserved| reserved != number) {

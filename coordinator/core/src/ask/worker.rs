@@ -34,7 +34,11 @@ pub struct WorkerView<'a> {
     pub is_lost: bool,
     pub is_removed: bool,
     pub drains: bool,
+    /// Why the worker gets no new leases; None if it is healthy.
+    pub unhealthy: Option<&'a str>,
     pub lost_after: Span,
+    /// When the first of its leases can end; None unless it is suspended and has some.
+    pub lost_at: Option<LogTime>,
 }
 
 /// One live lease.
@@ -78,8 +82,26 @@ impl State {
             is_lost: row.readiness == Readiness::Lost,
             is_removed: row.readiness == Readiness::Removed,
             drains: row.drains,
+            unhealthy: row.unhealthy.as_deref(),
             lost_after: row.lost_after,
+            lost_at: self.lost_at(number),
         }
+    }
+
+    /// The time at which the first lease of an absent worker can end.
+    pub(crate) fn lost_at(&self, worker: WorkerNo) -> Option<LogTime> {
+        let since = self.workers.get(worker).away_since(self.reign)?;
+        self.leases_of(worker).map(|fence| since + self.lost_after(worker, fence)).min()
+    }
+
+    /// How long a worker keeps a lease without contact. The time limit of the task shortens that,
+    /// but never below the time in which an exclusive process stops by itself (lease rule L17).
+    pub(crate) fn lost_after(&self, worker: WorkerNo, fence: Fence) -> Span {
+        let own = self.workers.get(worker).lost_after;
+        let lease = self.leases.get(fence).filter(|_| self.ruleset.level >= 6);
+        let class = lease.map(|lease| &self.schedule.classes[lease.class as usize]);
+        let time_limit = class.and_then(|class| class.placement.stay());
+        time_limit.map_or(own, |limit| own.min(limit.max(self.ruleset.lost_after_min)))
     }
 
     /// The leases of a worker, oldest first.

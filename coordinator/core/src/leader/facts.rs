@@ -17,7 +17,7 @@ pub trait Facts {
     /// All workers, in a fixed order.
     fn workers(&self) -> impl Iterator<Item = WorkerFacts>;
 
-    /// Whether name, capacity and labels in the state are those of this hello.
+    /// Whether the state has the name, capacity, labels, health and `lost_after` of this hello.
     fn offers_the_same(&self, hello: &Hello) -> bool;
 
     /// The live lease of this fence.
@@ -82,6 +82,8 @@ impl Facts for State {
                 && worker.labels == hello.labels
                 && worker.program == hello.program
                 && worker.protocol == hello.protocol
+                && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
+                && (worker.unhealthy == hello.unhealthy.as_deref() || self.ruleset.level < 6)
                 && worker.resources.len() == hello.resources.len()
                 && worker.resources.iter().zip(&hello.resources).all(is_same)
         })
@@ -112,13 +114,12 @@ impl Facts for State {
 }
 
 fn facts(worker: &WorkerView<'_>) -> WorkerFacts {
-    let since = worker.suspended_since.filter(|_| worker.leases > 0);
     WorkerFacts {
         id: worker.id,
         number: worker.number,
         incarnation: worker.incarnation,
         ready: worker.ready,
         is_removed: worker.is_removed,
-        lost_at: since.map(|since| since + worker.lost_after),
+        lost_at: worker.lost_at,
     }
 }

@@ -14,7 +14,13 @@ use crate::command::{Command, WorkerHello};
 impl Leader {
     /// Takes a hello. Older streams of the same incarnation close: their worker no longer reads
     /// them.
-    pub(super) fn greet(&mut self, stream: StreamNo, hello: Hello, out: &mut Vec<LeaderOutput>) {
+    pub(super) fn greet(
+        &mut self,
+        stream: StreamNo,
+        mut hello: Hello,
+        out: &mut Vec<LeaderOutput>,
+    ) {
+        hello.lost_after = hello.lost_after.or(self.lost_after);
         let known = self.workers.entry(hello.worker).or_default();
         let older: Vec<StreamNo> = known.streams.clone();
         for other in older {
@@ -57,7 +63,7 @@ impl Leader {
                 _ if greeting.is_proposed => self.close(stream, CloseReason::NotWelcome, out),
                 _ => {
                     greeting.is_proposed = true;
-                    let command = registration(&greeting.hello, self.lost_after);
+                    let command = registration(&greeting.hello);
                     self.propose(command, out);
                 }
             }
@@ -182,7 +188,7 @@ fn verdict(
     }
 }
 
-fn registration(hello: &Hello, lost_after: Option<dagmar_common::time::Span>) -> Command {
+fn registration(hello: &Hello) -> Command {
     let hello = hello.clone();
     Command::Hello(WorkerHello {
         worker: hello.worker,
@@ -195,6 +201,7 @@ fn registration(hello: &Hello, lost_after: Option<dagmar_common::time::Span>) ->
         resources: hello.resources,
         held: hello.held,
         born_ready: None,
-        lost_after,
+        lost_after: hello.lost_after,
+        unhealthy: hello.unhealthy,
     })
 }

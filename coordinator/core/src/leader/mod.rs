@@ -30,7 +30,7 @@ use known::KnownWorker;
 use quorum::{Rounds, Urgency};
 use session::{Phase, Session};
 
-/// Most bytes of outcomes in one command, so that an entry has room for its batch around them.
+/// Most bytes of reports in one command, so that an entry has room for its batch around them.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
 
 /// An event from outside the leader; the time comes with every turn.
@@ -103,7 +103,7 @@ pub struct LeaderTime {
 #[derive(Debug)]
 pub struct Leader {
     term: Term,
-    /// For workers that this leader registers; None: the default of `limits`.
+    /// For workers without a setting of their own; None: the default of `limits`.
     lost_after: Option<Span>,
     now: LeaderTime,
     /// This leader's own `LeaderUp` is applied.
@@ -403,10 +403,10 @@ impl Leader {
             outcomes.retain(|one| !state.is_of_another(one.fence, worker));
             let returned = std::mem::take(&mut known.returned);
             let incarnation = known.returned_in;
-            for outcomes in split_outcomes(outcomes) {
+            for outcomes in split_reports(outcomes, Outcome::bytes) {
                 self.propose(Command::Outcomes { worker, outcomes }, out);
             }
-            if !returned.is_empty() {
+            for returned in split_reports(returned, Returned::bytes) {
                 self.propose(Command::Returned { worker, incarnation, returned }, out);
             }
         }
@@ -446,13 +446,13 @@ impl Leader {
     }
 }
 
-/// Splits outcomes into commands of at most `COMMAND_BYTES_MAX`; nearly always one.
-fn split_outcomes(mut outcomes: Vec<Outcome>) -> Vec<Vec<Outcome>> {
+/// Splits reports into commands of at most `COMMAND_BYTES_MAX`; nearly always one.
+fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
     let (mut bytes, mut from) = (0, 0);
     let mut cuts = Vec::new();
-    for (place, outcome) in outcomes.iter().enumerate() {
-        let size = outcome.bytes();
+    for (place, report) in reports.iter().enumerate() {
+        let size = bytes_of(report);
         if bytes + size > COMMAND_BYTES_MAX && place > from {
             cuts.push(place);
             (bytes, from) = (0, place);
@@ -460,10 +460,10 @@ fn split_outcomes(mut outcomes: Vec<Outcome>) -> Vec<Vec<Outcome>> {
         bytes += size;
     }
     for cut in cuts.into_iter().rev() {
-        parts.push(outcomes.split_off(cut));
+        parts.push(reports.split_off(cut));
     }
-    if !outcomes.is_empty() {
-        parts.push(outcomes);
+    if !reports.is_empty() {
+        parts.push(reports);
     }
     parts.reverse();
     parts

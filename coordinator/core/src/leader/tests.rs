@@ -324,7 +324,7 @@ fn a_cancelled_trial_is_never_started_again() {
     desk.greets(2, 1, &[(1, HeldAs::Running)]);
     desk.confirm();
     desk.check("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
-    desk.says(2, FromWorker::Returned(vec![Returned { fence: Fence(2), started: false }]));
+    desk.says(2, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
     desk.apply();
     desk.check("proposes Returned 1, 2: recorded [2]");
 }
@@ -431,7 +431,7 @@ fn a_newer_incarnation_makes_the_older_one_stale() {
     desk.apply();
     desk.check("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
     // The stale worker's leases are no longer its own to return, but its outcomes may count.
-    desk.says(1, FromWorker::Returned(vec![Returned { fence: Fence(2), started: false }]));
+    desk.says(1, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
     desk.says(1, outcomes(&[1]));
     desk.check("1: refused [2], proposes Outcomes 1");
     desk.apply();

@@ -82,8 +82,7 @@ impl Leader {
     fn return_unsent(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
         let Some(known) = self.workers.get_mut(&worker.id) else { return };
         let unsent = std::mem::take(&mut known.unsent).into_iter();
-        let returned: Vec<Returned> =
-            unsent.map(|fence| Returned { fence, started: false }).collect();
+        let returned: Vec<Returned> = unsent.map(|fence| Returned::new(fence, false)).collect();
         if !returned.is_empty() {
             let incarnation = worker.incarnation;
             self.propose(Command::Returned { worker: worker.id, incarnation, returned }, out);

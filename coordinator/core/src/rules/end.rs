@@ -24,7 +24,7 @@ const KEPT_CRASHES: u32 = 20;
 
 /// The way in which a lease ended without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lapse {
+pub(crate) enum Lapse<'a> {
     /// The worker returned the lease and runs nothing of it. `started`: the process had started and
     /// was lost. `counts`: the trial may be to blame for that. `waits`: the trial backs off,
     /// because the worker would return it again at once.
@@ -33,6 +33,8 @@ pub(crate) enum Lapse {
         counts: bool,
         waits: bool,
     },
+    /// The worker could not stage the trial, for this reason.
+    NotStaged(&'a str),
     Lost(Loss),
 }
 
@@ -49,16 +51,17 @@ pub(crate) struct Loss {
 
 /// The next state of a trial that lost its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum After {
+pub(super) enum After {
     Ready,
     Waits(Span),
     Ends(NodeStatus, Why),
 }
 
-impl Lapse {
+impl Lapse<'_> {
     fn had_started(self) -> bool {
         match self {
             Lapse::Returned { started, .. } | Lapse::Lost(Loss { started, .. }) => started,
+            Lapse::NotStaged(_) => false,
         }
     }
 
@@ -66,6 +69,7 @@ impl Lapse {
     pub fn counts(self) -> bool {
         match self {
             Lapse::Returned { counts, .. } | Lapse::Lost(Loss { counts, .. }) => counts,
+            Lapse::NotStaged(_) => false,
         }
     }
 }
@@ -102,6 +106,7 @@ impl RunTurn<'_> {
         self.count_towards_end(row);
         self.forget_closing_timer(row);
         self.run.larger.remove(&row);
+        self.run.avoidances.remove(&row);
         let section = self.run.graph.graph.section(section);
         if left == 0 {
             self.run.agenda.push(AgendaItem::FrameEnded { frame: frame_no });
@@ -174,14 +179,18 @@ impl RunTurn<'_> {
             Ending::Succeeded => self.end_node(row, NodeStatus::Succeeded, Why::Plain, NONE),
             Ending::Cancelled => self.end_node(row, NodeStatus::Cancelled, Why::Plain, NONE),
             Ending::Failed(reason) => match larger {
-                Some(larger) => {
-                    self.run.larger.insert(row, larger);
-                    self.count_failure(row);
-                    self.make_ready(row);
-                }
-                None => self.failed(row, reason),
+                Some(larger) => self.retry_larger(row, larger, by),
+                None => self.failed(row, reason, by),
             },
         }
+    }
+
+    /// Retries with more memory. That is the remedy, so the trial waits for no busy worker.
+    fn retry_larger(&mut self, row: u32, larger: Larger, worker: WorkerNo) {
+        self.run.larger.insert(row, larger);
+        self.count_failure(row);
+        self.avoid(row, worker, Span(0));
+        self.make_ready(row);
     }
 
     /// Whether the task of a row may run again without being asked for.
@@ -195,15 +204,18 @@ impl RunTurn<'_> {
         allowed + self.run.larger.get(&row).map_or(0, |larger| larger.free)
     }
 
-    fn count_failure(&mut self, row: u32) -> u32 {
+    pub(super) fn count_failure(&mut self, row: u32) -> u32 {
         let node = self.run.nodes.get_mut(row);
         node.failed = node.failed.saturating_add(1);
         node.crashes = 0;
         node.marks.clear(NodeMarks::ALONE);
+        if let Some(avoidance) = self.run.avoidances.get_mut(&row) {
+            avoidance.staging_failures = 0;
+        }
         u32::from(node.failed)
     }
 
-    fn add_trial(&mut self, row: u32, mut trial: TrialRow) {
+    pub(super) fn add_trial(&mut self, row: u32, mut trial: TrialRow) {
         let node = self.run.nodes.get_mut(row);
         trial.previous = node.trials;
         node.trials = self.run.trials.push(trial);
@@ -250,7 +262,7 @@ impl RunTurn<'_> {
     }
 
     /// Handles a failed attempt: retries, with or without a backoff, or ends the node.
-    fn failed(&mut self, row: u32, reason: ExitReason) {
+    fn failed(&mut self, row: u32, reason: ExitReason, worker: WorkerNo) {
         let Some(task) = self.task(row) else { return };
         let backoff = task.backoff;
         let is_final = !task.retry_on.is_empty()
@@ -265,8 +277,10 @@ impl RunTurn<'_> {
         } else if self.is_stopped(row) {
             self.end_node(row, NodeStatus::Cancelled, self.why_stopped(), NONE);
         } else if let Some(backoff) = backoff {
+            self.attempt_failed_on(row, worker, backoff.after(failed));
             self.back_off(row, backoff.after(failed));
         } else {
+            self.attempt_failed_on(row, worker, Span(0));
             self.make_ready(row);
         }
     }
@@ -293,11 +307,11 @@ impl RunTurn<'_> {
 
     /// Handles a lease that ended without an outcome. The trial becomes ready again and spends no
     /// attempt, unless its run has stopped, it reached the crash limit, or it must not run twice.
-    pub fn lapse(&mut self, fence: Fence, lease: &LeaseRow, lapse: Lapse) {
+    pub fn lapse(&mut self, fence: Fence, lease: &LeaseRow, lapse: Lapse<'_>) {
         let row = lease.node;
         self.run.leases -= 1;
         self.touch();
-        let after = self.after(row, lapse);
+        let after = self.after(lease, lapse);
         if lapse.had_started() {
             let status = match after {
                 After::Ends(_, Why::Unknown) => AttemptStatus::Unknown,
@@ -316,14 +330,15 @@ impl RunTurn<'_> {
         }
     }
 
-    fn after(&mut self, row: u32, lapse: Lapse) -> After {
+    fn after(&mut self, lease: &LeaseRow, lapse: Lapse<'_>) -> After {
+        let row = lease.node;
         let task = self.task(row);
         let care = task.map(|task| task.care).unwrap_or_default();
         let keeps = self.ruleset.level >= 5 && task.is_some_and(|task| !task.keep.is_empty());
         let limit = self.ruleset.crash_limit * if keeps { KEPT_CRASHES } else { 1 };
         if self.is_stopped(row) {
             let why = match lapse {
-                Lapse::Returned { .. } => self.why_stopped(),
+                Lapse::Returned { .. } | Lapse::NotStaged(_) => self.why_stopped(),
                 Lapse::Lost(_) => Why::CancelUnconfirmed,
             };
             return After::Ends(NodeStatus::Cancelled, why);
@@ -340,7 +355,11 @@ impl RunTurn<'_> {
             node.marks.set(NodeMarks::ALONE);
         }
         match lapse {
-            Lapse::Returned { waits: true, .. } => After::Waits(self.ruleset.not_started_waits),
+            Lapse::Returned { waits: true, .. } => {
+                self.avoid(row, lease.worker, Span(0));
+                After::Waits(self.ruleset.not_started_waits)
+            }
+            Lapse::NotStaged(reason) => self.staging_failed(lease, reason),
             Lapse::Lost(Loss { may_run_for: Some(wait), .. }) if care.exclusive => {
                 After::Waits(wait)
             }

@@ -1,6 +1,7 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
 
 pub(crate) mod again;
+mod avoidance;
 mod causes;
 mod closing;
 mod condition;

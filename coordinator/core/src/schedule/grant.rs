@@ -6,6 +6,7 @@ use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::time::LogTime;
 
+use super::avoidance::ReadyTrial;
 use super::{Class, Head};
 use crate::effect::{Applied, Effect};
 use crate::rules::EntryContext;
@@ -34,7 +35,7 @@ impl State {
         self.settle_touched(entry);
         self.schedule.is_unfinished = false;
         let mut open = self.open_classes(entry);
-        let (mut pairs, mut grants) = (0, 0);
+        let (mut pairs, mut grants, mut avoided) = (0, 0, Vec::new());
         while let Some(place) = self.best(&mut open, entry) {
             if pairs >= self.ruleset.schedule_pairs || grants >= self.ruleset.grants {
                 self.schedule.is_unfinished = true;
@@ -42,14 +43,16 @@ impl State {
             }
             let is_alone = open.len() == 1;
             let turn = &mut open[place];
-            match self.room_at(turn.class, turn.at, turn.is_ahead) {
-                Some((room, is_charged)) => {
-                    let near = turn.head.filter(|_| is_charged);
-                    let near = near.and_then(|(head, _)| self.nearest(head.slot, turn.class));
+            let found = self.room_at(turn.class, turn.at, turn.is_ahead).and_then(|room| {
+                let trial = self.next_trial(turn.class, turn.at);
+                Some((trial.map_err(|worker| avoided.push(worker)).ok()?, room))
+            });
+            match found {
+                Some((trial, (room, is_charged))) => {
+                    let near = if is_charged { self.nearest(trial, turn.class) } else { None };
                     let room = near.map_or(room.min(self.ruleset.grants - grants), |_| 1);
-                    let (worker, turn) = (near.unwrap_or(turn.at), &open[place]);
-                    let to = (worker, room, is_charged);
-                    grants += self.grant_run(turn, to, is_alone, entry, out);
+                    let to = (near.unwrap_or(turn.at), room, is_charged);
+                    grants += self.grant_run((turn.class, trial), to, is_alone, entry, out);
                 }
                 None => {
                     pairs += 1;
@@ -67,6 +70,7 @@ impl State {
         } else {
             self.schedule.fresh.clear();
         }
+        self.keep_avoided(&avoided);
         self.reserve(entry);
         self.recall(out);
     }
@@ -215,48 +219,47 @@ impl State {
         true
     }
 
-    /// Grants leases to the first run of the class: one, or many if no other run or class waits.
-    /// Returns how many.
+    /// Grants leases to the run of `first`: one, or many if no other run or class waits. Returns
+    /// how many.
     fn grant_run(
         &mut self,
-        turn: &OpenClass,
+        (number, first): (u32, ReadyTrial),
         (worker, room, is_charged): (WorkerNo, u32, bool),
         is_alone: bool,
         entry: EntryContext,
         out: &mut Applied,
     ) -> u32 {
-        let Some((head, _)) = turn.head else { return 0 };
-        let class = &mut self.schedule.classes[turn.class as usize];
+        let class = &mut self.schedule.classes[number as usize];
         let takes_all = is_alone && class.waiting.len() == 1 && class.mutex == 0;
         class.stuck_since = entry.now;
-        self.unreserve(turn.class);
+        self.unreserve(number);
         let count = if takes_all { room } else { 1 };
-        let mut granted = 0;
-        while granted < count && self.grant(head.slot, turn.class, worker, is_charged, entry, out) {
+        self.grant(first, number, worker, is_charged, entry, out);
+        let mut granted = 1;
+        while granted < count
+            && let Ok(trial) = self.next_trial(number, worker)
+        {
+            self.grant(trial, number, worker, is_charged, entry, out);
             granted += 1;
         }
-        self.settle(head.slot, entry);
+        self.settle(first.slot, entry);
         granted
     }
 
-    /// Grants one lease; false if the run has no ready trial of the class.
+    /// Grants one lease.
     fn grant(
         &mut self,
-        slot: u32,
+        ReadyTrial { slot, row }: ReadyTrial,
         class: u32,
         worker: WorkerNo,
         is_charged: bool,
         entry: EntryContext,
         out: &mut Applied,
-    ) -> bool {
+    ) {
         let run = self.runs.get_mut(slot);
         let Some(queue) = run.queues.iter().position(|queue| queue.class == class) else {
-            return false;
+            unreachable!("a ready trial waits in a queue of its class")
         };
-        let row = run.queues[queue].head;
-        if row == NONE {
-            return false;
-        }
         run.dequeue(queue, row);
         run.leases += 1;
         self.leases.last_fence += 1;
@@ -290,7 +293,6 @@ impl State {
         out.effects.push(Effect::Start { worker, fence });
         let mut turn = self.turn(slot, entry, out);
         turn.report(row, NodeStatus::Ready, NodeStatus::Leased);
-        true
     }
 
     /// Reserves the worker that fits best for a class that has waited too long.
@@ -313,11 +315,11 @@ impl State {
             }
             let class = &self.schedule.classes[number as usize];
             let reign = self.reign;
-            let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(_, worker)| {
+            let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(no, worker)| {
                 // One that leaves soon might leave before it has room.
                 let stays = worker.leaves_at().is_none() || class.placement.stay().is_none();
                 let is_free = worker.takes_work(reign) && worker.reserved_for.is_none();
-                is_free && stays && class.fits(worker)
+                is_free && stays && class.fits(worker) && self.next_trial(number, *no).is_ok()
             });
             let best = fits.max_by_key(|(no, worker)| (worker.free(), Reverse(*no)));
             if let Some((worker, _)) = best {

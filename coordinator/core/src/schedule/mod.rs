@@ -1,5 +1,6 @@
 //! The scheduler: classes of equal requirements, and one round of grants in every entry.
 
+mod avoidance;
 pub(crate) mod class;
 mod grant;
 pub(crate) mod near;
@@ -25,6 +26,8 @@ pub(crate) struct Schedule {
     /// Mutexes that are held, by the hash of their names, each with the log time at which it is
     /// free again: the maximum while a trial is leased, else the end of a lost process.
     pub mutexes: BTreeMap<u64, LogTime>,
+    /// The time at which a trial stops waiting for a better worker than the idle one it avoids.
+    pub recheck_at: Option<LogTime>,
 }
 
 impl Schedule {
@@ -101,7 +104,13 @@ impl Schedule {
             fresh: self.fresh.clone(),
             is_unfinished: self.is_unfinished,
             mutexes: self.mutexes.clone(),
+            recheck_at: self.recheck_at,
         }
+    }
+
+    /// Asks for another round of scheduling, at this time at the latest.
+    pub fn recheck(&mut self, at: LogTime) {
+        self.recheck_at = Some(self.recheck_at.map_or(at, |before| before.min(at)));
     }
 
     pub fn need(&self, class: u32) -> u32 {

@@ -10,6 +10,7 @@ use dagmar_common::data::{self, DataFile};
 use dagmar_common::ids::{LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
 
+use super::avoidance::ReadyTrial;
 use crate::ask::scope;
 use crate::state::State;
 use crate::state::run::RunRow;
@@ -40,17 +41,19 @@ impl State {
         self.note_holder(worker, &files, self.last_applied);
     }
 
-    /// Chooses a worker for the next trial of a run in a class, among those with room: the one that
+    /// Chooses a worker for a trial, among those with room that it does not avoid: the one that
     /// has most bytes of its inputs. None if no worker has any.
-    pub(super) fn nearest(&mut self, slot: u32, class: u32) -> Option<WorkerNo> {
+    pub(super) fn nearest(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
         if !self.tells_near() || self.holders.is_empty() {
             return None;
         }
-        let run = self.runs.get(slot);
-        let head = run.queues.iter().find(|queue| queue.class == class)?.head;
-        let inputs = inputs(run, head);
+        let run = self.runs.get(trial.slot);
+        let inputs = inputs(run, trial.row);
         let held = self.held_bytes(&inputs, self.last_applied).into_iter();
-        let with_room = held.filter(|(worker, _)| self.room_at(class, *worker, false).is_some());
+        let with_room = held.filter(|(worker, _)| {
+            self.room_at(class, *worker, false).is_some()
+                && self.avoids(run, trial.row, class, *worker).is_none()
+        });
         let (nearest, _) = with_room.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
         // By the next entry the worker will have fetched the others, too.
         self.note_holder(nearest, &inputs, LogIndex(self.last_applied.0 + 1));

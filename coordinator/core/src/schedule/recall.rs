@@ -39,13 +39,21 @@ impl State {
         };
         let (mut room, now) = (row.free(), self.log_time());
         let mut fence = Fence(self.workers.get(from).last);
-        while let Some(lease) = self.leases.get_mut(fence).filter(|lease| !lease.is_charged) {
+        while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let need = self.schedule.need(lease.class);
-            let (class, to) = (&self.schedule.classes[lease.class as usize], self.workers.get(to));
-            let fits = class.fits(to) && class.has_time(to, now);
+            let (class, idle) =
+                (&self.schedule.classes[lease.class as usize], self.workers.get(to));
+            let fits = class.fits(idle) && class.has_time(idle, now);
             if u64::from(need) > room || !fits {
                 break;
             }
+            let avoids = self.avoids(self.runs.get(lease.slot), lease.node, lease.class, to);
+            if let Some(until) = avoids.filter(|until| now < *until) {
+                // The trial would only be granted ahead again.
+                self.schedule.recheck(until);
+                break;
+            }
+            let Some(lease) = self.leases.get_mut(fence) else { break };
             room -= u64::from(need);
             lease.is_recalled = true;
             let previous = lease.previous;

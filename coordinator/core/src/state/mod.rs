@@ -158,12 +158,9 @@ impl State {
     /// The next deadline in log time. This includes the time at which an absent worker may be given
     /// up, although the leader decides that, not a timer.
     pub fn next_deadline(&self) -> Option<LogTime> {
-        let away = self.workers.rows.iter().filter(|worker| worker.leases > 0);
-        let away = away.filter_map(|worker| {
-            let deadline = worker.away_since(self.reign)? + worker.lost_after;
-            Some(deadline).filter(|deadline| *deadline > self.time)
-        });
-        away.chain(self.timers.earliest()).min()
+        let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
+        let away = workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
+        away.chain(self.timers.earliest()).chain(self.schedule.recheck_at).min()
     }
 
     /// Whether work is left that needs no further command: `Continue` gives it a turn.

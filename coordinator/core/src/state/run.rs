@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
-use dagmar_common::ids::{CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo};
+use dagmar_common::ids::{
+    CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
+};
 use dagmar_common::lease::BEFORE;
 use dagmar_common::record::again::OF_STEPS;
 use dagmar_common::record::{Counts, NodeRecord, RunStatus};
-use dagmar_common::time::WallTime;
+use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, Scope};
 
@@ -93,6 +95,8 @@ pub(crate) struct RunRow {
     pub paused: Option<Arc<str>>,
     /// Nodes that ask for more memory than their task.
     pub larger: BTreeMap<u32, Larger>,
+    /// Nodes whose next trial prefers other workers.
+    pub avoidances: BTreeMap<u32, Avoidance>,
     pub first_index: LogIndex,
     pub last_index: LogIndex,
     pub counts: Counts,
@@ -123,6 +127,17 @@ pub(crate) struct Larger {
     pub memory: u64,
     /// Attempts that ran out of memory and spent none of those that the pipeline allows.
     pub free: u32,
+}
+
+/// The workers on which a step has failed; its next trial prefers others.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Avoidance {
+    /// The worker of the latest failure comes last.
+    pub workers: Vec<WorkerNo>,
+    /// Until this time the trial also waits for a preferred worker that is busy.
+    pub until: LogTime,
+    /// Staging failures since the last attempt.
+    pub staging_failures: u32,
 }
 
 /// The reason why nothing more of a run is started.
@@ -271,6 +286,14 @@ impl RunRow {
         let alone = self.queues[place as usize].alone;
         let runs_alone = self.nodes.get(row).marks.has(NodeMarks::ALONE);
         alone.filter(|_| runs_alone).unwrap_or(place) as usize
+    }
+
+    /// The ready nodes of a class, in the order of their queue.
+    pub fn ready_rows(&self, class: u32) -> impl Iterator<Item = u32> {
+        let is_row = |row: &u32| *row != NONE;
+        let first = self.queues.iter().find(|queue| queue.class == class).map(|queue| queue.head);
+        let next = move |row: &u32| Some(self.nodes.get(*row).link).filter(is_row);
+        std::iter::successors(first.filter(is_row), next)
     }
 
     /// Appends a ready node to its queue.

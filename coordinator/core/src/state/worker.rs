@@ -47,6 +47,8 @@ pub(crate) struct WorkerRow {
     pub reserved_for: Option<u32>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub drains: bool,
+    /// Why the worker gets no new leases, as its latest hello says.
+    pub unhealthy: Option<Arc<str>>,
     pub program: Arc<str>,
     pub protocol: u32,
     /// Resources besides cpus, sorted by name.
@@ -124,7 +126,7 @@ impl WorkerRow {
 
     /// Whether the worker may be granted leases.
     pub fn takes_work(&self, reign: Reign) -> bool {
-        self.is_ready(reign) && !self.drains
+        self.is_ready(reign) && !self.drains && self.unhealthy.is_none()
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.

@@ -15,7 +15,7 @@ use super::hello::{HelloV1, HelloV2};
 use super::outcomes::OutcomeV1;
 use super::ruleset::RulesetV2;
 use super::submission::{ImportV1, PauseV1, RetryStepV1, SubmitV1};
-use crate::command::{Batch, Command, Payload, StagedPart, Verdict};
+use crate::command::{Batch, Command, Payload, StagedPart, Verdict, WorkerHello};
 use crate::ruleset::{LEVEL, Ruleset};
 
 /// A program that does not know the rules of a log refuses its entries as newer. A new version only
@@ -127,6 +127,15 @@ enum CommandV1 {
     /// The name of a schedule, and the text that is kept of it.
     Recur(String, Option<Vec<u8>>),
     RetryStep(RetryStepV1),
+    // Added by version 6:
+    /// The hello of an unhealthy worker, and the reason.
+    HelloUnhealthy(Box<HelloV2>, String),
+    /// Returned leases, each with its staging failure if it had one.
+    NotStaged {
+        worker: [u8; 16],
+        incarnation: (u64, u64),
+        returned: Vec<((i64, bool), Option<String>)>,
+    },
 }
 
 #[derive(Encode, Decode)]
@@ -243,7 +252,7 @@ impl CommandV1 {
             },
             Command::Pause { request, run, by } => CommandV1::Pause(PauseV1::of(request, run, by)),
             Command::RetryStep(retry) => CommandV1::RetryStep(retry.into()),
-            Command::Hello(hello) => CommandV1::HelloWith(Box::new(hello.into())),
+            Command::Hello(hello) => hello_of(hello),
             Command::WorkerReady { worker: id, incarnation, session, regains } => {
                 let (worker, incarnation, session) = (worker(id), life(incarnation), session.0);
                 match Fences::pack_all(regains) {
@@ -267,10 +276,7 @@ impl CommandV1 {
                 CommandV1::Outcomes { worker: worker(id), outcomes: packed.collect() }
             }
             Command::Returned { worker: id, incarnation, returned } => {
-                let mut fences = Fences::default();
-                let packed = returned.iter().map(|one| (fences.pack(one.fence), one.started));
-                let (incarnation, returned) = (life(incarnation), packed.collect());
-                CommandV1::Returned { worker: worker(id), incarnation, returned }
+                returned_of(worker(id), life(incarnation), returned)
             }
             Command::Archived { run } => CommandV1::Archived { run: run.to_string() },
             Command::Drain { worker: id, is_on } => {
@@ -310,18 +316,13 @@ impl CommandV1 {
             CommandV1::Pause(pause) => pause.into(),
             CommandV1::RetryStep(retry) => Command::RetryStep(retry.into()),
             CommandV1::Hello(hello) => Command::Hello((*hello).into()),
-            CommandV1::HelloWith(hello) => Command::Hello((*hello).into()),
-            CommandV1::WorkerReady { worker, incarnation, session } => {
-                let regains = Vec::new();
-                CommandV1::WorkerRegains { worker, incarnation, session, regains }.back(wall)
+            CommandV1::HelloWith(hello) => hello_back(*hello, None),
+            CommandV1::HelloUnhealthy(hello, reason) => hello_back(*hello, Some(reason)),
+            CommandV1::WorkerReady { worker: id, incarnation, session } => {
+                ready_back(worker(id), life(incarnation), session, Vec::new())
             }
             CommandV1::WorkerRegains { worker: id, incarnation, session, regains } => {
-                Command::WorkerReady {
-                    worker: worker(id),
-                    incarnation: life(incarnation),
-                    session: Session(session),
-                    regains: Fences::unpack_all(regains),
-                }
+                ready_back(worker(id), life(incarnation), session, regains)
             }
             CommandV1::WorkerSuspended { worker: id, session } => {
                 Command::WorkerSuspended { worker: worker(id), session: Session(session) }
@@ -337,8 +338,11 @@ impl CommandV1 {
                 Command::Outcomes { worker: worker(id), outcomes: outcomes.collect() }
             }
             CommandV1::Returned { worker: id, incarnation, returned } => {
-                let (incarnation, returned) = (life(incarnation), returned_back(returned));
-                Command::Returned { worker: worker(id), incarnation, returned }
+                let returned = returned.into_iter().map(|lease| (lease, None)).collect();
+                returned_back(worker(id), life(incarnation), returned)
+            }
+            CommandV1::NotStaged { worker: id, incarnation, returned } => {
+                returned_back(worker(id), life(incarnation), returned)
             }
             CommandV1::Archived { run } => Command::Archived { run: RunId::new(&run) },
             CommandV1::Drain { worker: id, is_on } => Command::Drain { worker: worker(id), is_on },
@@ -401,10 +405,49 @@ fn decided((run, node, ticket): (u64, u32, u64), verdict: Verdict) -> Command {
     Command::Decided { run: RunNo(run), node, ticket, verdict }
 }
 
-fn returned_back(returned: Vec<(i64, bool)>) -> Vec<Returned> {
+fn hello_of(hello: &WorkerHello) -> CommandV1 {
+    match &hello.unhealthy {
+        Some(reason) => CommandV1::HelloUnhealthy(Box::new(hello.into()), reason.clone()),
+        None => CommandV1::HelloWith(Box::new(hello.into())),
+    }
+}
+
+fn hello_back(hello: HelloV2, unhealthy: Option<String>) -> Command {
+    Command::Hello(WorkerHello { unhealthy, ..hello.into() })
+}
+
+fn ready_back(
+    worker: WorkerId,
+    incarnation: Incarnation,
+    session: u64,
+    regains: Vec<i64>,
+) -> Command {
+    let (session, regains) = (Session(session), Fences::unpack_all(regains));
+    Command::WorkerReady { worker, incarnation, session, regains }
+}
+
+fn returned_of(worker: [u8; 16], incarnation: (u64, u64), returned: &[Returned]) -> CommandV1 {
     let mut fences = Fences::default();
-    let back = |(gap, started)| Returned { fence: fences.unpack(gap), started };
-    returned.into_iter().map(back).collect()
+    let leases = returned.iter().map(|one| (fences.pack(one.fence), one.started));
+    if returned.iter().all(|one| one.staging_failure.is_none()) {
+        return CommandV1::Returned { worker, incarnation, returned: leases.collect() };
+    }
+    let failures = returned.iter().map(|one| one.staging_failure.as_deref().map(str::to_owned));
+    CommandV1::NotStaged { worker, incarnation, returned: leases.zip(failures).collect() }
+}
+
+fn returned_back(
+    worker: WorkerId,
+    incarnation: Incarnation,
+    returned: Vec<((i64, bool), Option<String>)>,
+) -> Command {
+    let mut fences = Fences::default();
+    let returned = returned.into_iter().map(|((gap, started), failure)| Returned {
+        fence: fences.unpack(gap),
+        started,
+        staging_failure: failure.map(Into::into),
+    });
+    Command::Returned { worker, incarnation, returned: returned.collect() }
 }
 
 fn verdict_back((value, why): (Option<bool>, String)) -> Verdict {

@@ -13,7 +13,7 @@ use crate::state::run::SharedGraph;
 
 /// Version 2 added the rule set, version 3 imported steps. Older snapshots are read by their
 /// version.
-pub(super) const VERSION: u16 = 5;
+pub(super) const VERSION: u16 = 6;
 /// Size of one chunk with its envelope.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Chunk number, and whether it is the last.

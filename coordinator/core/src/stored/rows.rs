@@ -18,7 +18,7 @@ use crate::state::group::{GroupRow, ItemsScope, Merge, MergedName, PastItems, Ph
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, Recorded};
 use crate::state::node::{NodeMarks, NodeRow, PastNode, Why};
-use crate::state::run::{Context, Larger, ReadyQueue, RunRow, StopReason};
+use crate::state::run::{Avoidance, Context, Larger, ReadyQueue, RunRow, StopReason};
 use crate::state::staging::{Blob, StagingPhase};
 use crate::state::trial::{TrialRest, TrialRow};
 use crate::state::worker::{Readiness, Reign, WorkerRow};
@@ -182,7 +182,8 @@ fields!(RunRow {
     is_touched;
     3: generation, imported, deciding, faults, closing_timers, ends_now;
     4: unread, lists;
-    5: paused, larger
+    5: paused, larger;
+    6: avoidances
 });
 
 impl Pack for Context {
@@ -195,6 +196,7 @@ impl Pack for Context {
     }
 }
 
+fields!(Avoidance { workers, until, staging_failures });
 fields!(Larger { queue, memory, free });
 fields!(ReadyQueue { class, head, tail, length, key; 2: alone });
 fields!(WorkerRow {
@@ -217,6 +219,7 @@ fields!(WorkerRow {
     reserved_for,
     drains;
     2: program, protocol, resources;
+    6: unhealthy;
     derived: taken
 });
 fields!(LeaseRow {
@@ -235,7 +238,7 @@ fields!(Recorded { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
 fields!(Care { exclusive, once });
-fields!(Schedule { classes, fresh, is_unfinished; 2: mutexes });
+fields!(Schedule { classes, fresh, is_unfinished; 2: mutexes; 6: recheck_at });
 
 impl Pack for Blob {
     fn pack(&self, out: &mut Writer<'_>) {

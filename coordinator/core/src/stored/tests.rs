@@ -35,7 +35,17 @@ fn outcome(fence: u64, ending: Ending) -> Outcome {
 
 /// A batch with one command of every kind.
 fn everything() -> Batch {
-    let mut batch = everything_of_4(ruleset(5));
+    let mut batch = everything_of_5(ruleset(6));
+    let unhealthy = Some("its disk is full".to_owned());
+    batch.commands.push(Command::Hello(WorkerHello { unhealthy, ..WorkerHello::default() }));
+    let returned = vec![Returned::new(Fence(3), true), Returned::not_staged(Fence(5), "no space")];
+    let (worker, incarnation) = (WorkerId(7), Incarnation { number: 2, nonce: 9 });
+    batch.commands.push(Command::Returned { worker, incarnation, returned });
+    batch
+}
+
+fn everything_of_5(ruleset: Ruleset) -> Batch {
+    let mut batch = everything_of_4(ruleset);
     for by in [Some("anna".to_owned()), None] {
         let run = RunId::new("greedy-yonath-1608");
         batch.commands.push(Command::Pause { request: RequestId(5), run, by });
@@ -104,6 +114,7 @@ fn everything_with(ruleset: Ruleset) -> Batch {
         held: held.collect(),
         born_ready: Some(Session(1)),
         lost_after: Some(Span(60)),
+        unhealthy: None,
         program: "0.1.0".into(),
         protocol: 1,
         resources: vec![("memory".into(), 1 << 30)],
@@ -111,7 +122,7 @@ fn everything_with(ruleset: Ruleset) -> Batch {
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
     let regains = vec![Fence(5), Fence(8)];
-    let returned = vec![Returned { fence: Fence(9), started: true }];
+    let returned = vec![Returned::new(Fence(9), true)];
     Batch {
         term: Term(3),
         at: LogTime(1_000_000),
@@ -174,9 +185,11 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
 fn a_batch_of_everything_has_its_golden_bytes() {
     let mut bytes = Vec::new();
     encode_batch(&everything(), &mut bytes);
-    let golden = golden("batch-v5.bin", &bytes);
+    let golden = golden("batch-v6.bin", &bytes);
     assert!(bytes == golden, "the stored form changed; entries of older logs cannot be read");
     assert_eq!(decode_batch(&golden), Ok(everything()));
+    let fifth = include_bytes!("golden/batch-v5.bin");
+    assert_eq!(decode_batch(fifth), Ok(everything_of_5(ruleset(5))), "version 5");
     let fourth = include_bytes!("golden/batch-v4.bin");
     assert_eq!(decode_batch(fourth), Ok(everything_of_4(ruleset(4))), "version 4");
     let third = include_bytes!("golden/batch-v3.bin");

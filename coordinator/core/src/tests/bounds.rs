@@ -43,7 +43,7 @@ fn a_lease_that_had_begun_is_granted_again_at_once() {
     world.submit(&graph(&[task("a")]), &[]);
     let first = world.fence("a");
     world.running.clear();
-    let returned = vec![Returned { fence: first, started: true }];
+    let returned = vec![Returned::new(first, true)];
     world.apply(vec![Command::Returned { worker: WORKER, incarnation: life(1), returned }]);
     assert_ne!(world.fence("a"), first);
 }

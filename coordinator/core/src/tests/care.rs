@@ -44,7 +44,7 @@ pub(super) fn passes(world: &mut World, span: Span) {
 
 fn returned(world: &mut World, fence: Fence, started: bool) {
     world.running.remove(&fence);
-    let returned = vec![Returned { fence, started }];
+    let returned = vec![Returned::new(fence, started)];
     world.apply(vec![Command::Returned { worker: WORKER, incarnation: life(1), returned }]);
     world.settle();
 }
@@ -208,7 +208,7 @@ fn the_word_of_another_incarnation_or_an_older_session_is_void() {
     let a = world.fence("a");
     next_life(&mut world, 2, &[(a, HeldAs::Running)]);
     // A stale incarnation, copied with its disk, returns what the newer one runs.
-    let given = vec![Returned { fence: a, started: false }];
+    let given = vec![Returned::new(a, false)];
     let older = Command::Returned { worker: WORKER, incarnation: life(1), returned: given.clone() };
     assert_eq!(world.apply(vec![older]), [Reply::Dropped]);
     assert_eq!(world.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(), [a]);
@@ -225,7 +225,7 @@ fn a_worker_returns_only_its_own_leases() {
     let (mut world, _) = world(&[task("a")]);
     let a = world.fence("a");
     world.apply(vec![Command::Hello(hello(OTHER, 1, 2))]);
-    let returned = vec![Returned { fence: a, started: false }];
+    let returned = vec![Returned::new(a, false)];
     let stray = Command::Returned { worker: OTHER, incarnation: life(1), returned };
     assert_eq!(world.apply(vec![stray]), [Reply::Done]);
     assert_eq!(world.state.leases_of(WorkerNo(0)).collect::<Vec<_>>(), [a]);

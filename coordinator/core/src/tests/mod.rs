@@ -1,6 +1,7 @@
 //! Tests of the whole state machine: a small test language, worked examples, and a model.
 
 mod again;
+mod avoidance;
 mod bounds;
 mod care;
 mod changed;
@@ -10,6 +11,7 @@ mod crashes;
 pub mod drawing;
 mod joins;
 mod leases;
+mod lost_after;
 mod memory;
 mod model;
 mod mutexes;

@@ -226,7 +226,7 @@ impl World {
 
     pub fn give_back(&mut self, fence: Fence) {
         self.running.remove(&fence);
-        let returned = vec![Returned { fence, started: false }];
+        let returned = vec![Returned::new(fence, false)];
         let incarnation = life(self.lives);
         self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
         self.settle();
@@ -237,7 +237,7 @@ impl World {
     pub fn lose(&mut self, path: &str) {
         let fence = self.fence(path);
         self.running.remove(&fence);
-        let returned = vec![Returned { fence, started: true }];
+        let returned = vec![Returned::new(fence, true)];
         let incarnation = life(self.lives);
         self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
         self.settle();
@@ -247,7 +247,7 @@ impl World {
     /// started.
     pub fn kill_supervisor(&mut self) {
         let held = std::mem::take(&mut self.running).into_keys();
-        let returned = held.map(|fence| Returned { fence, started: true }).collect();
+        let returned = held.map(|fence| Returned::new(fence, true)).collect();
         let incarnation = life(self.lives);
         self.apply(vec![Command::Returned { worker: WORKER, incarnation, returned }]);
         self.settle();

@@ -59,6 +59,7 @@ function Worker({ of }) {
   const state = {
     WORKER_STATUS_READY: ["done", "✓ connected"],
     WORKER_STATUS_AWAY: ["cancelled", `◌ away for ${took(span(of.away))}`],
+    WORKER_STATUS_UNHEALTHY: ["failed", `! unhealthy: ${of.unhealthyReason}`],
     WORKER_STATUS_LOST: ["failed", "✗ lost"],
   }[of.status] ?? ["", ""];
   const used = new Map((of.resourcesUsed ?? []).map((one) => [one.name, one.amount]));
@@ -81,6 +82,7 @@ const LACKS = [
   ["unlabelledWorkers", "without its labels"],
   ["drainingWorkers", "draining"],
   ["awayWorkers", "away"],
+  ["unhealthyWorkers", "unhealthy"],
 ];
 
 function Waiting({ waiting }) {

@@ -41,8 +41,9 @@ impl Agent {
                 last_lines: self.no_lines.clone(),
             }),
             Phase::Gone { started } => {
-                self.outbox.returned.push(Returned { fence, started: *started });
+                self.outbox.returned.push(Returned::new(fence, *started));
             }
+            Phase::NotStaged(why) => self.outbox.returned.push(Returned::not_staged(fence, why)),
         }
         if mem::take(&mut work.told_begun) {
             stream.toggle_begun(fence);

@@ -31,11 +31,12 @@ impl NotAsked {
         }
     }
 
-    /// The report on the trial, and the fault of this host.
-    pub fn report(self, fence: Fence) -> (Report, Option<String>) {
+    /// The report on the trial.
+    pub fn report(self, fence: Fence) -> Report {
         match self {
-            NotAsked::Failed(outcome) => (Report::Finished(outcome), None),
-            NotAsked::Returned(why) => (Report::Returned { fence, started: false }, why),
+            NotAsked::Failed(outcome) => Report::Finished(outcome),
+            NotAsked::Returned(None) => Report::Returned { fence, started: false },
+            NotAsked::Returned(Some(reason)) => Report::StagingFailed { fence, reason },
         }
     }
 

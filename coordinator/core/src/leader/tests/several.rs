@@ -227,7 +227,7 @@ fn a_lost_worker_that_is_ready_again_gets_back_the_trials_it_runs() {
 fn a_lost_worker_does_not_get_back_a_lease_it_returned() {
     let mut desk = lost_and_back(&[(1, HeldAs::Running), (2, HeldAs::Finished)]);
     desk.check("2: answer 1=Keep 2=Report");
-    let returned = vec![Returned { fence: Fence(1), started: true }];
+    let returned = vec![Returned::new(Fence(1), true)];
     desk.says(2, FromWorker::Returned(returned));
     desk.says(2, outcomes(&[2]));
     desk.check("proposes Returned 1, proposes Outcomes 1");
@@ -273,4 +273,52 @@ fn an_older_incarnation_has_nothing_again() {
     desk.check("3: answer 3=Keep, 3: stale");
     desk.passes(5);
     desk.check("");
+}
+
+/// Lets the worker connect again with a changed hello; returns whether that went into the log.
+fn reconnects(desk: &mut Desk, stream: u64, change: impl FnOnce(&mut Hello)) -> bool {
+    let incarnation = Incarnation { number: 1, nonce: 1 };
+    let (worker, name) = (WORKER, "w".into());
+    let mut hello = Hello { worker, incarnation, name, cpu_millis: 2_000, ..Hello::default() };
+    change(&mut hello);
+    let message = Numbered { number: 0, message: FromWorker::Hello(hello) };
+    let stream = StreamNo(stream);
+    desk.turn(vec![
+        LeaderInput::StreamOpened { stream },
+        LeaderInput::Received { stream, message },
+    ]);
+    desk.confirm();
+    let is_logged = matches!(desk.proposed[..], [Command::Hello(_)]);
+    desk.apply();
+    desk.apply();
+    desk.did.clear();
+    is_logged
+}
+
+#[test]
+fn lost_after_is_that_of_the_worker_or_else_of_the_leader_that_it_greeted_last() {
+    let mut desk = Desk::ready();
+    let seconds = |desk: &Desk| desk.state.workers().next().unwrap().lost_after.0 / 1_000_000;
+    desk.term = Term(2);
+    desk.leader = Leader::new(desk.term, Some(Span::from_secs(120)));
+    desk.apply_all(vec![Command::leader_up()]);
+    assert_eq!(seconds(&desk), 300);
+    assert!(reconnects(&mut desk, 2, |_| {}));
+    assert_eq!(seconds(&desk), 120);
+    for (stream, asked, expected) in [(3, 900, 900), (4, 1, 60)] {
+        let ask = |hello: &mut Hello| hello.lost_after = Some(Span::from_secs(asked));
+        assert!(reconnects(&mut desk, stream, ask));
+        assert!(!reconnects(&mut desk, stream + 10, ask), "the same again changes nothing");
+        assert_eq!(seconds(&desk), expected);
+    }
+}
+
+#[test]
+fn a_change_of_health_goes_into_the_log() {
+    let mut desk = Desk::ready();
+    assert!(reconnects(&mut desk, 2, |hello| hello.unhealthy = Some("disk full".into())));
+    desk.submit(1);
+    desk.check("");
+    assert!(reconnects(&mut desk, 3, |_| {}));
+    assert_eq!(desk.state.workers().next().unwrap().leases, 1);
 }

@@ -184,8 +184,11 @@ impl State {
         }
         let wanted = &self.schedule.classes[class as usize];
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        let idle = workers.find(|(_, worker)| {
+        let is_avoided =
+            |number| self.schedule.recheck_at.is_some() && self.schedule.fresh.contains(&number);
+        let idle = workers.find(|(number, worker)| {
             worker.takes_work(self.reign)
+                && !is_avoided(*number)
                 && worker.ahead == 0
                 && wanted.fits(worker)
                 && wanted.has_time(worker, self.log_time())

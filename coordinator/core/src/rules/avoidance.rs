@@ -1,0 +1,73 @@
+//! The failures of a step on a worker: staging failures, and the workers that its retry avoids.
+
+use std::sync::Arc;
+
+use dagmar_common::ids::WorkerNo;
+use dagmar_common::lease::ExitReason;
+use dagmar_common::record::{AttemptStatus, NodeStatus};
+use dagmar_common::time::Span;
+
+use super::RunTurn;
+use super::end::After;
+use crate::state::lease::LeaseRow;
+use crate::state::node::{NONE, Why};
+use crate::state::trial::{TrialRest, TrialRow};
+
+/// The errno of a step that could not be staged; its last lines have the reason.
+const EIO: i32 = 5;
+/// Each staging failure multiplies the wait for a busy worker by this, so that a broken, idle
+/// worker does not use up all tries while a healthy one is at work.
+const PATIENCE_GROWTH: u64 = 4;
+
+impl RunTurn<'_> {
+    /// Notes a failed attempt; the next one is ready after `backoff`.
+    pub(super) fn attempt_failed_on(&mut self, row: u32, worker: WorkerNo, backoff: Span) {
+        self.avoid(row, worker, Span(backoff.0.saturating_add(self.ruleset.other_worker_waits.0)));
+    }
+
+    /// Backs off without spending an attempt, or fails the step after too many staging failures.
+    pub(super) fn staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> After {
+        let avoidance = self.run.avoidances.entry(lease.node).or_default();
+        avoidance.staging_failures += 1;
+        let failures = avoidance.staging_failures;
+        if failures > self.ruleset.staging_failures {
+            self.add_unstaged(lease, &format!("staging failed {failures} times: {reason}"));
+            return After::Ends(NodeStatus::Failed, Why::Plain);
+        }
+        let growth = PATIENCE_GROWTH.saturating_pow(failures - 1);
+        let patience = Span(self.ruleset.other_worker_waits.0.saturating_mul(growth));
+        self.avoid(lease.node, lease.worker, patience);
+        After::Waits(Span(self.ruleset.not_started_waits.0.saturating_mul(u64::from(failures))))
+    }
+
+    /// Makes the next trial prefer other workers, and wait for a busy one for `patience`.
+    pub(super) fn avoid(&mut self, row: u32, worker: WorkerNo, patience: Span) {
+        if self.ruleset.level < 6 {
+            return;
+        }
+        let avoidance = self.run.avoidances.entry(row).or_default();
+        avoidance.workers.retain(|other| *other != worker);
+        avoidance.workers.push(worker);
+        avoidance.until = self.entry.now + patience;
+    }
+
+    fn add_unstaged(&mut self, lease: &LeaseRow, last_lines: &str) {
+        let node = self.run.nodes.get(lease.node);
+        let rest = TrialRest { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
+        let trial = TrialRow {
+            previous: NONE,
+            worker: lease.worker,
+            number: node.failed + 1,
+            status: AttemptStatus::Failed,
+            reason: Some(ExitReason::NotStarted(EIO)),
+            began: self.entry.wall,
+            took: Span::default(),
+            granted: lease.granted,
+            recorded: self.entry.index.0,
+            seen: node.view.clone(),
+            rest: Some(Arc::new(rest)),
+        };
+        self.add_trial(lease.node, trial);
+        self.count_failure(lease.node);
+    }
+}

@@ -1,0 +1,79 @@
+//! The choice of a worker for a retry: it prefers those on which its step has not failed.
+
+use dagmar_common::ids::WorkerNo;
+use dagmar_common::time::LogTime;
+
+use crate::state::State;
+use crate::state::run::RunRow;
+
+/// Waiting trials that are looked at for one worker; if all of them avoid it, it stays idle. Part
+/// of level 6 of the rules.
+const LOOKAHEAD: usize = 256;
+
+/// A ready node, and the slot of its run.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadyTrial {
+    pub slot: u32,
+    pub row: u32,
+}
+
+/// A worker with room that the waiting trials of a class avoid.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Avoided {
+    class: u32,
+    worker: WorkerNo,
+    until: LogTime,
+}
+
+impl State {
+    /// The first waiting trial of the class that accepts the worker.
+    pub(super) fn next_trial(&self, class: u32, worker: WorkerNo) -> Result<ReadyTrial, Avoided> {
+        let trials = self.schedule.classes[class as usize].waiting.iter().flat_map(|head| {
+            let rows = self.runs.get(head.slot).ready_rows(class);
+            rows.map(|row| ReadyTrial { slot: head.slot, row })
+        });
+        let mut until = LogTime(u64::MAX);
+        for trial in trials.take(LOOKAHEAD) {
+            match self.avoids(self.runs.get(trial.slot), trial.row, class, worker) {
+                Some(own) => until = until.min(own),
+                None => return Ok(trial),
+            }
+        }
+        Err(Avoided { class, worker, until })
+    }
+
+    /// Whether a trial passes over this worker for a better one: one on which its step has not
+    /// failed, or failed earlier. Returns the time until which it waits for one that is busy.
+    pub(crate) fn avoids(
+        &self,
+        run: &RunRow,
+        row: u32,
+        class: u32,
+        worker: WorkerNo,
+    ) -> Option<LogTime> {
+        let avoidance = run.avoidances.get(&row)?;
+        let place = avoidance.workers.iter().position(|failed| *failed == worker)?;
+        let (wanted, now) = (&self.schedule.classes[class as usize], self.log_time());
+        let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
+        let has_better = workers.any(|(number, other)| {
+            !avoidance.workers[place..].contains(&number)
+                && other.takes_work(self.reign)
+                && wanted.fits(other)
+                && wanted.has_time(other, now)
+                && (now < avoidance.until || self.room_at(class, number, false).is_some())
+        });
+        has_better.then_some(avoidance.until)
+    }
+
+    /// Keeps avoided workers among those that the next entry looks at: other trials may come, and
+    /// the better worker may leave.
+    pub(super) fn keep_avoided(&mut self, avoided: &[Avoided]) {
+        self.schedule.recheck_at = None;
+        for Avoided { class, worker, until } in avoided {
+            if !self.schedule.classes[*class as usize].waiting.is_empty() {
+                self.schedule.fresh.insert(*worker);
+                self.schedule.recheck(*until);
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The free-space floor of a worker: whether a disk has enough left for steps.
+
+use dagmar_common::limits::MIN_FREE_BYTES;
+
+/// By default the floor is at most one part in so many of the disk, so that small disks work.
+const DEFAULT_SHARE: u64 = 20;
+/// With fewer free inodes not even a small workspace can be made.
+const FREE_INODES_MIN: u64 = 64;
+
+/// The state of one file system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DiskSpace {
+    pub free_bytes: u64,
+    pub total_bytes: u64,
+    /// None if the file system has no such limit.
+    pub free_inodes: Option<u64>,
+    pub is_read_only: bool,
+}
+
+/// Why a disk cannot take more steps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskFault {
+    BelowFloor { floor_bytes: u64 },
+    NoInodes,
+    ReadOnly,
+}
+
+impl DiskSpace {
+    /// Checks the disk against `--min-free-space`, or against the default.
+    pub fn fault(&self, floor_bytes: Option<u64>) -> Option<DiskFault> {
+        let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_SHARE);
+        let floor_bytes = floor_bytes.unwrap_or(default);
+        if self.is_read_only {
+            Some(DiskFault::ReadOnly)
+        } else if self.free_bytes < floor_bytes {
+            Some(DiskFault::BelowFloor { floor_bytes })
+        } else if floor_bytes > 0 && self.free_inodes.is_some_and(|free| free < FREE_INODES_MIN) {
+            Some(DiskFault::NoInodes)
+        } else {
+            None
+        }
+    }
+
+    /// The bytes of caches to evict: up to twice the floor, so that the next step does not cross
+    /// it again.
+    pub fn bytes_to_evict(&self, fault: DiskFault) -> u64 {
+        match fault {
+            DiskFault::BelowFloor { floor_bytes } => {
+                floor_bytes.saturating_mul(2).saturating_sub(self.free_bytes)
+            }
+            DiskFault::NoInodes => u64::MAX,
+            DiskFault::ReadOnly => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MB: u64 = 1_000_000;
+
+    fn disk(free_mb: u64, total_mb: u64) -> DiskSpace {
+        DiskSpace { free_bytes: free_mb * MB, total_bytes: total_mb * MB, ..DiskSpace::default() }
+    }
+
+    #[test]
+    fn the_default_floor_suits_small_disks_and_nearly_full_large_ones() {
+        let below = |mb| Some(DiskFault::BelowFloor { floor_bytes: mb * MB });
+        assert_eq!(disk(300, 1_000_000).fault(None), None);
+        assert_eq!(disk(249, 1_000_000).fault(None), below(250));
+        assert_eq!(disk(1, 20).fault(None), None);
+        assert_eq!(disk(0, 20).fault(None), below(1));
+        assert_eq!(disk(0, 0).fault(None), None, "some file systems report no size");
+        assert_eq!(disk(300, 1_000).fault(Some(400 * MB)), below(400));
+        assert_eq!(disk(0, 1_000).fault(Some(0)), None);
+    }
+
+    #[test]
+    fn free_bytes_are_of_no_use_if_no_file_can_be_made() {
+        let without_inodes = DiskSpace { free_inodes: Some(3), ..disk(900, 1_000) };
+        assert_eq!(without_inodes.fault(None), Some(DiskFault::NoInodes));
+        let read_only = DiskSpace { is_read_only: true, ..disk(900, 1_000) };
+        assert_eq!(read_only.fault(None), Some(DiskFault::ReadOnly));
+    }
+}
