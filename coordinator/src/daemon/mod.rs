@@ -147,7 +147,7 @@ fn work(
         peers: members.as_ref().map(Members::parts),
         elect_after: Some(arguments.elect_after),
         local_worker: None,
-        lost_after: None,
+        lost_after: arguments.lost_after,
         history: Some(history.clone()),
         mirror: mirror.clone(),
         messenger: messenger.clone(),
@@ -174,10 +174,7 @@ fn work(
         .add_service(blobs.server())
         .add_service(status)
         .add_service(admission);
-    let routes = match &members {
-        None => for_strangers(routes)?.into_axum_router(),
-        Some(members) => members.join(for_strangers(routes)?, coordinator.handle(), public),
-    };
+    let routes = router(routes, members.as_ref(), coordinator.handle(), public)?;
     let gate = Gate::of(&authority, access.token(), expelled.clone(), arguments.stall_timeout);
     let routes = gate.before(web::serve(routes).merge(pages));
     let tls = tls::acceptor(data, authority)?;
@@ -188,6 +185,20 @@ fn work(
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });
     end(coordinator).and(served)
+}
+
+/// Adds the public methods, and for one of several coordinators the methods of its peers.
+fn router(
+    routes: Routes,
+    members: Option<&Members>,
+    driver: &Handle,
+    public: Option<&Address>,
+) -> Result<axum::Router, Problem> {
+    let routes = for_strangers(routes)?;
+    Ok(match members {
+        None => routes.into_axum_router(),
+        Some(members) => members.join(routes, driver, public),
+    })
 }
 
 /// Starts the threads that no client asks for anything.

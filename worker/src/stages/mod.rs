@@ -5,6 +5,7 @@
 mod copy;
 mod get;
 mod inputs;
+mod jobs;
 mod left;
 mod overflow;
 mod progress;
@@ -24,29 +25,29 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_catalog::Store;
 use dagmar_common::data;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
-use dagmar_common::lease::{Ending, Outcome, Start};
+use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::problem::Problem;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
-use tracing::warn;
 
-use crate::path_locks::{PathLock, PathLocks};
+use crate::path_locks::PathLocks;
 use crate::task::vault::Vaults;
 use crate::tenant::Tenant;
 use crate::virtual_environment::Inspected;
 use copy::ProjectCopy;
 pub use get::{choose, place};
+use jobs::{Done, Job, serve, thread};
 use overflow::Overflow;
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
-use site::{Made, Site, trial_of};
-pub use site::{is_passing, lines_of, objects_of};
+use site::{Made, Site};
+pub use site::{is_staging_failure, lines_of, objects_of};
 
 /// The time after which people are told that a trial is publishing.
 const TOLD_AFTER: Duration = Duration::from_secs(3);
@@ -142,35 +143,6 @@ pub enum Staged {
     Published(Outcome, Ended),
     /// The trial took the result of an earlier run.
     Known(Outcome),
-}
-
-/// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
-enum Job {
-    Prepare(Start, Result<Option<PathLock>, Problem>),
-    Publish {
-        outcome: Outcome,
-        ended: Ended,
-        is_wanted: Arc<AtomicBool>,
-        lock: Option<PathLock>,
-    },
-    /// Removes a workspace, unless it is a copy that can serve another trial.
-    Remove(PathBuf, Option<Box<ProjectCopy>>),
-}
-
-enum Done {
-    Prepared(Start, Result<Option<Made>, Problem>, Option<PathLock>),
-    Published(Outcome, Ended),
-    Known(Outcome),
-}
-
-impl Done {
-    /// The project of a trial that is prepared; the next trial often has the same.
-    fn code(&self) -> Option<Digest> {
-        match self {
-            Done::Prepared(start, Ok(_), _) => start.code,
-            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::Known(_) => None,
-        }
-    }
 }
 
 impl Stages {
@@ -273,6 +245,14 @@ impl Stages {
         self.site.forget(blobs, is_idle)
     }
 
+    /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
+    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+        // The threads remove the workspaces of an earlier daemon, and no trial will start them.
+        let started = self.start_threads();
+        started.map_err(|error| Problem::storage("clean up", &self.site.workspaces, &error))?;
+        self.site.evict_caches(bytes, is_idle)
+    }
+
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn stuck(&self) -> Option<String> {
         let is_long = self.publishing.values().any(|one| one.since.elapsed() > TOLD_AFTER);
@@ -342,12 +322,17 @@ impl Stages {
         Ok(())
     }
 
+    /// Gives up a trial that is being prepared, and returns the input for the agent.
+    pub fn take_back(&mut self, fence: Fence) -> Option<AgentInput> {
+        self.locks.iter().for_each(|locks| locks.withdraw(fence));
+        self.preparing.remove(&fence).then_some(AgentInput::ProcessNotStarted { fence })
+    }
+
     /// Gives up a trial that is in one of the stages, and returns what the agent is told; None if
     /// it is in none.
     pub fn give_up(&mut self, fence: Fence) -> Option<AgentInput> {
-        if self.preparing.remove(&fence) {
-            self.locks.iter().for_each(|locks| locks.withdraw(fence));
-            return Some(AgentInput::ProcessNotStarted { fence });
+        if let Some(input) = self.take_back(fence) {
+            return Some(input);
         }
         let Publishing { outcome, is_wanted, .. } = self.publishing.remove(&fence)?;
         is_wanted.store(false, Ordering::Relaxed);
@@ -383,82 +368,6 @@ impl Stages {
                     }
                 }
             }
-        }
-    }
-}
-
-/// A thread that can search a workspace recursively, down to the longest path that Linux allows.
-fn thread(name: &str) -> std::thread::Builder {
-    std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
-}
-
-/// The life of one thread.
-fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn()) {
-    loop {
-        site.remove_surplus(Instant::now());
-        let job = match site.spares.due() {
-            Some(due) => orders.recv_deadline(due),
-            None => orders.recv().map_err(RecvTimeoutError::from),
-        };
-        let one = match job {
-            Ok(job) => perform(site, job),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
-        let Some(one) = one else { continue };
-        let code = one.code();
-        // Sending fails only after the end of the worker.
-        let _ = done.send(one);
-        wake();
-        if let Some(code) = code.filter(|_| orders.is_empty()) {
-            site.prepare_ahead(code);
-        }
-    }
-}
-
-fn perform(site: &Site, job: Job) -> Option<Done> {
-    site.jobs_started.fetch_add(1, Ordering::Relaxed);
-    match job {
-        Job::Remove(path, copy) => {
-            match copy {
-                Some(copy) => site.take_back(*copy),
-                None => site.remove(&path),
-            }
-            if let Some(fence) = trial_of(&path) {
-                site.remove(&objects_of(&site.workspaces, fence));
-                site.remove(&site.notes_of(fence));
-            }
-            None
-        }
-        Job::Prepare(start, Err(problem)) => Some(Done::Prepared(start, Err(problem), None)),
-        Job::Prepare(start, Ok(lock)) => {
-            let made = site.prepare(&start);
-            if let Ok(workspace) = &made
-                && let Some(outcome) = site.known(&start, workspace.as_ref().map(|one| &*one.path))
-            {
-                workspace.iter().for_each(|made| site.remove(&made.path));
-                return Some(Done::Known(outcome));
-            }
-            Some(Done::Prepared(start, made, lock))
-        }
-        Job::Publish { outcome, mut ended, is_wanted, lock } => {
-            let has_succeeded = outcome.ending == Ending::Succeeded;
-            if let Err(problem) = site.keep_progress(outcome.fence, has_succeeded) {
-                warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
-            }
-            let mut outcome = site.publish(outcome, &ended, &is_wanted);
-            let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
-            if let Some(run) = run.filter(|_| !has_succeeded)
-                && let Err(problem) = site.note_failed(run, &outcome)
-            {
-                warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
-            }
-            site.keep(&mut outcome, &ended);
-            drop(lock);
-            // The processes of a container belong to its engine.
-            let is_free = has_succeeded && ended.task.surroundings.container.is_none();
-            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);
-            Some(Done::Published(outcome, ended))
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 
+use super::jobs::{Done, Job, perform, thread};
 use super::site::Site;
-use super::{Done, Job, perform, thread};
 
 /// A thread is added when jobs wait and none has started for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);

@@ -1,0 +1,122 @@
+//! The jobs of the stages, and the loop of the threads that perform them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::{Ending, Outcome, Start};
+use dagmar_common::problem::Problem;
+use tracing::warn;
+
+use super::Ended;
+use super::copy::ProjectCopy;
+use super::site::{Made, Site, objects_of, trial_of};
+use crate::path_locks::PathLock;
+
+/// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
+pub(super) enum Job {
+    Prepare(Start, Result<Option<PathLock>, Problem>),
+    Publish {
+        outcome: Outcome,
+        ended: Ended,
+        is_wanted: Arc<AtomicBool>,
+        lock: Option<PathLock>,
+    },
+    /// Removes a workspace, unless it is a copy that can serve another trial.
+    Remove(PathBuf, Option<Box<ProjectCopy>>),
+}
+
+pub(super) enum Done {
+    Prepared(Start, Result<Option<Made>, Problem>, Option<PathLock>),
+    Published(Outcome, Ended),
+    Known(Outcome),
+}
+
+impl Done {
+    /// The project of a trial that is prepared; the next trial often has the same.
+    fn code(&self) -> Option<Digest> {
+        match self {
+            Done::Prepared(start, Ok(_), _) => start.code,
+            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::Known(_) => None,
+        }
+    }
+}
+
+/// A thread that can search a workspace recursively, down to the longest path that Linux allows.
+pub(super) fn thread(name: &str) -> std::thread::Builder {
+    std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
+}
+
+/// The life of one thread.
+pub(super) fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn()) {
+    loop {
+        site.remove_surplus(Instant::now());
+        let job = match site.spares.due() {
+            Some(due) => orders.recv_deadline(due),
+            None => orders.recv().map_err(RecvTimeoutError::from),
+        };
+        let one = match job {
+            Ok(job) => perform(site, job),
+            Err(RecvTimeoutError::Timeout) => None,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        let Some(one) = one else { continue };
+        let code = one.code();
+        // Sending fails only after the end of the worker.
+        let _ = done.send(one);
+        wake();
+        if let Some(code) = code.filter(|_| orders.is_empty()) {
+            site.prepare_ahead(code);
+        }
+    }
+}
+
+pub(super) fn perform(site: &Site, job: Job) -> Option<Done> {
+    site.jobs_started.fetch_add(1, Ordering::Relaxed);
+    match job {
+        Job::Remove(path, copy) => {
+            match copy {
+                Some(copy) => site.take_back(*copy),
+                None => site.remove(&path),
+            }
+            if let Some(fence) = trial_of(&path) {
+                site.remove(&objects_of(&site.workspaces, fence));
+                site.remove(&site.notes_of(fence));
+            }
+            None
+        }
+        Job::Prepare(start, Err(problem)) => Some(Done::Prepared(start, Err(problem), None)),
+        Job::Prepare(start, Ok(lock)) => {
+            let made = site.prepare(&start);
+            if let Ok(workspace) = &made
+                && let Some(outcome) = site.known(&start, workspace.as_ref().map(|one| &*one.path))
+            {
+                workspace.iter().for_each(|made| site.remove(&made.path));
+                return Some(Done::Known(outcome));
+            }
+            Some(Done::Prepared(start, made, lock))
+        }
+        Job::Publish { outcome, mut ended, is_wanted, lock } => {
+            let has_succeeded = outcome.ending == Ending::Succeeded;
+            if let Err(problem) = site.keep_progress(outcome.fence, has_succeeded) {
+                warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
+            }
+            let mut outcome = site.publish(outcome, &ended, &is_wanted);
+            let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
+            if let Some(run) = run.filter(|_| !has_succeeded)
+                && let Err(problem) = site.note_failed(run, &outcome)
+            {
+                warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
+            }
+            site.keep(&mut outcome, &ended);
+            drop(lock);
+            // The processes of a container belong to its engine.
+            let is_free = has_succeeded && ended.task.surroundings.container.is_none();
+            ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);
+            Some(Done::Published(outcome, ended))
+        }
+    }
+}
