@@ -26,7 +26,7 @@ pub fn stored(
         let (mut unread, mut is_read) = (None, true);
         for entry in entries {
             if !is_read {
-                return;
+                return Ok(());
             }
             let told = entry.and_then(|entry| {
                 spread(entry, &mut |entry| {

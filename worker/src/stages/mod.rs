@@ -46,7 +46,7 @@ use jobs::{Done, Job, serve, thread};
 use overflow::Overflow;
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
-use site::{Made, Site};
+use site::{Made, Site, trial_of};
 pub use site::{is_staging_failure, lines_of, objects_of};
 
 /// The time after which people are told that a trial is publishing.

@@ -1,5 +1,6 @@
 //! Tests of the copies of projects that wait for a trial.
 
+use super::super::jobs::perform;
 use super::*;
 
 #[test]
