@@ -17,8 +17,8 @@ fn git(project: &Room, arguments: &[&str]) {
 }
 
 fn write(path: &Path, text: &str) {
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, text).unwrap();
+    fs::create_dir_all(path.parent().expect("it has a parent")).expect("it can be created");
+    fs::write(path, text).expect("it can be written");
 }
 
 #[track_caller]

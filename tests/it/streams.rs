@@ -26,7 +26,7 @@ pub const IDLE: &str = "steps: {ask: {type: approval}}";
 const FLOOD: usize = 600;
 /// The quota of a person or a program.
 const STREAMS_MAX: usize = 200;
-const BLOB: [u8; 64 << 10] = [7; 64 << 10];
+static BLOB: [u8; 64 << 10] = [7; 64 << 10];
 
 /// A gRPC client that chooses the token of each call.
 pub struct Grpc {

@@ -217,7 +217,7 @@ mod tests {
             held: Vec::new(),
             ..Hello::default()
         };
-        says(&mut manners, 0, FromWorker::Hello(hello));
+        says(&mut manners, 0, FromWorker::Hello(Box::new(hello)));
         manners
     }
 

@@ -19,6 +19,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 
+pub mod ancestors;
 pub mod container;
 pub mod daemon;
 pub mod eviction;

@@ -2,8 +2,8 @@
 
 use dagmar_common::graph;
 use dagmar_common::problem::{Code, Problem, shown};
-use dagmar_worker::mutexes;
 use dagmar_worker::task::variables::ON_CLUSTER;
+use dagmar_worker::{ancestors, mutexes};
 
 use crate::local::Project;
 
@@ -41,7 +41,7 @@ impl Step {
     /// Reads the step from the variables of a process; None if the process is in none.
     fn of(variable: impl Fn(&str) -> Option<String>) -> Option<Step> {
         let is_on_cluster = variable(ON_CLUSTER).is_some();
-        variable("DAGMAR_TRIAL").map(|trial| Step { trial, is_on_cluster })
+        variable(ancestors::TRIAL).map(|trial| Step { trial, is_on_cluster })
     }
 
     fn shown(&self) -> String {
@@ -51,23 +51,9 @@ impl Step {
 
 /// The step in which this program runs, also if it was started with an empty environment.
 fn surrounding_step() -> Option<Step> {
-    if let Some(step) = Step::of(|name| std::env::var(name).ok()) {
-        return Some(step);
-    }
-    let parent = |pid: &u32| {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name of the program stands in brackets, and may hold blanks.
-        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok().filter(|pid| *pid > 1)
-    };
-    std::iter::successors(Some(std::process::id()), parent).find_map(|pid| {
-        let variables = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-        Step::of(|name| {
-            let mut variables = variables.split(|byte| *byte == 0);
-            let value =
-                variables.find_map(|one| one.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-            Some(String::from_utf8_lossy(value).into_owned())
-        })
-    })
+    let of_ancestor = |pid| Step::of(|name| ancestors::variable(pid, name));
+    Step::of(|name| std::env::var(name).ok())
+        .or_else(|| ancestors::of_this_process().find_map(of_ancestor))
 }
 
 /// Refuses a run whose steps would wait for a mutex that the step around the run holds until the

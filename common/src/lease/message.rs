@@ -21,7 +21,7 @@ pub struct Numbered<M> {
 #[derive(Clone, Debug)]
 pub enum FromWorker {
     /// Opens every stream, and is sent at no other time.
-    Hello(Hello),
+    Hello(Box<Hello>),
     Heartbeat(Heartbeat),
     /// Processes that started; never written to the log.
     Begun(Vec<Begun>),

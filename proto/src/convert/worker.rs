@@ -18,7 +18,7 @@ pub fn lease_request(message: Numbered<FromWorker>) -> v1::LeaseRequest {
     use v1::lease_request::Message;
     let Numbered { number, message } = message;
     let message = match message {
-        FromWorker::Hello(hello) => Message::Hello(hello_to_wire(hello)),
+        FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
             let Heartbeat { received, sent, begun_sum } = heartbeat;
             Message::Heartbeat(v1::Heartbeat { received, sent, begun_sum })
@@ -49,7 +49,7 @@ pub fn lease_request(message: Numbered<FromWorker>) -> v1::LeaseRequest {
 pub fn from_worker(request: v1::LeaseRequest) -> Result<Numbered<FromWorker>, Malformed> {
     use v1::lease_request::Message;
     let message = match needed(request.message, "lease request")? {
-        Message::Hello(hello) => FromWorker::Hello(hello_back(hello)?),
+        Message::Hello(hello) => FromWorker::Hello(Box::new(hello_back(hello)?)),
         Message::Heartbeat(v1::Heartbeat { received, sent, begun_sum }) => {
             FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum })
         }

@@ -73,7 +73,7 @@ impl Office {
                 .collect(),
             ..Hello::default()
         };
-        self.hears(stream, 0, FromWorker::Hello(hello));
+        self.hears(stream, 0, FromWorker::Hello(Box::new(hello)));
     }
 
     /// Runs the replica until there is nothing to do. Its disk needs no time.

@@ -183,7 +183,7 @@ impl Agent {
         }
         if born.is_none() {
             let hello = self.hello();
-            stream.send(FromWorker::Hello(hello), out);
+            stream.send(FromWorker::Hello(Box::new(hello)), out);
         }
         self.stream = Some(stream);
         if born.is_some() {

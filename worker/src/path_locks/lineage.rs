@@ -2,11 +2,9 @@
 
 use std::fs;
 
-use dagmar_supervisor::family;
 use serde::{Deserialize, Serialize};
 
-/// The variable that names a running step, as `RUN/STEP:ATTEMPT`.
-const TRIAL: &str = "DAGMAR_TRIAL";
+use crate::ancestors::{self, TRIAL};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Lineage {
@@ -22,20 +20,13 @@ impl Lineage {
     pub fn of_this_process() -> Lineage {
         let namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
         let name = |pid: &u32| format!("{}{pid}", namespace.display());
-        let parent = |pid: &u32| family::show(*pid).map(|it| it.parent).filter(|pid| *pid > 0);
         let own = std::process::id();
-        let ancestors: Vec<u32> = std::iter::successors(parent(&own), parent).collect();
+        let ancestors: Vec<u32> = ancestors::of_this_process().collect();
+        let trial_of = |pid: &u32| ancestors::variable(*pid, TRIAL);
         let trials = std::env::var(TRIAL).into_iter().chain(ancestors.iter().filter_map(trial_of));
         let mut steps: Vec<String> =
             trials.filter_map(|trial| Some(trial.rsplit_once(':')?.0.to_owned())).collect();
         steps.dedup();
         Lineage { process: name(&own), ancestors: ancestors.iter().map(name).collect(), steps }
     }
-}
-
-fn trial_of(pid: &u32) -> Option<String> {
-    let variables = fs::read(format!("/proc/{pid}/environ")).ok()?;
-    let mut variables = variables.split(|byte| *byte == 0);
-    let trial = variables.find_map(|it| it.strip_prefix(TRIAL.as_bytes())?.strip_prefix(b"="))?;
-    Some(String::from_utf8_lossy(trial).into_owned())
 }

@@ -295,7 +295,7 @@ impl Leader {
         out: &mut Vec<LeaderOutput>,
     ) {
         match message.message {
-            FromWorker::Hello(hello) => self.greet(stream, hello, out),
+            FromWorker::Hello(hello) => self.greet(stream, *hello, out),
             FromWorker::Begun(begun) => {
                 if let Some(session) = self.sessions.get_mut(&stream) {
                     begun.iter().for_each(|one| session.has_begun(one.fence, Some(one.at)));

@@ -139,7 +139,7 @@ impl Desk {
             ..Hello::default()
         };
         self.streams.insert(stream, 0);
-        let message = Numbered { number: 0, message: FromWorker::Hello(hello) };
+        let message = Numbered { number: 0, message: FromWorker::Hello(Box::new(hello)) };
         let stream = StreamNo(stream);
         self.turn(vec![
             LeaderInput::StreamOpened { stream },
