@@ -24,6 +24,26 @@ steps:
 }
 
 #[test]
+fn logs_of_concurrent_live_steps_are_merged_by_time() {
+    let mut cluster = Cluster::with(
+        "
+steps:
+  z: {command: 'echo 1; until [ -e $dir/3 ]; do sleep 0.01; done; echo 3; sleep 1000'}
+  a: {command: 'until [ -e $dir/2 ]; do sleep 0.01; done; echo 2; sleep 1000'}
+",
+    );
+    Cluster::kill(&mut cluster.worker);
+    cluster.worker = Some(cluster.worker(&["--data", "w", "--cpus", "2"]));
+    let dir = format!("dir={}", cluster.room.path("").display());
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir]).code, Some(0));
+    for (line, next) in [("| 1", "2"), ("| 2", "3"), ("| 3", "end")] {
+        until(line, || cluster.dagmar(&["logs", "r"]).out.contains(line).then_some(()));
+        cluster.room.write(next, "");
+    }
+    assert_eq!(cluster.dagmar(&["logs", "r"]).out, "z | 1\na | 2\nz | 3\n");
+}
+
+#[test]
 fn show_summarizes_a_large_map_and_lists_the_steps_after_it() {
     let items: Vec<u32> = (0..300).collect();
     let project = Room::with(&format!(

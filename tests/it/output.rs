@@ -65,7 +65,10 @@ fn parallel_steps_are_followed_in_parallel() {
     follower.until("b | b begins");
     for (what, said) in [("r", "a | a begins\nb | b begins\n"), ("r/b", "b begins\n")] {
         let logs = room.dagmar(&["logs", what]);
-        assert_eq!((logs.out.as_str(), logs.code), (said, Some(0)), "so far");
+        // Either step may have written first.
+        let mut lines: Vec<&str> = logs.out.split_inclusive('\n').collect();
+        lines.sort_unstable();
+        assert_eq!((lines.concat().as_str(), logs.code), (said, Some(0)), "so far");
     }
     room.write("go", "");
     assert_eq!(owner.end().code, Some(0));

@@ -3,6 +3,8 @@
 //! The state is copied once, for the attempts that there are. From then on the run's events name
 //! the steps that changed, and only these are looked up.
 
+mod merge;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +22,7 @@ use super::here::{Here, no_such_run, spawn};
 use super::output::{self, PIECES_MAX, is_inside};
 use crate::handle::{Hold, Interest, Watched};
 use crate::quarantine::isolated;
+use merge::Merge;
 
 /// The pause between two looks at the output of running attempts. Such a look asks the worker's
 /// segments, never the state.
@@ -232,18 +235,23 @@ impl Follower {
         let (mut has_news, mut is_ending) = (false, false);
         let mut finished = Vec::new();
         let mut in_order: Vec<_> = self.open.iter_mut().collect();
-        // Clocks of workers differ, so they only order attempts that one entry has granted. The
-        // start of a running attempt is not known yet.
+        // Oldest first, since only a part of long output is merged at a time. The start of a
+        // running attempt is not known yet.
         in_order.sort_by_key(|(_, Open { attempt, .. })| {
             (attempt.granted, attempt.status == AttemptStatus::Running, attempt.began)
         });
+        let mut merge = Merge::new(&self.pieces);
         for (name, open) in in_order {
-            match look(&self.here, &self.pieces, &name.0, open)? {
+            let found = look(&self.here, &mut merge, &name.0, open);
+            match found.inspect_err(|_| _ = merge.flush())? {
                 Look::News => has_news = true,
                 Look::Nothing => {}
                 Look::Ending => is_ending = true,
                 Look::Finished => finished.push(name.clone()),
             }
+        }
+        if !merge.flush() {
+            return Err(Ended::ClientGone);
         }
         for name in finished {
             self.open.remove(&name);
@@ -256,14 +264,14 @@ impl Follower {
 /// Sends the output of an attempt from where the last look stopped, live or from its record.
 fn look(
     here: &Here,
-    pieces: &Sender<Result<LogPiece, Problem>>,
+    merge: &mut Merge<'_>,
     path: &Arc<str>,
     open: &mut Open,
 ) -> Result<Look, Ended> {
     let Open { attempt, bytes_sent } = open;
     let runs = attempt.status == AttemptStatus::Running;
     let Some(place) = attempt.log.filter(|_| runs) else {
-        let mut send = |piece| pieces.send(Ok(piece)).is_ok();
+        let mut send = |piece| merge.push(piece);
         return match output::tell(&*here.logs, path, attempt, *bytes_sent, &mut send)? {
             true => Ok(Look::Finished),
             false => Err(Ended::ClientGone),
@@ -273,8 +281,9 @@ fn look(
     let has_news = live.next > *bytes_sent;
     *bytes_sent = live.next;
     for text in live.pieces {
-        let piece = output::piece(path, attempt, text);
-        pieces.send(Ok(piece)).map_err(|_| Ended::ClientGone)?;
+        if !merge.push(output::piece(path, attempt, text)) {
+            return Err(Ended::ClientGone);
+        }
     }
     Ok(if has_news { Look::News } else { Look::Nothing })
 }
