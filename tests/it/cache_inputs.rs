@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said};
+use crate::room::{Room, Said, until};
 
 const SORT: &str = "sort data/raw.csv > data/clean.csv";
 const PATTERN: &str = "put: ['data/*.csv']";
@@ -57,6 +57,19 @@ fn an_input_is_put_and_its_earlier_content_finds_the_earlier_result() {
 }
 
 #[test]
+fn an_input_that_is_edited_while_the_step_runs_is_a_miss() {
+    let room = project(&format!("{SORT}; sh wait"), PATTERN);
+    room.write("wait", "touch sorted; until [ -e go ]; do sleep 0.01; done");
+    let first = room.start(&["run"]);
+    until("the step has read its input", || room.path("sorted").exists().then_some(()));
+    room.write("data/raw.csv", "d\nc\n");
+    room.write("go", "");
+    assert_eq!(first.end().code, Some(0));
+    assert!(executes(&room, &[]) && !executes(&room, &[]));
+    assert_eq!(room.read("data/clean.csv"), "c\nd\n");
+}
+
+#[test]
 fn an_added_or_deleted_input_is_a_miss() {
     let room = project("cat data/*.csv > data/all.txt", "put: [data]");
     assert!(executes(&room, &[]));
@@ -85,7 +98,8 @@ fn an_edited_output_makes_the_step_run_before_anything_is_restored() {
 #[test]
 fn a_step_that_rewrites_its_input_never_gets_the_result_of_another_content() {
     let room = project("sort -o data/raw.csv data/raw.csv", PATTERN);
-    assert!(executes(&room, &[]) && !executes(&room, &[]));
+    // The second run has another input than the first.
+    assert_eq!([(); 3].map(|()| executes(&room, &[])), [true, true, false]);
     // The catalog holds the last two contents by then, and the step rewrites them unchanged.
     for (edit, sorted) in [("d\nc\n", "c\nd\n"), ("a\nb\n", "a\nb\n"), ("c\nd\n", "c\nd\n")] {
         room.write("data/raw.csv", edit);

@@ -37,6 +37,9 @@ enum Written {
     Created,
     /// The step may have edited the file in place, so its result only holds for this hash of it.
     Edited { from: String },
+    /// The file changed while the step ran, but is not known as its output: a person may have
+    /// edited an input. The result does not hold for the new content.
+    Changed { from: String },
 }
 
 /// The matching files before a step starts.
@@ -85,8 +88,14 @@ impl Snapshot {
         self
     }
 
-    /// Classifies the files that the step has put.
-    pub fn roles(&self, start: &Start, put: &[DataFile], store: &Store) -> FileRoles {
+    /// Classifies the files that the step has put. `earlier` has their roles in its last result.
+    pub fn roles(
+        &self,
+        start: &Start,
+        put: &[DataFile],
+        earlier: &FileRoles,
+        store: &Store,
+    ) -> FileRoles {
         let mut roles = FileRoles::default();
         if !self.is_in_place {
             // No earlier run has left anything in a workspace, so all that was there is an input.
@@ -111,9 +120,14 @@ impl Snapshot {
             let may_be_input = |content: &Digest| {
                 *content == file.blob || !store.has(*content) || upstream.contains_key(&*name)
             };
-            let from = before.map(|before| before.content).filter(may_be_input);
-            let edited = from.map(|from| Written::Edited { from: from.to_string() });
-            roles.written.insert(name, edited.unwrap_or(Written::Created));
+            let written = match before.map(|before| before.content) {
+                Some(from) if !earlier.written.contains_key(&name) => {
+                    Written::Changed { from: from.to_string() }
+                }
+                Some(from) if may_be_input(&from) => Written::Edited { from: from.to_string() },
+                _ => Written::Created,
+            };
+            roles.written.insert(name, written);
         }
         roles
     }
@@ -138,6 +152,7 @@ impl Snapshot {
             let path = self.directory.join(&*file.path);
             let now = self.state(&file.path).map(|state| state.content);
             match (now, roles.written.get(&*file.path)) {
+                (Some(now), Some(Written::Changed { from })) if *from != now.to_string() => false,
                 (Some(now), _) if now == file.blob => true,
                 (_, None) => false,
                 (None, _) => fs::symlink_metadata(&path)

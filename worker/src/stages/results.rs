@@ -247,7 +247,9 @@ impl Site {
         let image = image.map(|output| output.value.bare());
         let kept = self.recipe(&start, base, image).and_then(|recipe| {
             let (store, put) = (self.store()?, files_in(&outcome.outputs));
-            let files = tenant::act(|| before.roles(&start, &put, store));
+            let latest: Option<Latest> = self.read_note(&latest_of(&start))?;
+            let earlier = latest.map(|latest| latest.files).unwrap_or_default();
+            let files = tenant::act(|| before.roles(&start, &put, &earlier, store));
             let stored = Stored { run, step, outputs: outputs.collect(), files };
             self.write_note(&key(&recipe), &stored)?;
             if !stored.files.inputs.is_empty() {
