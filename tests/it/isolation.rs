@@ -103,6 +103,15 @@ fn a_secret_program_runs_as_the_task_user() {
 }
 
 #[test]
+fn a_secret_cannot_be_read_from_the_process_of_the_worker() {
+    let Some(cluster) = cluster_with_task_user(&[], &[]) else { return };
+    let pipeline = "secrets: {type: files, location: /proc/self}\n\
+                    steps: {s: {secrets: [maps], command: 'true'}}";
+    let result = run(&cluster, pipeline, &[]);
+    assert!(result.code == Some(1) && result.err.contains("maps"), "{result:?}");
+}
+
+#[test]
 fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
     let cluster = cluster(&["--secret", "SHARED"], &[("PRIVATE", "private"), ("SHARED", "shared")]);
     succeeds(

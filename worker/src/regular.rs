@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use dagmar_catalog::regular::{self, FLAGS, checked};
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat2};
 use rustix::io::Errno;
 
 use crate::tenant;
@@ -35,6 +35,10 @@ fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
             Err(Errno::NOSYS | Errno::PERM) => plain(),
             opened => opened,
         },
-    });
-    checked(opened?.into())
+    })?;
+    // A thread may read the memory map of its own process, whatever its user.
+    if tenant::current().is_some() && fstatfs(&opened)?.f_type == PROC_SUPER_MAGIC {
+        return Err(Errno::ACCESS.into());
+    }
+    checked(opened.into())
 }
