@@ -84,6 +84,10 @@ fn a_state_directory_that_git_tracks_is_refused() {
     };
     assert_refused(&dagmar("run"), "git tracks .dagmar");
     assert_refused(&dagmar("ls"), "git tracks .dagmar");
+    git(&project, &["-c", "user.name=a", "-c", "user.email=a@example.org", "commit", "-qm", "a"]);
+    git(&project, &["update-index", "--split-index"]);
+    assert_refused(&dagmar("run"), "git tracks .dagmar");
+    git(&project, &["update-index", "--no-split-index"]);
     git(&project, &["rm", "-q", "-r", "--cached", "sub/.dagmar"]);
     assert_eq!(dagmar("run").code, Some(0));
 }

@@ -66,7 +66,10 @@ pub fn tracks(dir: &Path, path: &Path) -> bool {
     let look = || {
         let repository = Repository::discover(dir).ok()?;
         let inside = path.strip_prefix(repository.workdir()?).ok()?;
-        let index = repository.index().ok()?;
+        let Ok(index) = repository.index() else {
+            // libgit2 reads neither split nor sparse indexes.
+            return Some(repository.head().ok()?.peel_to_tree().ok()?.get_path(inside).is_ok());
+        };
         // Joining nothing appends the slash that keeps `.dagmar` from matching `.dagmar.yaml`.
         Some(index.get_path(inside, 0).is_some() || index.find_prefix(inside.join("")).is_ok())
     };
