@@ -148,7 +148,7 @@ fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps()
     let path = |name: &str| cluster.room.path(name);
     cluster.room.write("host/key", "");
     // A step can do this where `fs.protected_hardlinks` is off.
-    fs::hard_link(path("host/key"), path("w/work/link")).expect("root can");
+    fs::hard_link(path("host/key"), path("w/work").join("link")).expect("root can");
     // So it is after a start as the user of steps.
     for name in ["w", "w/worker"] {
         chown(path(name), Some(NOBODY), None).expect("root can");
