@@ -179,13 +179,13 @@ impl Client {
             Want::Look(look) => send(Part::Whole, None, Asked::Look(look.clone())),
             Want::Request(request) if request.chunks.is_empty() || is_there => {
                 let id = Some(request.id);
-                send(Part::Whole, id, Asked::Command(request.command.clone()));
+                send(Part::Whole, id, Asked::Command(Box::new(request.command.clone())));
                 // If no answer comes, the next try sends all chunks again.
                 asking.missing = request.chunks.len();
             }
             Want::Request(request) => {
                 for chunk in &request.chunks {
-                    send(Part::Chunk, Some(request.id), Asked::Command(chunk.clone()));
+                    send(Part::Chunk, Some(request.id), Asked::Command(Box::new(chunk.clone())));
                 }
                 asking.missing = request.chunks.len();
             }

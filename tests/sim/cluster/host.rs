@@ -166,7 +166,7 @@ impl Host {
             {
                 self.tell(ticket, Answer::NotHere(Some(leader)), air);
             }
-            (Asked::Command(command), _) => self.member.propose(command, Some(ticket)),
+            (Asked::Command(command), _) => self.member.propose(*command, Some(ticket)),
         }
     }
 

@@ -68,7 +68,7 @@ pub enum Parcel {
 
 #[derive(Clone, Debug)]
 pub enum Asked {
-    Command(Command),
+    Command(Box<Command>),
     Look(Look),
 }
 
