@@ -7,7 +7,7 @@ use std::path::Path;
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::Digest;
-use dagmar_pipeline::{Code, Compiled, Declarations, Diagnostics, check_conditions};
+use dagmar_compiler::{Code, Compiled, Declarations, Diagnostics, check_conditions};
 
 /// Version of the file, which is also that of the graph in a run's archive.
 const VERSION: u16 = 1;
@@ -74,7 +74,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             read(&path)
         };
-        let compiled = dagmar_pipeline::compile("p.yaml", "steps: {a: {command: ls}}");
+        let compiled = dagmar_compiler::compile("p.yaml", "steps: {a: {command: ls}}");
         let graph = compiled.graph.unwrap();
         let mut bytes = seal(&graph::encode(&graph));
         assert_eq!(read_back(&bytes).unwrap().ok().unwrap().graph, graph);

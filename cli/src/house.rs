@@ -7,10 +7,10 @@ use std::sync::Arc;
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_coordinator::services::{Logs, Runs};
-use dagmar_pipeline::{
+use dagmar_compiler::{
     Configuration, Diagnostics, Given, Severity, initial_values, read_configuration, read_file,
 };
+use dagmar_coordinator::services::{Logs, Runs};
 
 use crate::arguments::BenchArguments;
 use crate::compiled;
@@ -22,7 +22,7 @@ use crate::wiring::{
     Compiled, ConfigurationSource, Engine, Finding, Findings, Opening, PipelineSource, Wiring,
 };
 
-pub use dagmar_pipeline::{
+pub use dagmar_compiler::{
     Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, schema, unescaped_path,
 };
 
@@ -59,7 +59,7 @@ impl Wiring for House {
             }
             None => {
                 let (room, configuration) = (source.room.clone(), configuration.clone());
-                let compiled = dagmar_pipeline::compile_file(&name, &text, room, configuration);
+                let compiled = dagmar_compiler::compile_file(&name, &text, room, configuration);
                 (compiled, Digest::of(text.as_bytes()))
             }
         };

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::{ClusterId, LogIndex};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
+use dagmar_storage::SharedStore;
 use tokio::runtime::Handle as Runtime;
 
 use crate::clock;

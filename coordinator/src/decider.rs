@@ -8,12 +8,12 @@ use dagmar_common::graph::{self, SecretSource};
 use dagmar_common::large;
 use dagmar_common::limits::WRITTEN_SECTION_BYTES_MAX;
 use dagmar_common::value::Value;
+use dagmar_compiler::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{Asked, Question, approvals};
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart, Verdict};
 use dagmar_coordinator_core::effect::Refusal;
 use dagmar_daemon::panics::isolate;
-use dagmar_pipeline::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};

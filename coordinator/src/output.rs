@@ -14,7 +14,7 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::LogText;
 use dagmar_common::time::WallTime;
-use dagmar_output::{LogError, segment_path, segments_in, whole_chunks};
+use dagmar_storage::segments::{LogError, segment_path, segments_in, whole_chunks};
 
 use crate::clock;
 use crate::files;
@@ -113,7 +113,8 @@ impl WorkerLogs {
         write_at(&path, offset, bytes).map_err(|e| Problem::storage("write", &path, &e))?;
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
-            let blanked = dagmar_output::blank(&directory, number, &inner.blanked, since);
+            let blanked =
+                dagmar_storage::segments::blank(&directory, number, &inner.blanked, since);
             blanked.map_err(|error| unreadable(&directory, &error))?;
         }
         let chunks = found
@@ -176,7 +177,7 @@ impl WorkerLogs {
             for number in segments_in(&directory).map_err(fault)? {
                 // No worker adds to the segment meanwhile.
                 let _inner = self.lock();
-                let blanked = dagmar_output::blank(&directory, number, attempts, since);
+                let blanked = dagmar_storage::segments::blank(&directory, number, attempts, since);
                 blanked.map_err(|error| unreadable(&directory, &error))?;
             }
         }
@@ -239,9 +240,9 @@ impl Logs for WorkerLogs {
         let directory = self.directory(worker);
         let read = if place.is_cut() {
             // The worker was lost before it could say where the output lies.
-            dagmar_output::search(&directory, place.fence, visit)
+            dagmar_storage::segments::search(&directory, place.fence, visit)
         } else {
-            dagmar_output::read(&directory, place.fence, place, visit)
+            dagmar_storage::segments::read(&directory, place.fence, place, visit)
         };
         read.map_err(|error| unreadable(&directory, &error))
     }
@@ -258,7 +259,7 @@ impl Logs for WorkerLogs {
         for range in ranges {
             let length = range.end - range.start;
             let place = LogPlace { fence, segment, offset: range.start, length, dropped: 0 };
-            let read = dagmar_output::read(&directory, fence, &place, &mut |text| {
+            let read = dagmar_storage::segments::read(&directory, fence, &place, &mut |text| {
                 let skipped = usize::try_from(live.next.saturating_sub(at)).unwrap_or(usize::MAX);
                 at += text.bytes.len() as u64;
                 if let Some(new) = text.behind(skipped) {
@@ -290,7 +291,7 @@ impl WorkerLogs {
         };
         let Some((worker, place)) = found else { return Ok(false) };
         let directory = self.directory(worker);
-        match dagmar_output::read(&directory, place.fence, &place, visit) {
+        match dagmar_storage::segments::read(&directory, place.fence, &place, visit) {
             Err(LogError::Gone(_)) => Ok(false),
             read => read.map(|()| true).map_err(|error| unreadable(&directory, &error)),
         }
@@ -322,10 +323,10 @@ impl WorkerLogs {
             let Some(worker) = id.map(WorkerId) else { continue };
             let directory = self.directory(worker);
             let is_here = if place.is_cut() {
-                let located = dagmar_output::locate(&directory, place.fence);
+                let located = dagmar_storage::segments::locate(&directory, place.fence);
                 located.map_err(|error| unreadable(&directory, &error))?.is_some()
             } else {
-                dagmar_output::holds(&directory, place)
+                dagmar_storage::segments::holds(&directory, place)
             };
             if is_here {
                 return Ok(Some(worker));
@@ -340,7 +341,7 @@ impl Inner {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
-        let chunks = dagmar_output::chunks_in(directory, number);
+        let chunks = dagmar_storage::segments::chunks_in(directory, number);
         let chunks = chunks.map_err(|error| unreadable(directory, &error))?;
         let length = chunks.last().map_or(0, |(_, range)| range.end);
         self.add(worker, number, chunks);
@@ -418,8 +419,8 @@ fn unreadable(directory: &Path, error: &LogError) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_output::Stream;
-    use dagmar_output::chunk::Body;
+    use dagmar_storage::segments::Stream;
+    use dagmar_storage::segments::chunk::Body;
 
     use super::*;
     use crate::history::testing::Scratch;

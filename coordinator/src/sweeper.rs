@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dagmar_catalog::STORED_AGAIN_AFTER;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
+use dagmar_storage::STORED_AGAIN_AFTER;
 
 use crate::backup::Backups;
 use crate::clock;
@@ -258,7 +258,7 @@ mod tests {
     fn written(scratch: &Scratch, number: u32, text: &str, day: u64) {
         let directory = scratch.path().join(format!("output/{:032x}", WORKER.0));
         fs::create_dir_all(&directory).unwrap();
-        let path = dagmar_output::segment_path(&directory, number);
+        let path = dagmar_storage::segments::segment_path(&directory, number);
         fs::write(&path, text).unwrap();
         let at = SystemTime::UNIX_EPOCH + Duration::from_secs(day * 24 * 3_600);
         fs::File::options().write(true).open(path).unwrap().set_modified(at).unwrap();
@@ -286,7 +286,7 @@ mod tests {
         assert!(!history.runs().join("old").exists() && history.runs().join("again").exists());
         // "long" may have written on day 5.
         let directory = scratch.path().join(format!("output/{:032x}", WORKER.0));
-        assert_eq!(dagmar_output::segments_in(&directory).unwrap(), [2, 3]);
+        assert_eq!(dagmar_storage::segments::segments_in(&directory).unwrap(), [2, 3]);
         // A worker that still has the first segment does not send it again.
         assert_eq!(logs.stored(WORKER).unwrap()[0], (1, 4));
         assert_eq!(sweep(), Ok(0));

@@ -83,7 +83,7 @@ fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
 }
 
 fn submission(number: u128, step: &str) -> Command {
-    let compiled = dagmar_pipeline::compile("p.yaml", &format!("steps: {{a: {step}}}"));
+    let compiled = dagmar_compiler::compile("p.yaml", &format!("steps: {{a: {step}}}"));
     Command::Submit(Submit {
         request: RequestId(number),
         run: RunId::new(&format!("run-{number}")),

@@ -28,7 +28,7 @@ fn pipeline(when: &str) -> String {
 
 /// A compiled graph with a condition that the compiler has not seen.
 fn graph(when: &str) -> Vec<u8> {
-    let compiled = dagmar_pipeline::compile("p.yaml", &pipeline("params.x"));
+    let compiled = dagmar_compiler::compile("p.yaml", &pipeline("params.x"));
     let mut graph = compiled.graph.expect("the pipeline is valid");
     graph.conditions[0].when = Some(when.to_owned());
     encode(&graph)

@@ -20,7 +20,7 @@ fn pipelines_and_configurations_on_pages_are_correct() {
             let has = |key: &str| block.lines().any(|line| line.starts_with(key));
             checked += 1;
             if ["steps:", "dag:", "start_at:"].iter().any(|key| has(key)) {
-                let found = dagmar_pipeline::lint(&place, &block);
+                let found = dagmar_compiler::lint(&place, &block);
                 assert!(found.iter().next().is_none(), "{}", found.render(false));
                 continue;
             }

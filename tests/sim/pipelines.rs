@@ -36,7 +36,7 @@ impl Gallery {
 fn pipeline(random: &mut Random) -> Graph {
     let mut text = String::new();
     section(&mut text, 0, 0, random);
-    let compiled = dagmar_pipeline::compile("random.yaml", &text);
+    let compiled = dagmar_compiler::compile("random.yaml", &text);
     let Some(mut graph) = compiled.graph else {
         panic!("{}\n{text}", compiled.diagnostics.render(false));
     };

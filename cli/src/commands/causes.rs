@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_catalog::{Change, Comparison, Given, Manifest, Sources, Store, writes};
 use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::Problem;
@@ -11,6 +10,7 @@ use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::{blobs, mended};
 use dagmar_coordinator::services::Story;
+use dagmar_storage::{Change, Comparison, Given, Manifest, Sources, Store, writes};
 use dagmar_worker::virtual_environment;
 
 use super::open::Aside;
@@ -42,7 +42,7 @@ impl Files<'_> {
     }
 
     fn text(&self, blob: Digest) -> Option<String> {
-        dagmar_catalog::text(self.content(blob).ok()?)
+        dagmar_storage::text(self.content(blob).ok()?)
     }
 
     /// The files that a step of a run could read, as far as they are known. Without a step: those
@@ -79,7 +79,7 @@ impl Files<'_> {
         let root = self.session.project.root();
         let text = |path: &str, blob: Option<Digest>| match has_copies {
             true => self.text(blob?),
-            false => dagmar_catalog::text_of(&root.join(path)),
+            false => dagmar_storage::text_of(&root.join(path)),
         };
         ask(&Comparison::new(sources, &given, &text))
     }

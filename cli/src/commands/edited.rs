@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_catalog::hash;
 use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
@@ -16,6 +15,7 @@ use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::ran_at;
 use dagmar_coordinator::services::Entries;
 use dagmar_coordinator_core::retry::{Plan, Wanted};
+use dagmar_storage::hash;
 use dagmar_worker::stages::{choose, directory_of};
 
 use crate::local::Project;

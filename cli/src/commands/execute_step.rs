@@ -307,7 +307,7 @@ impl Exported<'_> {
         let node = found.ok_or_else(|| no_such_step(path))?;
         let place = node.attempts.iter().find_map(|attempt| attempt.log);
         let log = place.map(|place| {
-            let segment = dagmar_output::segment_path(&directory, place.segment);
+            let segment = dagmar_storage::segments::segment_path(&directory, place.segment);
             self.depot.keep_file(&segment)
         });
         Ok(StepRecord { node, log: log.transpose()? })

@@ -14,8 +14,8 @@ use dagmar_common::record::compare::general;
 use dagmar_common::record::{RunSummary, StoryEntry, Submission, pipeline_of, spread};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
+use dagmar_compiler::{Bindings, Conditions};
 use dagmar_coordinator::services::{Entries, Runs};
-use dagmar_pipeline::{Bindings, Conditions};
 use dagmar_worker::stages::{Foreseen, foresee};
 
 use crate::local::Project;

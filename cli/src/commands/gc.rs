@@ -4,13 +4,13 @@ use std::collections::HashSet;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 
-use dagmar_catalog::Store;
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::words;
 use dagmar_common::time::Span;
 use dagmar_coordinator::history::blobs::check_readable;
 use dagmar_proto::v1::{FileSweep, SweptFiles};
+use dagmar_storage::Store;
 
 use crate::exit::Exit;
 use crate::failure::Done;

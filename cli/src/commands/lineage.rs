@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 
-use dagmar_catalog::{Store, hash};
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{NodeRecord, StoryEntry, spread};
 use dagmar_common::value::Value;
+use dagmar_storage::{Store, hash};
 
 use crate::exit::Exit;
 use crate::failure::Done;

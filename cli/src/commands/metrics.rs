@@ -8,7 +8,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{StoryEntry, spread};
 use dagmar_common::value::Value;
-use dagmar_picture::{Panel, curves_svg};
+use dagmar_diagram::{Panel, curves_svg};
 use serde_json::{Value as Json, json};
 
 use crate::arguments::{MetricsArguments, MetricsFormat};

@@ -8,7 +8,6 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_catalog::{Intake, Store};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
@@ -18,6 +17,7 @@ use dagmar_coordinator::files;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::lost_results;
 use dagmar_coordinator::history::{blobs, index};
+use dagmar_storage::{Intake, Store};
 use tar::{Builder, EntryType, Header};
 
 use crate::arguments::{ExportArguments, ImportArguments};

@@ -9,7 +9,7 @@ use dagmar_common::record::follow::LogQuestion;
 use dagmar_common::record::timeline::{Row, TimelineQuestion};
 use dagmar_common::record::{NodeStatus, RunSummary};
 use dagmar_coordinator::services::Entries;
-use dagmar_picture::{Links, States, dot, draw, json, mermaid, timeline_svg};
+use dagmar_diagram::{Links, States, dot, draw, json, mermaid, timeline_svg};
 
 use crate::arguments::{GraphArguments, GraphFormat, TimelineArguments, TimelineFormat};
 use crate::exit::Exit;

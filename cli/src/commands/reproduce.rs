@@ -4,9 +4,6 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
-use dagmar_catalog::{
-    Comparison, HandedOn, Manifest, PACKAGE, PYTHON, Sources, Store, WRITTEN_MEANWHILE,
-};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
@@ -15,6 +12,9 @@ use dagmar_common::record::{RunStatus, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::{blobs, mended};
+use dagmar_storage::{
+    Comparison, HandedOn, Manifest, PACKAGE, PYTHON, Sources, Store, WRITTEN_MEANWHILE,
+};
 
 use crate::arguments::{ReproduceArguments, RunArguments};
 use crate::exit::Exit;
@@ -133,8 +133,8 @@ fn check_files(
         None => Sources::read(places[0], graph.tasks.iter(), &given, &then),
     };
     let text = |path: &str, blob: Option<Digest>| match exported {
-        Some(_) => dagmar_catalog::text(store.content(blob?).ok()?),
-        None => dagmar_catalog::text_of(&places[0].join(path)),
+        Some(_) => dagmar_storage::text(store.content(blob?).ok()?),
+        None => dagmar_storage::text_of(&places[0].join(path)),
     };
     let comparison = Comparison::new([&then, &now], &given, &text);
     let handed = HandedOn::made_again(&graph);

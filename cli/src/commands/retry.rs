@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
-use dagmar_catalog::Store;
 use dagmar_common::graph::{self, Graph, NodeKind};
 use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::problem::{Code, Problem, shell_word};
@@ -16,6 +15,7 @@ use dagmar_coordinator::history::{blobs, mended};
 use dagmar_coordinator::services::{NewCode, Runs};
 use dagmar_coordinator_core::retry::{NoRetry, Plan, Wanted};
 use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_storage::Store;
 
 use crate::arguments::RetryArguments;
 use crate::exit::Exit;

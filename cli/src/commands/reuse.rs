@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use dagmar_catalog::{Comparison, HandedOn, Sources, Store};
 use dagmar_common::data::DataFile;
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
@@ -15,6 +14,7 @@ use dagmar_coordinator::history::blobs;
 use dagmar_coordinator::history::retry::{Differing, Projects, check_files, plan_changed, steps};
 use dagmar_coordinator_core::retry::Plan;
 use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_storage::{Comparison, HandedOn, Sources, Store};
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
 
@@ -90,8 +90,8 @@ pub fn plan(
         None => &Sources::read(places[0], changed.tasks.iter(), &given, &then.all[0]),
     };
     let text = |path: &str, blob: Option<Digest>| match (&own, blob) {
-        (Some(_), blob) => dagmar_catalog::text(store.content(blob?).ok()?),
-        (None, _) => dagmar_catalog::text_of(&places[0].join(path)),
+        (Some(_), blob) => dagmar_storage::text(store.content(blob?).ok()?),
+        (None, _) => dagmar_storage::text_of(&places[0].join(path)),
     };
     let comparisons = then.all.iter().map(|then| Comparison::new([then, now], &given, &text));
     let comparisons: Vec<_> = comparisons.collect();

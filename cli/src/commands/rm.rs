@@ -6,7 +6,6 @@ use std::fs;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 
-use dagmar_catalog::{Notes, OLD_AFTER, Store};
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem};
@@ -14,6 +13,7 @@ use dagmar_common::record::{RunStatus, RunSummary, words};
 use dagmar_coordinator::clock;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::blobs;
+use dagmar_storage::{Notes, OLD_AFTER, Store};
 
 use crate::arguments::RemoveArguments;
 use crate::exit::Exit;

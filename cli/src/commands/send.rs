@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_catalog::Store;
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
@@ -14,6 +13,7 @@ use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::{EDITED, KEPT, taken};
 use dagmar_coordinator::services::Runs;
 use dagmar_coordinator_core::retry::Wanted;
+use dagmar_storage::Store;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
 use crate::arguments::SendArguments;

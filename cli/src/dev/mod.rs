@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::leave_out;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator::authority::{self, Authority};
 use dagmar_coordinator::daemon::access;
 use dagmar_coordinator::files;
+use dagmar_storage::leave_out;
 use dagmar_worker::daemon::end_tasks;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_catalog::{SharedStore, Store};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
+use dagmar_storage::{SharedStore, Store};
 use dagmar_worker::stages::Remote;
 use tokio::runtime::{Builder, Handle, Runtime};
 

@@ -15,7 +15,7 @@ use dagmar_common::record::segment::{SegmentName, SegmentWriter, Unreadable, rea
 use dagmar_common::record::{NodeRecord, NodeStatus, StoryEntry};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::gathered;
-use dagmar_output::segment_path;
+use dagmar_storage::segments::segment_path;
 
 use super::Depot;
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
-use dagmar_catalog::Store;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::LogPlace;
@@ -21,6 +20,7 @@ use dagmar_coordinator::history::archive::{self, Archive, Extras};
 use dagmar_coordinator::history::retry::lost_results;
 use dagmar_coordinator::history::{blobs, index, mended};
 use dagmar_coordinator::services::{Entries, Runs};
+use dagmar_storage::Store;
 use dagmar_worker::logs::segments::Segments;
 
 use super::client::Client;

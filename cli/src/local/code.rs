@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 
-use dagmar_catalog::{
-    Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
-};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_storage::{
+    Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
+};
 
 use crate::render::text::escaped;
 

@@ -7,7 +7,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_catalog::{SharedStore, Store};
 use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::RunId;
@@ -17,6 +16,7 @@ use dagmar_common::record::json::{Page, RunLogWriter};
 use dagmar_common::record::{StoryEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
+use dagmar_storage::{SharedStore, Store};
 use serde_json::Value as Json;
 
 use super::{Project, logs};

@@ -12,7 +12,7 @@ use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::StoryEntry;
 use dagmar_common::record::follow::LogText;
 use dagmar_coordinator::services::Entries;
-use dagmar_output::LogError;
+use dagmar_storage::segments::LogError;
 
 use super::damage;
 
@@ -29,8 +29,8 @@ pub fn read(
     let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
     let read = match place.is_cut() {
         // The attempt was cut off before it recorded its place, so all segments are searched.
-        true => dagmar_output::search(directory, place.fence, visit),
-        false => dagmar_output::read(directory, place.fence, place, visit),
+        true => dagmar_storage::segments::search(directory, place.fence, visit),
+        false => dagmar_storage::segments::read(directory, place.fence, place, visit),
     };
     read.map_err(|error| unreadable(directory, &error))
 }
@@ -41,7 +41,7 @@ pub fn read(
 pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> Entries {
     let mut lengths = BTreeMap::new();
     let mut missing = move |directory: &Path, place: &LogPlace| {
-        let path = dagmar_output::segment_path(directory, place.segment);
+        let path = dagmar_storage::segments::segment_path(directory, place.segment);
         let length = lengths
             .entry(place.segment)
             .or_insert_with(|| fs::metadata(path).map_or(0, |segment| segment.len()));
@@ -56,7 +56,7 @@ pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> En
         };
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(place) = attempt.log.filter(LogPlace::is_cut) {
-                let located = dagmar_output::locate(&directory, place.fence);
+                let located = dagmar_storage::segments::locate(&directory, place.fence);
                 // Damaged segments are reported when the output is read.
                 attempt.log = located.unwrap_or(Some(place));
             }
@@ -64,7 +64,8 @@ pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> En
             let missing = missing(&directory, place);
             if missing > 0 {
                 lost.fetch_add(1, Ordering::Relaxed);
-                let found = dagmar_output::locate(&directory, place.fence).unwrap_or(None);
+                let found =
+                    dagmar_storage::segments::locate(&directory, place.fence).unwrap_or(None);
                 place.length = found.map_or(0, |found| found.length);
                 place.dropped += missing;
             }

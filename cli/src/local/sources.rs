@@ -5,13 +5,13 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_catalog::{Given, Sources};
 use dagmar_common::graph::Graph;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
 use dagmar_coordinator::history::blobs;
+use dagmar_storage::{Given, Sources};
 use dagmar_worker::task::outside;
 use dagmar_worker::task::vault::Vault;
 

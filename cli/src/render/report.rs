@@ -7,7 +7,7 @@ use dagmar_common::record::follow::Reason;
 use dagmar_common::record::words::{format_span_short, format_time, run_status_spoken};
 use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::time::Span;
-use dagmar_picture::escaped;
+use dagmar_diagram::escaped;
 
 /// The output in one page, which should still go into a mail.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;

@@ -13,8 +13,8 @@ use std::process::{Command, Output};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::schedule::{Schedule, Times};
+use dagmar_compiler::next_moment;
 use dagmar_coordinator::files;
-use dagmar_pipeline::next_moment;
 use jiff::{ToSpan, Unit, Zoned};
 use serde::{Deserialize, Serialize};
 

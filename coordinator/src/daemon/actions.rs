@@ -3,11 +3,11 @@
 use std::io::Write as _;
 use std::path::Path;
 
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::RunId;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::words::format_count;
 use dagmar_common::time::WallTime;
+use dagmar_storage::SharedStore;
 use tokio::runtime::Runtime;
 
 use super::no_thread;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use dagmar_catalog::SharedStore;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::Address;
+use dagmar_storage::SharedStore;
 use tokio::runtime::{self, Runtime};
 use tokio::time::Instant;
 use tonic::service::Routes;

@@ -25,11 +25,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_catalog::{SharedStore, leave_out};
 use dagmar_common::problem::{Code, Problem, system_says};
 use dagmar_daemon::manager;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_proto::client::{Address, PORT, choose_cryptography};
+use dagmar_storage::{SharedStore, leave_out};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use dagmar_catalog::Sources;
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::RunId;
@@ -18,6 +17,7 @@ use dagmar_common::record::segment::{
     verify_segment,
 };
 use dagmar_common::record::{CodeIdentity, Folder, RunSummary, StoryEntry};
+use dagmar_storage::Sources;
 
 use super::{History, forget};
 use crate::files;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use dagmar_catalog::{Manifest, Sources};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{NodeRecord, StoryEntry};
 use dagmar_common::value::Value;
+use dagmar_storage::{Manifest, Sources};
 
 use super::mended;
 use crate::services::{Entries, Story};
@@ -108,9 +108,9 @@ fn each_in(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_catalog::{Content, Entry};
     use dagmar_common::data::DataFile;
     use dagmar_common::record::NodeStatus;
+    use dagmar_storage::{Content, Entry};
 
     use super::*;
     use crate::history::testing::{node, story_of};

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::RunId;
 use dagmar_common::problem::Problem;
 use dagmar_common::record::RunSummary;
+use dagmar_storage::SharedStore;
 use tokio::runtime::Handle;
 
 use super::archive::Archive;

@@ -11,13 +11,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::LogPlace;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{StoryEntry, spread};
-use dagmar_output::chunk::{self, Body};
-use dagmar_output::{LogText, whole_chunks};
+use dagmar_storage::SharedStore;
+use dagmar_storage::segments::chunk::{self, Body};
+use dagmar_storage::segments::{LogText, whole_chunks};
 use tokio::runtime::Handle;
 
 use super::History;

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use dagmar_catalog::{Sources, Store};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::{Code, Problem, shell_word};
@@ -18,6 +17,7 @@ use dagmar_common::{data, large};
 use dagmar_coordinator_core::retry::{
     Changes, ListEdit, NoRetry, Plan, Planner, Surroundings, Wanted, Written,
 };
+use dagmar_storage::{Sources, Store};
 
 use super::archive::Archive;
 use super::{blobs, mended};

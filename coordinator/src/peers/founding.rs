@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
 use dagmar_common::problem::Problem;
 use dagmar_proto::client::Address;
 use dagmar_replica::Recovered;
+use dagmar_storage::SharedStore;
 
 use super::Network;
 use super::roster::{Greeting, Roster};

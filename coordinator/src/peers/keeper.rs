@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
-use dagmar_catalog::SharedStore;
 use dagmar_common::ids::ReplicaId;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_proto::client::Address;
 use dagmar_replica::{ChangeError, MembershipChange};
+use dagmar_storage::SharedStore;
 
 use super::roster::{Comparison, Leader, Roster, Seen};
 use super::{PeerInput, Peers};

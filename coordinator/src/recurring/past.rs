@@ -3,7 +3,7 @@
 use dagmar_common::problem::Problem;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
-use dagmar_pipeline::latest_time;
+use dagmar_compiler::latest_time;
 use dagmar_proto::convert::wall_time;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use dagmar_catalog::SharedStore;
 use dagmar_common::member::{MemberName, Role, is_name};
 use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::time::{Span, WallTime};
@@ -10,6 +9,7 @@ use dagmar_proto::client::now;
 use dagmar_proto::convert::{role, span, timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};
+use dagmar_storage::SharedStore;
 use tonic::{Request, Response, Status};
 
 use super::worker::blocking;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dagmar_catalog::{Comparison, Given, HandedOn, Sources};
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::problem::{Code, Problem};
@@ -14,6 +13,7 @@ use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progr
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
+use dagmar_storage::{Comparison, Given, HandedOn, Sources};
 
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::Wanted;
@@ -150,7 +150,7 @@ impl Runs for AllRuns {
         let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
         let given = Given::new(pipeline.trim_matches('"'), values).through(&graph).with_copies();
         let text = |_: &str, blob: Option<Digest>| {
-            dagmar_catalog::text(self.blobs.as_ref()?.read(blob?).ok()?)
+            dagmar_storage::text(self.blobs.as_ref()?.read(blob?).ok()?)
         };
         let comparisons = then.all.iter().map(|then| Comparison::new([then, &now], &given, &text));
         let comparisons: Vec<_> = comparisons.collect();

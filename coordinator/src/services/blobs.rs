@@ -13,7 +13,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use dagmar_catalog::{Notes, OLD_AFTER, SharedStore, Store, can_be_note};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
@@ -22,6 +21,7 @@ use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{Malformed, blob_piece, digest_bytes, digests, from_status, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
+use dagmar_storage::{Notes, OLD_AFTER, SharedStore, Store, can_be_note};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};

@@ -1,6 +1,6 @@
 //! `dagmar.v1.PictureService`: timelines and graphs of runs, as the page shows them.
 
-use dagmar_picture::{Links, draw};
+use dagmar_diagram::{Links, draw};
 use dagmar_proto::convert::{timeline_question, timeline_response};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureService;

@@ -8,9 +8,9 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_catalog::Store;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::problem::Problem;
+use dagmar_storage::Store;
 
 use crate::files;
 

@@ -3,7 +3,7 @@
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem};
-use dagmar_pipeline::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
+use dagmar_compiler::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
 use dagmar_proto::v1;
 use prost::Message as _;
 use serde_json::json;

@@ -15,25 +15,25 @@ use tonic::body::Body;
 
 /// The modules of the page, by the names under which they import each other.
 const MODULES: [(&str, &str); 16] = [
-    ("preact", include_str!("vendor/preact.js")),
-    ("preact/hooks", include_str!("vendor/hooks.js")),
-    ("htm", include_str!("vendor/htm.js")),
-    ("page/api", include_str!("page/api.js")),
-    ("page/words", include_str!("page/words.js")),
-    ("page/parts", include_str!("page/parts.js")),
-    ("page/runs", include_str!("page/runs.js")),
-    ("page/timeline", include_str!("page/timeline.js")),
-    ("page/logs", include_str!("page/logs.js")),
-    ("page/graph", include_str!("page/graph.js")),
-    ("page/nights", include_str!("page/nights.js")),
-    ("page/compare", include_str!("page/compare.js")),
-    ("page/schedules", include_str!("page/schedules.js")),
-    ("page/cluster", include_str!("page/cluster.js")),
-    ("page/run", include_str!("page/run.js")),
-    ("page/main", include_str!("page/main.js")),
+    ("preact", include_str!("../../../web/vendor/preact.js")),
+    ("preact/hooks", include_str!("../../../web/vendor/hooks.js")),
+    ("htm", include_str!("../../../web/vendor/htm.js")),
+    ("page/api", include_str!("../../../web/src/api.js")),
+    ("page/words", include_str!("../../../web/src/words.js")),
+    ("page/parts", include_str!("../../../web/src/parts.js")),
+    ("page/runs", include_str!("../../../web/src/runs.js")),
+    ("page/timeline", include_str!("../../../web/src/timeline.js")),
+    ("page/logs", include_str!("../../../web/src/logs.js")),
+    ("page/graph", include_str!("../../../web/src/graph.js")),
+    ("page/nights", include_str!("../../../web/src/nights.js")),
+    ("page/compare", include_str!("../../../web/src/compare.js")),
+    ("page/schedules", include_str!("../../../web/src/schedules.js")),
+    ("page/cluster", include_str!("../../../web/src/cluster.js")),
+    ("page/run", include_str!("../../../web/src/run.js")),
+    ("page/main", include_str!("../../../web/src/main.js")),
 ];
-const STYLE: &str = include_str!("page/style.css");
-const PAGE: &str = include_str!("page/page.html");
+const STYLE: &str = include_str!("../../../web/src/style.css");
+const PAGE: &str = include_str!("../../../web/src/page.html");
 
 /// The paths of the page, which show nothing of any run.
 const ROOT: &str = "/";
@@ -100,7 +100,7 @@ pub fn serve(methods: Router) -> Router {
         .route(ROOT, get(async || page()))
         .route(STYLE_PATH, get(async || file("text/css", STYLE)))
         .route(OPENAPI_PATH, get(async || file("application/json", &DESCRIPTION)))
-        .route(PICTURE_PATH, get(async || file("text/css", dagmar_picture::STYLE)));
+        .route(PICTURE_PATH, get(async || file("text/css", dagmar_diagram::STYLE)));
     for (name, text) in MODULES {
         pages = pages.route(&path_of(name), get(async move || file("text/javascript", text)));
     }
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn the_page_is_small() {
         let modules: usize = MODULES.iter().map(|(_, text)| text.len()).sum();
-        let all = modules + STYLE.len() + PAGE.len() + dagmar_picture::STYLE.len();
+        let all = modules + STYLE.len() + PAGE.len() + dagmar_diagram::STYLE.len();
         assert!(all < 300_000, "{all} bytes, before they are compressed");
     }
 }

@@ -24,14 +24,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
 /// The examples, compiled.
 pub fn graphs() -> Vec<graph::Graph> {
-    EXAMPLES.iter().filter_map(|text| dagmar_pipeline::compile("example", text).graph).collect()
+    EXAMPLES.iter().filter_map(|text| dagmar_compiler::compile("example", text).graph).collect()
 }
 
 pub fn check(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    let compiled = dagmar_pipeline::compile("fuzzed.yaml", text);
+    let compiled = dagmar_compiler::compile("fuzzed.yaml", text);
     let found = &compiled.diagnostics;
-    assert!(found.iter().count() <= dagmar_pipeline::DIAGNOSTICS_MAX + 1, "too many faults");
+    assert!(found.iter().count() <= dagmar_compiler::DIAGNOSTICS_MAX + 1, "too many faults");
     let Some(graph) = compiled.graph else {
         return assert!(found.has_errors(), "no graph, and nobody says why");
     };

@@ -2,9 +2,9 @@
 
 use std::path::Component;
 
-use dagmar_catalog::{Content, Entry, Manifest};
 use dagmar_common::envelope::{HEAD_BYTES, Kind, seal};
 use dagmar_common::ids::Digest;
+use dagmar_storage::{Content, Entry, Manifest};
 
 /// An encoded manifest without its envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -14,15 +14,14 @@ struct Arrow {
 }
 
 /// The table in ARCHITECTURE.md. A crate without a row and a row without a crate are faults.
-const ARROWS: [Arrow; 20] = [
+const ARROWS: [Arrow; 19] = [
     Arrow { folder: "common", may_know: &[] },
-    Arrow { folder: "common/output", may_know: &["common"] },
-    Arrow { folder: "common/catalog", may_know: &["common"] },
+    Arrow { folder: "common/storage", may_know: &["common"] },
     Arrow { folder: "common/daemon", may_know: &[] },
     Arrow { folder: "common/web", may_know: &[] },
     Arrow { folder: "common/tables", may_know: &[] },
-    Arrow { folder: "common/picture", may_know: &["common"] },
-    Arrow { folder: "common/pipeline", may_know: &["common"] },
+    Arrow { folder: "common/diagram", may_know: &["common"] },
+    Arrow { folder: "common/compiler", may_know: &["common"] },
     Arrow { folder: "sdk/rust", may_know: &[] },
     Arrow { folder: "proto", may_know: &["common"] },
     Arrow { folder: "coordinator/core", may_know: &["common"] },
@@ -37,13 +36,12 @@ const ARROWS: [Arrow; 20] = [
         folder: "coordinator",
         may_know: &[
             "common",
-            "common/output",
-            "common/catalog",
+            "common/storage",
             "common/daemon",
             "common/web",
             "common/tables",
-            "common/picture",
-            "common/pipeline",
+            "common/diagram",
+            "common/compiler",
             "proto",
             "coordinator/core",
             "coordinator/replica",
@@ -54,8 +52,7 @@ const ARROWS: [Arrow; 20] = [
         folder: "worker",
         may_know: &[
             "common",
-            "common/output",
-            "common/catalog",
+            "common/storage",
             "common/daemon",
             "common/web",
             "proto",
@@ -67,11 +64,10 @@ const ARROWS: [Arrow; 20] = [
         folder: "cli",
         may_know: &[
             "common",
-            "common/output",
-            "common/catalog",
+            "common/storage",
             "common/daemon",
-            "common/picture",
-            "common/pipeline",
+            "common/diagram",
+            "common/compiler",
             "proto",
             "coordinator",
             "coordinator/core",
@@ -88,10 +84,9 @@ const ARROWS: [Arrow; 20] = [
         may_know: &[
             "sdk/rust",
             "common",
-            "common/output",
-            "common/catalog",
+            "common/storage",
             "common/daemon",
-            "common/pipeline",
+            "common/compiler",
             "proto",
             "coordinator",
             "coordinator/core",
@@ -109,21 +104,21 @@ const ARROWS: [Arrow; 20] = [
 const OWNERS: [(&str, &[&str], &str); 9] = [
     ("raft", &["coordinator/replica"], "consensus is its secret"),
     ("protobuf", &["coordinator/replica"], "it is the codec of raft's messages, nothing else"),
-    ("serde-saphyr", &["common/pipeline"], "it alone knows YAML"),
+    ("serde-saphyr", &["common/compiler"], "it alone knows YAML"),
     ("redb", &["coordinator"], "the log store is its secret"),
     ("bollard", &["worker"], "it alone asks container engines"),
     ("git2", &["cli"], "git identity is read once, where a run begins"),
     (
         "tonic",
-        &["common/catalog", "proto", "coordinator", "worker", "cli"],
+        &["common/storage", "proto", "coordinator", "worker", "cli"],
         "cores and words know no wire",
     ),
     (
         "tokio",
-        &["common/catalog", "common/tables", "common/web", "proto", "coordinator", "worker", "cli"],
+        &["common/storage", "common/tables", "common/web", "proto", "coordinator", "worker", "cli"],
         "cores think, and the supervisor stays small",
     ),
-    ("object_store", &["common/catalog", "common/web"], "they know buckets and web services"),
+    ("object_store", &["common/storage", "common/web"], "they know buckets and web services"),
 ];
 
 /// Cores may use libraries that compute, and none that act.

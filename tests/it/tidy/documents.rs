@@ -147,8 +147,8 @@ fn incomplete_pages_are_found() {
     let readme = "# Dagmar\n```\ncargo run --release -- run examples/hello.yaml\n```\n";
     assert_eq!(readme_faults(readme).len(), 1);
     assert_eq!(readme_faults("cargo test --workspace --all\n").len(), 2);
-    let members = ["common".to_owned(), "common/pipeline".to_owned()];
-    assert_eq!(map_faults("`common` and common/pipeline", &members, &[]).len(), 1);
+    let members = ["common".to_owned(), "common/compiler".to_owned()];
+    assert_eq!(map_faults("`common` and common/compiler", &members, &[]).len(), 1);
     let modules = ["cli/src/local".to_owned(), "cli/src/render".to_owned()];
     assert_eq!(map_faults("see `cli/src/local`", &[], &modules).len(), 1);
     assert_eq!(map_faults("`cli/src/local`, `cli/src/render.rs`", &[], &modules).len(), 0);

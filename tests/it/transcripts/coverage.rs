@@ -30,7 +30,7 @@ const DRAWING: &str = "text";
 
 #[test]
 fn each_block_has_its_test() {
-    let folders = ["tests/pages", "tests/pages/plays", "tests/deploy", "tests/it", "tests/it/argo"];
+    let folders = ["tests/docs", "tests/docs/plays", "tests/deploy", "tests/it", "tests/it/argo"];
     let tests: String = folders.into_iter().flat_map(files).map(|it| words(&read(&it))).collect();
     let mut lacking = Vec::new();
     for page in pages() {

@@ -1,4 +1,4 @@
-//! The plays of `tests/pages`: scripts that type blocks of pages on machines of their own.
+//! The plays of `tests/docs`: scripts that type blocks of pages on machines of their own.
 
 use std::process::Command;
 
@@ -13,12 +13,12 @@ const CANNOT: i32 = 77;
 
 #[test]
 fn pages_say_what_happens_between_machines() {
-    play_all(&files("tests/pages/plays"), |file| play(file));
+    play_all(&files("tests/docs/plays"), |file| play(file));
 }
 
 fn play(file: &str) {
     let room = Room::new();
-    let mut stage = Command::new(repository().join("tests/pages/stage"));
+    let mut stage = Command::new(repository().join("tests/docs/stage"));
     stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(room.path(""));
     let ended = stage.output().expect("the stage starts");
     let log = String::from_utf8_lossy(&ended.stdout);

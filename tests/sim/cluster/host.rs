@@ -3,6 +3,7 @@
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
 use dagmar_common::large;
 use dagmar_common::time::{BootTime, Now, Span};
+use dagmar_compiler::Conditions;
 use dagmar_coordinator::decider;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -11,7 +12,6 @@ use dagmar_coordinator_core::leader::Leader;
 use dagmar_coordinator_core::ruleset::{LEVEL, LEVEL_BEFORE};
 use dagmar_coordinator_core::stored::{self, Frozen};
 use dagmar_member::{AppliedEntry, Halt, Levels, Member, MemberConfig, MemberOutput};
-use dagmar_pipeline::Conditions;
 use dagmar_replica::{
     ChangeError, Membership, MembershipChange, Outgoing, Persist, Proposed, ReplicaConfig, Role,
     SnapshotMeta, Standing,

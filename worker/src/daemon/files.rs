@@ -7,13 +7,13 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::{SharedStore, Store};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::{self, Connection, Credentials, Places};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::{SharedStore, Store};
 use tokio::runtime::Runtime;
 
 use crate::stages::Remote;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dagmar_common::ids::WorkerId;
-use dagmar_output::{segment_path, segments_in, whole_chunks};
 use dagmar_proto::client::{self, Address, Connection, FORWARDED};
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
+use dagmar_storage::segments::{segment_path, segments_in, whole_chunks};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;

@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use dagmar_catalog::leave_out;
 use dagmar_common::graph::STAY;
 use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker, parse_lost_after};
@@ -31,6 +30,7 @@ use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::manager;
 use dagmar_proto::client::{Places, choose_cryptography};
+use dagmar_storage::leave_out;
 use dagmar_supervisor::clock;
 use dagmar_worker_core::Identity;
 

@@ -14,8 +14,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
-use dagmar_output::chunk::{self, Body};
-use dagmar_output::{LogError, segment_path, segments_in, visit_chunks};
+use dagmar_storage::segments::chunk::{self, Body};
+use dagmar_storage::segments::{LogError, segment_path, segments_in, visit_chunks};
 use tracing::error;
 
 use super::LogText;

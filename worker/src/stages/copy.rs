@@ -8,8 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_catalog::Manifest;
 use dagmar_common::ids::Digest;
+use dagmar_storage::Manifest;
 
 use crate::removal::remove_all;
 
@@ -128,7 +128,7 @@ fn time_of(found: &Metadata) -> Time {
 mod tests {
     use std::process::Command;
 
-    use dagmar_catalog::{Content, Entry, Store};
+    use dagmar_storage::{Content, Entry, Store};
 
     use super::*;
     use crate::testing::Directory;

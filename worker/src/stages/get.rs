@@ -6,13 +6,13 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_catalog::{Store, hash, stays_inside};
 use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::Fence;
 use dagmar_common::large;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::view::Scope;
+use dagmar_storage::{Store, hash, stays_inside};
 
 use crate::regular;
 use crate::removal::remove_all;

@@ -10,11 +10,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_catalog::{Store, hash};
 use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
 use dagmar_common::problem::Problem;
+use dagmar_storage::{Store, hash};
 use serde::{Deserialize, Serialize};
 
 use super::put;

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_catalog::was_found;
 use dagmar_common::data::{DataFile, LEFT_BEHIND};
 use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
+use dagmar_storage::was_found;
 
 use super::put::find;
 

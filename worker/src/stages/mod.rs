@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_catalog::Store;
 use dagmar_common::data;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::problem::Problem;
+use dagmar_storage::Store;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use dagmar_catalog::{Comparison, Given, Sources, Store, text_of};
 use dagmar_common::data::DataFile;
 use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_storage::{Comparison, Given, Sources, Store, text_of};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 

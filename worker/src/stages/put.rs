@@ -6,10 +6,10 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_catalog::{Intake, Manifest, Store, hash, stays_inside};
 use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_storage::{Intake, Manifest, Store, hash, stays_inside};
 
 use super::Ended;
 use super::get::leads_out;

@@ -7,11 +7,11 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use dagmar_catalog::{Given, Named, VARIABLE, concerns, hash};
 use dagmar_common::data::{Pattern, is_object};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
+use dagmar_storage::{Given, Named, VARIABLE, concerns, hash};
 
 use crate::regular;
 

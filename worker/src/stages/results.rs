@@ -12,7 +12,6 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-use dagmar_catalog::{Notes, PACKAGE, PYTHON, SALT};
 use dagmar_common::code;
 use dagmar_common::data::{CACHE, DataFile, is_object};
 use dagmar_common::graph::Task;
@@ -21,6 +20,7 @@ use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
 use dagmar_common::problem::{Code, Problem};
 use dagmar_common::value::Value;
+use dagmar_storage::{Notes, PACKAGE, PYTHON, SALT};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use dagmar_catalog::{Manifest, Store, mark_got, stays_inside};
 use dagmar_common::data::{self, DataFile, is_object};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::problem::{Code, Problem};
+use dagmar_storage::{Manifest, Store, mark_got, stays_inside};
 use tracing::warn;
 
 use crate::removal::remove_all;

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
 
-use dagmar_catalog::{Content, Entry, Manifest};
 use dagmar_common::data::DataFile;
 use dagmar_common::graph::Catalog;
 use dagmar_common::lease::{Ending, ExitReason, OutputValue};
 use dagmar_common::problem::Code;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Scope, View};
+use dagmar_storage::{Content, Entry, Manifest};
 
 use super::*;
 use crate::testing::{self, Directory};

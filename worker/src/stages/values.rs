@@ -1,12 +1,12 @@
 //! Large values that a task hands on: their texts go into the store, and references into the
 //! outcome.
 
-use dagmar_catalog::{Intake, Store};
 use dagmar_common::ids::Digest;
 use dagmar_common::large::reference;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
 use dagmar_common::problem::Problem;
+use dagmar_storage::{Intake, Store};
 
 /// Adds the texts of large values to an intake, which the first text begins. If the other values
 /// together are too much for an outcome, the largest of them go too.

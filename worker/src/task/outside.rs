@@ -5,9 +5,9 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dagmar_catalog::{PACKAGE, PYTHON, SECRET, VARIABLE, interpreter};
 use dagmar_common::graph::{Secrets, Task};
 use dagmar_common::ids::Digest;
+use dagmar_storage::{PACKAGE, PYTHON, SECRET, VARIABLE, interpreter};
 
 use super::vault::Vault;
 use super::{packages, secrets};

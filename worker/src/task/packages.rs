@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::hash;
 use dagmar_common::ids::Digest;
+use dagmar_storage::hash;
 
 use crate::{regular, tenant};
 

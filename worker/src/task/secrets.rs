@@ -242,8 +242,8 @@ impl<'a> Source<'a> {
             }
             Source::Files(folder) => {
                 // The operator has chosen this folder, so it is read with the daemon's rights.
-                let file = dagmar_catalog::regular::open(&folder.join(name)).ok()?;
-                dagmar_catalog::regular::read(file, ANSWER_BYTES_MAX).ok().map(without_line_end)
+                let file = dagmar_storage::regular::open(&folder.join(name)).ok()?;
+                dagmar_storage::regular::read(file, ANSWER_BYTES_MAX).ok().map(without_line_end)
             }
             Source::NamedFiles(folder) => {
                 regular::read(&folder.join(name), ANSWER_BYTES_MAX).ok().map(without_line_end)

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use dagmar_catalog::{hash, is_left_out};
+use dagmar_storage::{hash, is_left_out};
 
 use crate::regular;
 

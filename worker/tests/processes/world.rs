@@ -13,7 +13,7 @@ use dagmar_common::lease::{Outcome, Start, TrialName};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
-use dagmar_output::{LogText, read};
+use dagmar_storage::segments::{LogText, read};
 use dagmar_supervisor::family;
 use dagmar_worker::executor::Report;
 use dagmar_worker::executor::process::{Config, Processes};

@@ -9,12 +9,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use dagmar_catalog::{Content, Manifest, Store, hash};
 use dagmar_common::ids::Digest;
 use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::{Content, Manifest, Store, hash};
 
 use super::{Client, malformed};
 

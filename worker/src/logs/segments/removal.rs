@@ -6,7 +6,7 @@ use std::io;
 use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
-use dagmar_output::{LogError, blank, segment_path, segments_in};
+use dagmar_storage::segments::{LogError, blank, segment_path, segments_in};
 
 use super::Segments;
 

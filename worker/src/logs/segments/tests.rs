@@ -6,7 +6,7 @@ use dagmar_common::time::WallTime;
 
 use super::*;
 use crate::testing::Directory;
-use dagmar_output::{Stream, locate, read, search};
+use dagmar_storage::segments::{Stream, locate, read, search};
 
 /// The bytes of stdout and stderr.
 type Written = [Vec<u8>; 2];

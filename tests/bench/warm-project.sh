@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The wait between two steps on a cluster whose project has 2,000 files, beside one with 1 file.
-# Usage: tests/figures/warm-project.sh DAGMAR
+# Usage: tests/bench/warm-project.sh DAGMAR
 set -euo pipefail
 dagmar=$(realpath "$1")
 room=$(mktemp -d)

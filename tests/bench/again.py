@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The figures of runs that go on, and of files: python3 tests/figures/again.py DAGMAR [FIGURE…]
+"""The figures of runs that go on, and of files: python3 tests/bench/again.py DAGMAR [FIGURE…]
 
 `container` starts an engine of its own, which needs root. `keep` takes twelve minutes.
 """

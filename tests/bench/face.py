@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The figures of the page and of the terminal: python3 tests/figures/face.py DAGMAR [FIGURE…]
+"""The figures of the page and of the terminal: python3 tests/bench/face.py DAGMAR [FIGURE…]
 
 The page is opened in a real browser, so chromium and chromedriver have to be there.
 """

@@ -10,7 +10,7 @@ use dagmar_common::envelope::{self, EnvelopeError, HEAD_BYTES, Kind};
 use dagmar_common::ids::Fence;
 use dagmar_common::time::WallTime;
 
-use crate::{LogText, Stream};
+use crate::segments::{LogText, Stream};
 
 const VERSION: u16 = 2;
 pub const FENCE_BYTES: usize = 8;

@@ -1,6 +1,6 @@
 //! The rate at which files go to a bucket and come back, beside a bare loop of `object_store`.
 //!
-//! `cargo run --release -p dagmar-catalog --example bucket -- BUCKET [FILES]`, with the server and
+//! `cargo run --release -p dagmar-storage --example bucket -- BUCKET [FILES]`, with the server and
 //! the credentials in the environment.
 
 use std::error::Error;
@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dagmar_catalog::{SharedStore, Store};
 use dagmar_common::ids::Digest;
+use dagmar_storage::{SharedStore, Store};
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt};

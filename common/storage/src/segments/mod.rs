@@ -1,7 +1,5 @@
 //! Log segments: the stored form of task output, which workers write and others read.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 pub mod chunk;
 mod read;
 

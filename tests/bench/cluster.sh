@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The figures of a cluster on this machine. Usage: tests/figures/cluster.sh
+# The figures of a cluster on this machine. Usage: tests/bench/cluster.sh
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 cargo build --release --workspace --example cluster --bins

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Three coordinators that lose processes or disks: python3 tests/figures/three.py DAGMAR FIGURE
+"""Three coordinators that lose processes or disks: python3 tests/bench/three.py DAGMAR FIGURE
 
 FIGURE is `kills [CYCLES [SEED]]` or `disks`. Runs are submitted without a pause. With `kills` one
 coordinator or worker gets SIGKILL in each cycle, and starts again. With `disks` all coordinators

@@ -14,6 +14,7 @@ mod named;
 mod notes;
 mod outside;
 pub mod regular;
+pub mod segments;
 mod shared;
 mod sources;
 mod spelled;

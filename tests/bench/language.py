@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The figures of the language: python3 tests/figures/language.py DAGMAR [FIGURE…]
+"""The figures of the language: python3 tests/bench/language.py DAGMAR [FIGURE…]
 
 Python with pandas runs the functions; name it with DAGMAR_PYTHON.
 """

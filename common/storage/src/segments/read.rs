@@ -13,7 +13,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
 use thiserror::Error;
 
-use crate::{LogText, chunk};
+use crate::segments::{LogText, chunk};
 
 /// The size of one read; larger than any chunk.
 const READ_BYTES: usize = 1 << 20;
