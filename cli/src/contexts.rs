@@ -3,15 +3,15 @@
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::is_name;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_proto::client::{Certificate, Credentials, Places, Token};
 
 const EXTENSION: &str = "pem";
 
 /// The cluster that a text means, by its name or by addresses of coordinators, and what to show to
 /// it.
-pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credentials), Problem> {
+pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credentials), Error> {
     let directory = directory()?;
     if is_name(text) {
         let path = file(&directory, text);
@@ -19,8 +19,8 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credential
             return match Certificate::read(&path)?.places {
                 Some(places) => Ok((places, Credentials::Certificate(path))),
                 None => {
-                    Err(Problem::new(Code::Damaged, format!("{} has no address", path.display()))
-                        .try_this("its first line is `address: HOST:PORT`"))
+                    Err(Error::new(Code::Damaged, format!("{} has no address", path.display()))
+                        .with_help("its first line is `address: HOST:PORT`"))
                 }
             };
         }
@@ -43,37 +43,37 @@ pub fn find(text: &str, token_file: Option<&Path>) -> Result<(Places, Credential
 }
 
 /// The place for the certificate of a new context.
-pub fn place(name: &str) -> Result<PathBuf, Problem> {
+pub fn place(name: &str) -> Result<PathBuf, Error> {
     if !is_name(name) {
         let message = format!("\"{}\" cannot be the name of a cluster", shown(name));
-        return Err(Problem::new(Code::Usage, message)
-            .try_this("letters, digits, `-`, `_`, `.` and `@`, such as production"));
+        return Err(Error::new(Code::Usage, message)
+            .with_help("letters, digits, `-`, `_`, `.` and `@`, such as production"));
     }
     let directory = directory()?;
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory);
-    made.map_err(|error| Problem::storage("make", &directory, &error))?;
+    made.map_err(|error| Error::storage("make", &directory, &error))?;
     Ok(file(&directory, name))
 }
 
 /// All contexts, each with its name.
-pub fn list() -> Result<Vec<(String, PathBuf)>, Problem> {
+pub fn list() -> Result<Vec<(String, PathBuf)>, Error> {
     let directory = directory()?;
     let names = names(&directory).into_iter();
     Ok(names.map(|name| (name.clone(), file(&directory, &name))).collect())
 }
 
-fn directory() -> Result<PathBuf, Problem> {
+fn directory() -> Result<PathBuf, Error> {
     Ok(configuration_home()?.join("dagmar").join("contexts"))
 }
 
 /// The directory in which programs keep what this user has set.
-pub fn configuration_home() -> Result<PathBuf, Problem> {
+pub fn configuration_home() -> Result<PathBuf, Error> {
     let set = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let home = set("XDG_CONFIG_HOME").or_else(|| set("HOME").map(|home| home.join(".config")));
     home.ok_or_else(|| {
-        Problem::new(Code::Storage, "there is no place for your settings")
-            .because("neither HOME nor XDG_CONFIG_HOME is set")
-            .try_this("export HOME=DIR")
+        Error::new(Code::Storage, "there is no place for your settings")
+            .with_detail("neither HOME nor XDG_CONFIG_HOME is set")
+            .with_help("export HOME=DIR")
     })
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::RunStatus;
 
 /// An exit code of the program.
@@ -64,8 +64,8 @@ impl Exit {
         }
     }
 
-    pub fn of_problem(problem: &Problem) -> Self {
-        match problem.code {
+    pub fn of_problem(error: &Error) -> Self {
+        match error.code {
             Code::NoPipelineFile
             | Code::Usage
             | Code::BadPipeline
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn no_problem_and_no_failed_run_ends_in_success() {
         for code in Code::ALL {
-            assert_ne!(Exit::of_problem(&Problem::new(code, "x")), Exit::Success);
+            assert_ne!(Exit::of_problem(&Error::new(code, "x")), Exit::Success);
         }
         for status in [RunStatus::Failed, RunStatus::Cancelled, RunStatus::Running] {
             assert_ne!(Exit::of_run(status), Exit::Success);

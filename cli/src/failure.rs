@@ -2,10 +2,10 @@
 
 use std::io::{self, Write};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 
 use crate::exit::Exit;
-use crate::render::{Screen, problem};
+use crate::render::{Screen, error};
 use crate::wiring::Findings;
 
 /// Result of a command: an exit code, or the reason why there is no answer.
@@ -13,7 +13,7 @@ pub type Done = Result<Exit, Failure>;
 
 #[derive(Debug)]
 pub enum Failure {
-    Problem(Box<Problem>),
+    Error(Box<Error>),
     /// The pipeline or its parameters have errors.
     Rejected(Findings),
     /// The reader of our stdout closed it.
@@ -24,9 +24,9 @@ pub enum Failure {
     Interrupted,
 }
 
-impl From<Problem> for Failure {
-    fn from(problem: Problem) -> Self {
-        Failure::Problem(Box::new(problem))
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Failure::Error(Box::new(error))
     }
 }
 
@@ -34,8 +34,8 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::BrokenPipe => Failure::StdoutClosed,
-            io::ErrorKind::InvalidData => Problem::new(Code::Damaged, error.to_string()).into(),
-            _ => Problem::new(Code::Storage, format!("cannot write the answer: {error}")).into(),
+            io::ErrorKind::InvalidData => Error::new(Code::Damaged, error.to_string()).into(),
+            _ => Error::new(Code::Storage, format!("cannot write the answer: {error}")).into(),
         }
     }
 }
@@ -58,14 +58,14 @@ impl Failure {
 
     fn report(&self, screen: &Screen, as_json: bool) -> (String, Exit) {
         match self {
-            Failure::Problem(problem) if as_json => {
-                (format!("{:#}\n", problem.to_json()), Exit::of_problem(problem))
+            Failure::Error(error) if as_json => {
+                (format!("{:#}\n", error.to_json()), Exit::of_problem(error))
             }
-            Failure::Problem(problem) => {
-                (problem::lines(problem, screen).join("\n") + "\n", Exit::of_problem(problem))
+            Failure::Error(error) => {
+                (error::lines(error, screen).join("\n") + "\n", Exit::of_problem(error))
             }
             Failure::Rejected(findings) if as_json => {
-                (format!("{:#}\n", problem::json_of_rejected(findings)), Exit::Usage)
+                (format!("{:#}\n", error::json_of_rejected(findings)), Exit::Usage)
             }
             Failure::Rejected(findings) => (findings.rendered.clone(), Exit::Usage),
             Failure::StdoutClosed => (String::new(), Exit::Success),

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_compiler::{
     Configuration, Diagnostics, Given, Severity, initial_values, read_configuration, read_file,
 };
-use dagmar_coordinator::services::{Logs, Runs};
+use dagmar_coordinator::services::{Logs, RunService};
 
 use crate::arguments::BenchArguments;
 use crate::compiled;
@@ -23,7 +23,7 @@ use crate::wiring::{
 };
 
 pub use dagmar_compiler::{
-    Conversion, Elsewhere, Note, Shipped, Unsaid, convert, explain, schema, unescaped_path,
+    Conversion, ExportTarget, Note, Shipped, Unsupported, convert, explain, schema, unescaped_path,
 };
 
 /// The [`Wiring`] of the released program.
@@ -97,11 +97,11 @@ impl Wiring for House {
         })
     }
 
-    fn open(&self, live: &Live, opening: Opening) -> Result<Box<dyn Engine>, Problem> {
+    fn open(&self, live: &Live, opening: Opening) -> Result<Box<dyn Engine>, Error> {
         open(live, opening, None)
     }
 
-    fn look(&self, live_dir: &Path) -> Result<Arc<dyn Runs>, Problem> {
+    fn look(&self, live_dir: &Path) -> Result<Arc<dyn RunService>, Error> {
         still::look(live_dir)
     }
 
@@ -113,10 +113,10 @@ impl Wiring for House {
         dagmar_worker::inner::program()
     }
 
-    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Problem> {
+    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Error> {
         let unforeseen = |error: anyhow::Error| {
             let causes = error.chain().skip(1).map(ToString::to_string);
-            causes.fold(Problem::new(Code::Internal, error.to_string()), Problem::because)
+            causes.fold(Error::new(Code::Internal, error.to_string()), Error::with_detail)
         };
         crate::bench::print(arguments, cluster)
             .map_err(|error| error.downcast().unwrap_or_else(unforeseen))
@@ -124,17 +124,13 @@ impl Wiring for House {
 }
 
 /// Opens the embedded cluster of a live run, or of the part of it that belongs to this process.
-pub fn open(
-    live: &Live,
-    opening: Opening,
-    share: Option<Share>,
-) -> Result<Box<dyn Engine>, Problem> {
+pub fn open(live: &Live, opening: Opening, share: Option<Share>) -> Result<Box<dyn Engine>, Error> {
     let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
     Ok(Box::new(Embedded::open(&Place { directory, project, share }, opening)?))
 }
 
 /// The engine that a configuration selects to order the steps, with the store that they share.
-pub fn elsewhere(source: &ConfigurationSource) -> Option<(Elsewhere, Option<String>)> {
+pub fn elsewhere(source: &ConfigurationSource) -> Option<(ExportTarget, Option<String>)> {
     // All mistakes in it were reported when the pipeline was compiled.
     let (configuration, _) = configure(source);
     let store = configuration.shared_store().map(str::to_owned);

@@ -2,7 +2,7 @@
 
 use std::panic::PanicHookInfo;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::underway::{self, Underway};
 use dagmar_daemon::panics;
 
@@ -16,17 +16,17 @@ use crate::render::Screen;
 /// A panic while a log is being opened means damage: the storage engine panics on bad bytes.
 pub fn tell_in_our_words(as_json: bool) {
     panics::set_hook(move |info| {
-        let problem = match underway::here() {
+        let error = match underway::here() {
             Some(Underway::Opening(directory)) => {
                 let why = "the storage engine cannot read it";
                 damage::of_store_directory(&directory, format!("{why}: {}", said(info)))
             }
             Some(Underway::Applying(index)) => {
-                fault(info).because(format!("while applying entry {index} of the log"))
+                fault(info).with_detail(format!("while applying entry {index} of the log"))
             }
             None => fault(info),
         };
-        let exit = Failure::from(problem).tell(&Screen::plain(), as_json);
+        let exit = Failure::from(error).tell(&Screen::plain(), as_json);
         std::process::exit(exit as i32);
     });
 }
@@ -35,10 +35,10 @@ fn said(info: &PanicHookInfo<'_>) -> String {
     panics::message(info.payload()).to_owned()
 }
 
-fn fault(info: &PanicHookInfo<'_>) -> Problem {
+fn fault(info: &PanicHookInfo<'_>) -> Error {
     let place = info.location().map_or_else(String::new, ToString::to_string);
-    Problem::new(Code::Internal, format!("internal error: {}", said(info)))
+    Error::new(Code::Internal, format!("internal error: {}", said(info)))
         .at(place)
-        .because("acknowledged data is on disk")
-        .try_this("report this text and `dagmar version`; then dagmar resume RUN")
+        .with_detail("acknowledged data is on disk")
+        .with_help("report this text and `dagmar version`; then dagmar resume RUN")
 }

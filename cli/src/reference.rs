@@ -1,7 +1,7 @@
 //! References to runs and steps: `etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`.
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::record::{RunStatus, RunSummary};
 
 /// A parsed reference. Which run it means is resolved later, by [`Reference::choose`].
@@ -17,17 +17,17 @@ pub struct Reference {
 const NAMED_MAX: usize = 5;
 
 impl Reference {
-    pub fn parse(text: &str) -> Result<Self, Problem> {
+    pub fn parse(text: &str) -> Result<Self, Error> {
         let (run, rest) = match text.split_once('/') {
             Some((run, rest)) => (run, Some(rest)),
             None => (text, None),
         };
         let bad = |why: &str| {
-            Problem::new(
+            Error::new(
                 Code::Usage,
                 format!("{text:?} is not a reference to a run or a step: {why}"),
             )
-            .try_this("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
+            .with_help("RUN, RUN/STEP, RUN/MAP[ITEM], RUN/STEP:ATTEMPT, @latest or @failed")
         };
         if run.is_empty() {
             return Err(bad("it names no run"));
@@ -48,31 +48,31 @@ impl Reference {
     }
 
     /// Parses the argument of a command that takes whole runs only: `dagmar VERB RUN`.
-    pub fn parse_run(verb: &str, text: &str) -> Result<Self, Problem> {
+    pub fn parse_run(verb: &str, text: &str) -> Result<Self, Error> {
         let reference = Reference::parse(text)?;
         match &reference.path {
             None => Ok(reference),
             Some(path) => {
                 let run = &reference.run;
-                Err(Problem::new(
+                Err(Error::new(
                     Code::Usage,
                     format!("this command takes a whole run, not a step: {path}"),
                 )
-                .try_this(format!("dagmar {verb} {run}")))
+                .with_help(format!("dagmar {verb} {run}")))
             }
         }
     }
 
     /// Resolves the reference among `runs`, newest last.
-    pub fn choose(&self, runs: &[RunSummary]) -> Result<RunId, Problem> {
+    pub fn choose(&self, runs: &[RunSummary]) -> Result<RunId, Error> {
         match self.run.as_str() {
             "@latest" => runs.last().map(|run| run.run_id.clone()).ok_or_else(|| {
-                Problem::new(Code::NotFound, "there is no run here yet").try_this("dagmar run FILE")
+                Error::new(Code::NotFound, "there is no run here yet").with_help("dagmar run FILE")
             }),
             "@failed" => {
                 let failed = runs.iter().rfind(|run| run.status == RunStatus::Failed);
                 failed.map(|run| run.run_id.clone()).ok_or_else(|| {
-                    Problem::new(Code::NotFound, "no run here has failed").try_this("dagmar ls")
+                    Error::new(Code::NotFound, "no run here has failed").with_help("dagmar ls")
                 })
             }
             name => by_name(name, runs),
@@ -80,7 +80,7 @@ impl Reference {
     }
 }
 
-fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Problem> {
+fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
     if let Some(exact) = runs.iter().find(|run| run.run_id.as_str() == name) {
         return Ok(exact.run_id.clone());
     }
@@ -93,12 +93,12 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Problem> {
                 let distance = strsim::damerau_levenshtein(run, name);
                 (distance <= 1 + name.len() / 4).then_some((distance, run))
             });
-            let problem = Problem::new(Code::NotFound, format!("no run \"{}\" here", shown(name)));
+            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", shown(name)));
             Err(match near.min() {
-                Some((_, run)) => problem.because(format!("did you mean {run}?")),
-                None => problem,
+                Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
+                None => error,
             }
-            .try_this("dagmar ls --all"))
+            .with_help("dagmar ls --all"))
         }
         several => {
             let names: Vec<&str> =
@@ -106,7 +106,7 @@ fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Problem> {
             let more = if several.len() > NAMED_MAX { ", …" } else { "" };
             let count = several.len();
             let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
-            Err(Problem::new(Code::Ambiguous, message).try_this("add characters, or use @latest"))
+            Err(Error::new(Code::Ambiguous, message).with_help("add characters, or use @latest"))
         }
     }
 }
@@ -202,18 +202,18 @@ mod tests {
         ];
         let choose = |name: &str| {
             let chosen = Reference::parse(name).unwrap().choose(&runs);
-            chosen.map(|run| run.as_str().to_owned()).map_err(|problem| (problem.code, problem))
+            chosen.map(|run| run.as_str().to_owned()).map_err(|error| (error.code, error))
         };
         assert_eq!(choose("etl").unwrap(), "etl");
         assert_eq!(choose("train").unwrap(), "train-1");
         assert_eq!(choose("@latest").unwrap(), "train-1");
         assert_eq!(choose("@failed").unwrap(), "etl-2041");
-        let (code, problem) = choose("etl-").unwrap_err();
+        let (code, error) = choose("etl-").unwrap_err();
         assert_eq!(code, Code::Ambiguous);
-        assert_eq!(problem.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
-        let (code, problem) = choose("trian-1").unwrap_err();
-        assert_eq!((code, &*problem.details[0]), (Code::NotFound, "did you mean train-1?"));
+        assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
+        let (code, error) = choose("trian-1").unwrap_err();
+        assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
         let nothing = Reference::parse("@latest").unwrap().choose(&[]);
-        assert_eq!(nothing.map_err(|problem| problem.code), Err(Code::NotFound));
+        assert_eq!(nothing.map_err(|error| error.code), Err(Code::NotFound));
     }
 }

@@ -1,4 +1,4 @@
-//! Shared test fixtures: a scratch directory, a fixed run, and a `Runs` that serves it.
+//! Shared test fixtures: a scratch directory, a fixed run, and a `RunService` that serves it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -7,23 +7,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{
     Composite, CompositeMode, EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder,
     Shell, Task, TaskCommand, encode,
 };
 use dagmar_common::ids::{CompositeNo, Digest, LogIndex, RequestId, RunId, SectionNo, TaskNo};
 use dagmar_common::lease::ExitReason;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{
     Change, Detail, LogPiece, LogQuestion, Progress, Reason, StepProgress, Stream, choose,
 };
 use dagmar_common::record::{
     AttemptRecord, AttemptStatus, CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus,
-    RunRecord, RunStatus, RunSummary, StoryEntry, Submission,
+    RunLogEntry, RunRecord, RunStatus, RunSummary, Submission,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_coordinator::services::{Runs, Story};
+use dagmar_coordinator::services::{RunLog, RunService};
 
 /// 2025-11-20T12:02:11.869129Z.
 pub const NOON: WallTime = WallTime(1_763_640_131_869_129);
@@ -175,42 +175,42 @@ pub fn attempt(number: u32, reason: Option<ExitReason>, last_lines: &str) -> Att
 }
 
 /// Story entries in which `square[1]` failed and `total` was skipped.
-pub fn entries() -> Vec<StoryEntry> {
+pub fn entries() -> Vec<RunLogEntry> {
     let frame = |path: &str, label: &str, status| {
-        StoryEntry::Frame(FrameRecord { path: path.into(), label: label.into(), status })
+        RunLogEntry::Frame(FrameRecord { path: path.into(), label: label.into(), status })
     };
     let done = NodeStatus::Succeeded;
     let failed = NodeStatus::Failed;
     let last_lines = "Traceback:\n  square.py:7\u{1b}[2J\nValueError: cannot parse row 2\n";
     vec![
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             attempts: vec![attempt(1, None, "")],
             ..node("extract", done)
         }),
-        StoryEntry::Node(NodeRecord { frames: 2, ..node("square", failed) }),
+        RunLogEntry::Node(NodeRecord { frames: 2, ..node("square", failed) }),
         frame("square.0", "1", done),
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             attempts: vec![attempt(1, None, "")],
             ..node("square.0.work", done)
         }),
         frame("square.1", "2", failed),
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             attempts: vec![attempt(1, Some(ExitReason::Code(1)), last_lines)],
             ..node("square.1.work", failed)
         }),
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             reason: "upstream failed: square".into(),
             ..node("total", NodeStatus::Skipped)
         }),
     ]
 }
 
-pub fn story_of(entries: Vec<StoryEntry>) -> Story {
+pub fn story_of(entries: Vec<RunLogEntry>) -> RunLog {
     let entries = Box::new(entries.into_iter().map(Ok));
-    Story { record: record(), graph: graph_bytes(), entries }
+    RunLog { record: record(), graph: graph_bytes(), entries }
 }
 
-/// A `Runs` that serves one fixed run and ends it on request.
+/// A `RunService` that serves one fixed run and ends it on request.
 #[derive(Default)]
 pub struct FixedRuns {
     watchers: Mutex<Vec<Sender<Change>>>,
@@ -229,35 +229,35 @@ impl FixedRuns {
     }
 }
 
-pub fn no_such_run(run: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("no run {run}")).at(run).try_this("dagmar ls")
+pub fn no_such_run(run: &str) -> Error {
+    Error::new(Code::NotFound, format!("no run {run}")).at(run).with_help("dagmar ls")
 }
 
-fn known(run: &RunId) -> Result<(), Problem> {
+fn known(run: &RunId) -> Result<(), Error> {
     if *run == record().run_id { Ok(()) } else { Err(no_such_run(run.as_str())) }
 }
 
-impl Runs for FixedRuns {
-    fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
+impl RunService for FixedRuns {
+    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         Ok(submission.run)
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         Ok(vec![RunSummary::of(&record(), "hello.yaml")])
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         known(run)?;
         Ok(story_of(entries()))
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         known(run)?;
         let (steps, left_out) = choose(progress().steps.into_iter(), most);
         Ok(Progress { steps, left_out, ..progress() })
     }
 
-    fn watch(&self, run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
         known(run)?;
         let (sender, receiver) = unbounded();
         sender.send(Change::Started { at: NOON }).unwrap();
@@ -269,7 +269,7 @@ impl Runs for FixedRuns {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         known(run)?;
         let (sender, receiver) = unbounded();
         let path = question.path.unwrap_or_else(|| "extract".into());
@@ -282,17 +282,17 @@ impl Runs for FixedRuns {
         Ok(receiver)
     }
 
-    fn cancel(&self, run: &RunId, _request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, run: &RunId, _request: RequestId, reason: &str) -> Result<(), Error> {
         known(run)?;
         self.cancelled.lock().unwrap().push(reason.to_owned());
         Ok(())
     }
 
-    fn pause(&self, run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
         known(run)
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         known(run)?;
         let sentence = "waits for square".to_owned();
         let details = vec!["square is at work: 1 of 2 items".to_owned()];

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 
 use crate::arguments::ColorChoice;
 use crate::render::Screen;
@@ -42,13 +42,13 @@ fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
 }
 
 /// Converts clap's message: tips become help, all other lines become details.
-fn problem_of(said: &str) -> Problem {
+fn problem_of(said: &str) -> Error {
     let mut lines = said.lines().map(str::trim).filter(|line| !line.is_empty());
     let first = lines.next().unwrap_or_default();
-    let problem = Problem::new(Code::Usage, first.trim_start_matches("error: "));
-    lines.fold(problem, |problem, line| match line.strip_prefix("tip: ") {
-        Some(tip) => problem.try_this(tip),
-        None => problem.because(line),
+    let error = Error::new(Code::Usage, first.trim_start_matches("error: "));
+    lines.fold(error, |error, line| match line.strip_prefix("tip: ") {
+        Some(tip) => error.with_help(tip),
+        None => error.with_detail(line),
     })
 }
 

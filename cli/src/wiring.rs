@@ -9,14 +9,14 @@ use bytes::Bytes;
 use crossbeam_channel::Receiver;
 use serde_json::{Map, Value as Json};
 
+use dagmar_common::error::Error;
 use dagmar_common::graph::Room;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::Problem;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::schedule::Schedule;
 use dagmar_common::value::Value;
-use dagmar_coordinator::services::{Logs, Runs};
+use dagmar_coordinator::services::{Logs, RunService};
 
 use crate::arguments::BenchArguments;
 use crate::local::client::Client;
@@ -28,10 +28,10 @@ pub trait Wiring: Sync {
     fn compile(&self, source: &PipelineSource) -> Result<Compiled, Findings>;
 
     /// Opens the embedded cluster of one live run.
-    fn open(&self, live: &Live, opening: Opening) -> Result<Box<dyn Engine>, Problem>;
+    fn open(&self, live: &Live, opening: Opening) -> Result<Box<dyn Engine>, Error>;
 
     /// Reads an interrupted run from its live directory; starts and writes nothing.
-    fn look(&self, live_dir: &Path) -> Result<Arc<dyn Runs>, Problem>;
+    fn look(&self, live_dir: &Path) -> Result<Arc<dyn RunService>, Error>;
 
     /// Opens a worker's log segments in a directory.
     fn logs(&self, directory: PathBuf) -> Arc<dyn Logs>;
@@ -40,14 +40,14 @@ pub trait Wiring: Sync {
     fn inner_program(&self) -> Option<ExitCode>;
 
     /// Measures a cluster, or without one the embedded engine.
-    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Problem>;
+    fn bench(&self, arguments: &BenchArguments, cluster: Option<&Client>) -> Result<(), Error>;
 }
 
 pub type Wires = &'static dyn Wiring;
 
 /// A cluster in this process: one replica, one worker, one run.
 pub trait Engine: Send {
-    fn runs(&self) -> Arc<dyn Runs>;
+    fn runs(&self) -> Arc<dyn RunService>;
 
     /// Begins the next generation of a run with the steps that it takes over.
     fn import(
@@ -55,11 +55,11 @@ pub trait Engine: Send {
         submission: &Submission,
         generation: u32,
         steps: &[u8],
-    ) -> Result<RunId, Problem>;
+    ) -> Result<RunId, Error>;
 
     /// Subscribes to the run's changes from its beginning, or from where it is resumed. Call this
     /// before the submission, so that no change is missed.
-    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Problem>;
+    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error>;
 
     /// Messages about the engine itself, to be shown while the run goes on.
     fn notices(&self) -> Receiver<String>;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
 use crate::code;
+use crate::error::{Code, Error};
 use crate::ids::{Digest, RunId};
 use crate::lease::{OutputValue, OutputWay};
 use crate::limits::DATA_PATTERN_BYTES_MAX;
 use crate::metrics;
-use crate::problem::{Code, Problem};
 use crate::value::Value;
 
 /// The beginning of the names of files. Names of parameters have no spaces.
@@ -152,9 +152,9 @@ impl DataFile {
     }
 
     /// Reads such a list.
-    pub fn listed(text: &[u8]) -> Result<Vec<DataFile>, Problem> {
+    pub fn listed(text: &[u8]) -> Result<Vec<DataFile>, Error> {
         let names: Vec<(String, String)> = serde_json::from_slice(text)
-            .map_err(|error| Problem::new(Code::Damaged, error.to_string()))?;
+            .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
         let files = names.iter().map(|(name, text)| DataFile::read(name, &Value::text(text)));
         Ok(files.flatten().collect())
     }

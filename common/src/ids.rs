@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::error::{Code, Error, shown};
 use crate::limits::RUN_ID_BYTES_MAX;
-use crate::problem::{Code, Problem, shown};
 
 /// Declares a number that can only be compared with its own kind.
 macro_rules! number {
@@ -138,7 +138,7 @@ impl fmt::Display for RunId {
 }
 
 /// Checks that a run id can serve as a directory name and in references.
-pub fn check_run_id(text: &str) -> Result<RunId, Problem> {
+pub fn check_run_id(text: &str) -> Result<RunId, Error> {
     let fault = if text.is_empty() {
         "it is empty".to_owned()
     } else if text.len() > RUN_ID_BYTES_MAX {
@@ -152,8 +152,8 @@ pub fn check_run_id(text: &str) -> Result<RunId, Problem> {
     } else {
         return Ok(RunId::new(text));
     };
-    Err(Problem::new(Code::BadRunId, format!("\"{}\" is not a valid run id: {fault}", shown(text)))
-        .try_this("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
+    Err(Error::new(Code::BadRunId, format!("\"{}\" is not a valid run id: {fault}", shown(text)))
+        .with_help("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
 }
 
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use crate::data::{DataFile, is_file};
+use crate::error::{Code, Error};
 use crate::ids::Digest;
-use crate::problem::{Code, Problem};
 use crate::value::Value;
 use crate::view::Scope;
 
@@ -110,11 +110,11 @@ fn next(spelled: &str) -> Option<(usize, usize, Digest)> {
 }
 
 /// Reads a text from the catalog.
-pub type Read = Arc<dyn Fn(Digest) -> Result<String, Problem> + Send + Sync>;
+pub type Read = Arc<dyn Fn(Digest) -> Result<String, Error> + Send + Sync>;
 
 /// The reader where there is no catalog.
 pub fn no_texts() -> Read {
-    Arc::new(|text| Err(Problem::new(Code::NotFound, format!("there is no store with {text}"))))
+    Arc::new(|text| Err(Error::new(Code::NotFound, format!("there is no store with {text}"))))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub mod code;
 pub mod data;
 pub mod envelope;
+pub mod error;
 pub mod graph;
 pub mod ids;
 pub mod large;
@@ -11,7 +12,6 @@ pub mod limits;
 pub mod member;
 pub mod metrics;
 pub mod parameter;
-pub mod problem;
 pub mod record;
 pub mod schedule;
 pub mod time;

@@ -104,9 +104,9 @@ impl Announcer {
 /// Keeps later leaders from announcing a run again that still waits for its archive.
 fn note(driver: &Handle, run: RunNo) {
     if driver.read(move |state| state.run(run).is_some()).unwrap_or(false)
-        && let Err(problem) = notes::write(driver, &subject(run), &Json::Null)
+        && let Err(error) = notes::write(driver, &subject(run), &Json::Null)
     {
-        tracing::debug!("the next leader may announce a run again: {problem}");
+        tracing::debug!("the next leader may announce a run again: {error}");
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RunId, RunNo};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{Folder, RunSummary};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
@@ -134,8 +134,8 @@ impl Work {
         // A new leadership asks again for runs that have left the state.
         let Some(id) = self.driver.read(name)? else { return Ok(Attempt::Done) };
         if !self.written.contains(&run) {
-            if let Err(problem) = isolated(|| self.write(&id)) {
-                tracing::error!(run = %id, %problem, "a run cannot be archived; trying again");
+            if let Err(error) = isolated(|| self.write(&id)) {
+                tracing::error!(run = %id, %error, "a run cannot be archived; trying again");
                 return Ok(Attempt::Failed);
             }
             self.written.insert(run);
@@ -147,16 +147,16 @@ impl Work {
         Ok(if reply == Reply::Dropped { Attempt::Failed } else { Attempt::Done })
     }
 
-    fn write(&self, run: &RunId) -> Result<(), Problem> {
+    fn write(&self, run: &RunId) -> Result<(), Error> {
         let copied = self.driver.copy_of_run(run);
         let (state, begun) =
-            copied.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
+            copied.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))?;
         let pipeline = state.find_run(run).map(|view| summary(&view).pipeline);
         let pipeline = &pipeline.unwrap_or_default();
         // The output of steps is not in the archive: the last of it may still be on its way.
         let extras = Extras { pipeline, code: Vec::new(), logs: None, sources: None };
-        let story = folded_story(state, begun, run, Some(Folder::default()))?;
-        let manifest = archive::write(&self.history, story, extras)?;
+        let run_log = folded_story(state, begun, run, Some(Folder::default()))?;
+        let manifest = archive::write(&self.history, run_log, extras)?;
         let summary = RunSummary::of(&manifest.record, pipeline);
         index::append(&self.history, &summary)?;
         if let Some(mirror) = &self.mirror {

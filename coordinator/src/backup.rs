@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
@@ -28,9 +28,8 @@ const PAUSE_PER_WORK: u32 = 20;
 const KEPT: usize = 10;
 
 /// Writes a copy of the state, as it is now, to a file in `directory`.
-pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Problem> {
-    let stopped =
-        |error: crate::handle::Stopped| Problem::new(Code::Interrupted, error.to_string());
+pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Error> {
+    let stopped = |error: crate::handle::Stopped| Error::new(Code::Interrupted, error.to_string());
     let frozen = driver.freeze().map_err(stopped)?;
     // A restored state begins another log, so the term and the members do not matter.
     let (index, term) = (frozen.last_applied(), BOOTSTRAP.1);
@@ -38,7 +37,7 @@ pub fn take(driver: &Handle, directory: &Path) -> Result<(LogIndex, PathBuf), Pr
     let snapshots = LocalSnapshots::new(directory, ClusterId::default());
     let path = snapshots.file(&meta);
     snapshotting::write(frozen, meta, Box::new(snapshots)).map_err(|error| {
-        Problem::new(Code::Storage, "the backup cannot be written").because(error.to_string())
+        Error::new(Code::Storage, "the backup cannot be written").with_detail(error.to_string())
     })?;
     Ok((index, path))
 }
@@ -69,9 +68,9 @@ impl Backups {
                 let stored = if now == last { Ok(now) } else { self.store_one(KEPT) };
                 match stored {
                     Ok(index) => (last, was_well) = (index, true),
-                    Err(problem) => {
+                    Err(error) => {
                         if was_well {
-                            tracing::warn!("no backup can be stored: {problem}; tries again");
+                            tracing::warn!("no backup can be stored: {error}; tries again");
                         }
                         was_well = false;
                     }
@@ -83,15 +82,15 @@ impl Backups {
     }
 
     /// Stores a backup in place of all earlier ones, which may hold runs that are to be removed.
-    pub fn replace_all(&self) -> Result<(), Problem> {
+    pub fn replace_all(&self) -> Result<(), Error> {
         if !(self.leads)() {
-            return Err(Problem::new(Code::Busy, "another coordinator has become the leader")
-                .try_this("the same again"));
+            return Err(Error::new(Code::Busy, "another coordinator has become the leader")
+                .with_help("the same again"));
         }
         self.store_one(1).map(drop)
     }
 
-    fn store_one(&self, kept: usize) -> Result<LogIndex, Problem> {
+    fn store_one(&self, kept: usize) -> Result<LogIndex, Error> {
         let scratch = self.scratch.lock().unwrap_or_else(PoisonError::into_inner);
         let (index, path) = take(&self.driver, &scratch)?;
         let now = clock::now().wall;
@@ -120,7 +119,7 @@ fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
 }
 
 /// The name and the time of the newest backup in a store.
-pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Problem> {
+pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
     let newest = store.names_after(BACKUPS, "").await?.pop();
     Ok(newest.map(|name| {
         // Older versions have written no time of its own.

@@ -24,7 +24,7 @@ use crate::links::Links;
 use crate::messenger::Messenger;
 use crate::opening::OpenLog;
 use crate::peers::{Network, Newcomer, Peers, Roster};
-use crate::services::{AllRuns, Here, Logs};
+use crate::services::{AllRuns, LiveRuns, Logs};
 
 /// The longest wait for a driver that has closed its channel to report the reason.
 const REASON_WITHIN: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ impl Coordinator {
     }
 
     /// The runs in the state. `logs` reads their output.
-    pub fn live_runs(&self, logs: Arc<dyn Logs>) -> Here {
+    pub fn live_runs(&self, logs: Arc<dyn Logs>) -> LiveRuns {
         let ended = self.ended.clone();
         // A client notices the closed channel a moment before the driver reports the reason.
         let failure = move || {
@@ -102,7 +102,7 @@ impl Coordinator {
             }
             ended.get().cloned().flatten()
         };
-        Here::new(self.handle.clone(), logs, failure)
+        LiveRuns::new(self.handle.clone(), logs, failure)
     }
 
     /// The runs in the state, and those in the archives of `history`.

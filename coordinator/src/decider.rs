@@ -108,8 +108,8 @@ impl Work {
         let message = notify::approval(&record.run_id, &path, &message);
         let driver = self.driver.clone();
         self.messenger.notify(&record.run_id, notifiers, message, move || {
-            if let Err(problem) = notes::write(&driver, &subject, &Json::Null) {
-                tracing::debug!("the next leader tells of {path} again: {problem}");
+            if let Err(error) = notes::write(&driver, &subject, &Json::Null) {
+                tracing::debug!("the next leader tells of {path} again: {error}");
             }
         });
         Ok(())
@@ -152,7 +152,7 @@ pub fn answer(question: &Question, conditions: &mut Conditions, texts: &large::R
 }
 
 fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> Verdict {
-    let texts = |text| texts(text).map_err(|problem| problem.to_string());
+    let texts = |text| texts(text).map_err(|error| error.to_string());
     let read = &mut |text| texts(text);
     let verdict = match asked {
         Asked::Condition { when, parameters, states, fails } => {

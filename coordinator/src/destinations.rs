@@ -7,8 +7,8 @@
 use std::env;
 use std::fmt::{self, Display};
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::SecretSource;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_tables::Database;
 use dagmar_web::WebUrl;
 use serde_json::Value as Json;
@@ -95,10 +95,10 @@ impl Destinations {
     }
 
     /// Refuses a submission that selects a destination which is invalid or not allowed.
-    pub fn check(&self, context: &Json) -> Result<(), Problem> {
+    pub fn check(&self, context: &Json) -> Result<(), Error> {
         // A retry adds fields to the context.
         if !context.is_object() && !context.is_null() {
-            return Err(Problem::new(Code::Usage, "the context of a run must be a JSON object"));
+            return Err(Error::new(Code::Usage, "the context of a run must be a JSON object"));
         }
         let refusals = [
             self.notifier(context).err(),
@@ -317,26 +317,26 @@ impl Display for Refusal {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Problem {
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
         let (kind, message) = (refusal.kind, refusal.to_string());
-        let mut problem = match refusal.reason {
+        let mut error = match refusal.reason {
             Reason::Invalid(_) | Reason::Unset(_) => {
-                return Problem::new(Code::Usage, message)
-                    .try_this(format!("dagmar config check    shows the {kind} of a run"));
+                return Error::new(Code::Usage, message)
+                    .with_help(format!("dagmar config check    shows the {kind} of a run"));
             }
-            Reason::Unknown(_) => Problem::new(Code::Usage, message)
-                .because("the operator of a cluster defines names; a local run has none"),
-            Reason::Variable => Problem::new(Code::Forbidden, message)
-                .because("runs cannot read the environment of a coordinator"),
-            Reason::NotAllowed => Problem::new(Code::Forbidden, message)
-                .because("a URL must match `--allow-url`; files and programs are selected by name"),
+            Reason::Unknown(_) => Error::new(Code::Usage, message)
+                .with_detail("the operator of a cluster defines names; a local run has none"),
+            Reason::Variable => Error::new(Code::Forbidden, message)
+                .with_detail("runs cannot read the environment of a coordinator"),
+            Reason::NotAllowed => Error::new(Code::Forbidden, message).with_detail(
+                "a URL must match `--allow-url`; files and programs are selected by name",
+            ),
         };
         if !refusal.defined.is_empty() {
             let names = refusal.defined.join(", ");
-            problem =
-                problem.try_this(format!("`name: NAME` in the configuration, one of: {names}"));
+            error = error.with_help(format!("`name: NAME` in the configuration, one of: {names}"));
         }
-        problem.try_this(format!("coordinator --{kind} NAME=URL    lets the operator define one"))
+        error.with_help(format!("coordinator --{kind} NAME=URL    lets the operator define one"))
     }
 }

@@ -5,16 +5,16 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::thread::ScopedJoinHandle;
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 
 /// Fsyncs in parallel.
 const SYNCS_AT_ONCE: usize = 8;
 
 /// Replaces a file atomically: readers see the old content or the new one.
-pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let aside = path.with_extension(format!("new-{}", std::process::id()));
     let written = fs::write(&aside, bytes).and_then(|()| fs::rename(&aside, path));
-    written.map_err(|error| Problem::storage("write", path, &error))
+    written.map_err(|error| Error::storage("write", path, &error))
 }
 
 /// Fails if `root` is or contains a symbolic link. `enter` gets the names that lead from `root` to
@@ -22,9 +22,9 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
 ///
 /// Dagmar creates no links in its own state, and following one could overwrite or delete files
 /// anywhere.
-pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), Problem> {
+pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), Error> {
     if root.is_symlink() {
-        return Err(Problem::link_in_state(root));
+        return Err(Error::link_in_state(root));
     }
     let mut directories = vec![PathBuf::new()];
     while let Some(directory) = directories.pop() {
@@ -32,7 +32,7 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
         for entry in fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
             let Ok(kind) = entry.file_type() else { continue };
             if kind.is_symlink() {
-                return Err(Problem::link_in_state(&entry.path()));
+                return Err(Error::link_in_state(&entry.path()));
             }
             if kind.is_dir() {
                 let path = directory.join(entry.file_name());
@@ -47,13 +47,13 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
 }
 
 /// Writes a new file; [`sync_all`] makes it durable.
-pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let written = File::create_new(path).and_then(|mut file| file.write_all(bytes));
-    written.map_err(|error| Problem::storage("write", path, &error))
+    written.map_err(|error| Error::storage("write", path, &error))
 }
 
 /// Makes files and directories durable, in parallel: file systems combine concurrent fsyncs.
-pub fn sync_all(paths: &[PathBuf]) -> Result<(), Problem> {
+pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
     for some in paths.chunks(SYNCS_AT_ONCE) {
         std::thread::scope(|scope| {
             let syncs = some.iter().map(|path| {
@@ -68,7 +68,7 @@ pub fn sync_all(paths: &[PathBuf]) -> Result<(), Problem> {
     Ok(())
 }
 
-fn join(sync: ScopedJoinHandle<'_, Result<(), Problem>>) -> Result<(), Problem> {
+fn join(sync: ScopedJoinHandle<'_, Result<(), Error>>) -> Result<(), Error> {
     match sync.join() {
         Ok(synced) => synced,
         Err(panic) => std::panic::resume_unwind(panic),
@@ -76,16 +76,16 @@ fn join(sync: ScopedJoinHandle<'_, Result<(), Problem>>) -> Result<(), Problem> 
 }
 
 /// Makes the entries of a directory durable.
-pub fn sync_dir(dir: &Path) -> Result<(), Problem> {
+pub fn sync_dir(dir: &Path) -> Result<(), Error> {
     let synced = File::open(dir).and_then(|file| file.sync_all());
-    synced.map_err(|error| Problem::storage("sync", dir, &error))
+    synced.map_err(|error| Error::storage("sync", dir, &error))
 }
 
 /// Reads a file; None if it does not exist.
-pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Problem> {
+pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Problem::storage("read", path, &error)),
+        Err(error) => Err(Error::storage("read", path, &error)),
     }
 }

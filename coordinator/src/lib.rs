@@ -28,7 +28,7 @@
 //! * `services/worker_list.rs`: blocking tasks, which wait for answers
 //! * `services/status.rs`: blocking tasks, which wait for the answer
 //! * `services/peers.rs`: blocking tasks, which restore a leader's snapshot, and wait for answers
-//! * `services/expelled.rs`: `expelled`, which reads the list of removed members, if this
+//! * `services/expelled.rs`: `revocations`, which reads the list of removed members, if this
 //!   coordinator is one of several
 //! * `sweeper.rs`: `sweeper`, which removes old runs every hour, and those that others have removed
 //! * `history/mod.rs`: one for a moment, which lists the folders of runs

@@ -5,8 +5,8 @@ mod queues;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::RunRecord;
 use serde_json::Value as Json;
 
@@ -91,7 +91,7 @@ impl Messenger {
         &self,
         run: Option<&RunId>,
         address: Address,
-        attempt: impl Fn() -> Result<(), Problem> + Send + 'static,
+        attempt: impl Fn() -> Result<(), Error> + Send + 'static,
     ) {
         if !run.is_some_and(|run| self.quarantine.contains(run)) {
             self.queues.push(address, Delivery::new(run.cloned(), Box::new(attempt)));

@@ -6,8 +6,8 @@
 //! Notes and schedules share a command of level 5. A leader refuses that command while a member has
 //! a lower level, so no program of such a level meets a note.
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunNo;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use serde_json::Value as Json;
@@ -28,16 +28,16 @@ pub fn all(state: &State) -> impl Iterator<Item = (&str, &[u8])> {
 }
 
 /// The note on a subject; null if there is none.
-pub fn read(driver: &Handle, subject: String) -> Result<Json, Problem> {
+pub fn read(driver: &Handle, subject: String) -> Result<Json, Error> {
     let look = move |state: &State| {
         let found = all(state).find(|(known, _)| *known == subject);
         found.and_then(|(_, text)| serde_json::from_slice(text).ok()).unwrap_or_default()
     };
-    driver.read(look).map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
+    driver.read(look).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }
 
 /// Returns when the note is durable.
-pub fn write(driver: &Handle, subject: &str, note: &Json) -> Result<(), Problem> {
+pub fn write(driver: &Handle, subject: &str, note: &Json) -> Result<(), Error> {
     let kept = Some(note.to_string().into_bytes());
     keep(driver, &Command::Recur { name: format!("{MARK}{subject}"), kept })
 }

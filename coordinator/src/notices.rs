@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use tokio::sync::watch;
 
@@ -37,20 +37,20 @@ pub struct Notices {
 }
 
 impl Notices {
-    pub fn open(directory: &Path) -> Result<Notices, Problem> {
+    pub fn open(directory: &Path) -> Result<Notices, Error> {
         let made = fs::create_dir_all(directory);
-        made.map_err(|error| Problem::storage("make", directory, &error))?;
+        made.map_err(|error| Error::storage("make", directory, &error))?;
         Ok(Notices { directory: directory.to_owned(), news: watch::Sender::new(()) })
     }
 
     /// Adds a notice. Numbers are times, so those of a new data directory are higher, too.
-    pub fn add(&self, notice: &Notice) -> Result<(), Problem> {
+    pub fn add(&self, notice: &Notice) -> Result<(), Error> {
         let now = u64::try_from(clock::wall().0).unwrap_or(0);
         let numbers = self.numbers()?;
         let old = now.saturating_sub(KEPT_FOR.as_micros() as u64);
         for number in numbers.range(..old) {
             let path = self.path(*number);
-            fs::remove_file(&path).map_err(|error| Problem::storage("remove", &path, &error))?;
+            fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
         }
         let number = now.max(numbers.last().map_or(0, |last| last + 1));
         let path = self.path(number);
@@ -70,22 +70,22 @@ impl Notices {
     }
 
     /// The first notice behind a number, with its own.
-    pub fn after(&self, number: u64) -> Result<Option<(u64, Notice)>, Problem> {
+    pub fn after(&self, number: u64) -> Result<Option<(u64, Notice)>, Error> {
         let Some(next) = self.numbers()?.range(number.saturating_add(1)..).next().copied() else {
             return Ok(None);
         };
         let path = self.path(next);
         let text = fs::read_to_string(&path);
-        let text = text.map_err(|error| Problem::storage("read", &path, &error))?;
+        let text = text.map_err(|error| Error::storage("read", &path, &error))?;
         let notice = Notice::decode(&text).ok_or_else(|| {
-            Problem::new(Code::Damaged, "a notice for workers cannot be read")
+            Error::new(Code::Damaged, "a notice for workers cannot be read")
                 .at(path.display().to_string())
         })?;
         Ok(Some((next, notice)))
     }
 
-    fn numbers(&self) -> Result<BTreeSet<u64>, Problem> {
-        let fault = |error| Problem::storage("read", &self.directory, &error);
+    fn numbers(&self) -> Result<BTreeSet<u64>, Error> {
+        let fault = |error| Error::storage("read", &self.directory, &error);
         let mut numbers = BTreeSet::new();
         for entry in fs::read_dir(&self.directory).map_err(fault)? {
             numbers.extend(

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, WorkerId};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::LogText;
 use dagmar_common::time::WallTime;
 use dagmar_storage::segments::{LogError, segment_path, segments_in, whole_chunks};
@@ -63,8 +63,8 @@ struct Chunks {
 }
 
 impl WorkerLogs {
-    pub fn open(root: &Path) -> Result<Self, Problem> {
-        fs::create_dir_all(root).map_err(|error| Problem::storage("make", root, &error))?;
+    pub fn open(root: &Path) -> Result<Self, Error> {
+        fs::create_dir_all(root).map_err(|error| Error::storage("make", root, &error))?;
         let (inner, grown) = (Mutex::default(), Condvar::new());
         let notices = Notices::open(&root.with_file_name("notices"))?;
         Ok(WorkerLogs { root: root.to_owned(), notices, inner, grown })
@@ -72,9 +72,9 @@ impl WorkerLogs {
 
     /// The length of each segment of one worker. The first look after a start reads the segments,
     /// so that followers find what was written before.
-    pub fn stored(&self, worker: WorkerId) -> Result<Vec<(u32, u64)>, Problem> {
+    pub fn stored(&self, worker: WorkerId) -> Result<Vec<(u32, u64)>, Error> {
         let directory = self.directory(worker);
-        let fault = |error| Problem::storage("read", &directory, &error);
+        let fault = |error| Error::storage("read", &directory, &error);
         fs::create_dir_all(&directory).map_err(fault)?;
         let mut inner = self.lock();
         let mut stored = removed(&directory)?;
@@ -92,7 +92,7 @@ impl WorkerLogs {
         number: u32,
         offset: u64,
         bytes: &[u8],
-    ) -> Result<u64, Problem> {
+    ) -> Result<u64, Error> {
         let directory = self.directory(worker);
         let path = segment_path(&directory, number);
         let mut inner = self.lock();
@@ -103,14 +103,14 @@ impl WorkerLogs {
         }
         if offset != length {
             let message = format!("segment {number} has {length} bytes, not {offset}");
-            return Err(Problem::new(Code::Usage, message));
+            return Err(Error::new(Code::Usage, message));
         }
         let found = whole_chunks(bytes).map_err(|error| damaged(&error.to_string()))?;
         let is_late = found.iter().any(|(fence, _)| inner.blanked.contains(fence));
         if found.last().map_or(0, |(_, range)| range.end) != bytes.len() {
             return Err(damaged("it ends within a chunk"));
         }
-        write_at(&path, offset, bytes).map_err(|e| Problem::storage("write", &path, &e))?;
+        write_at(&path, offset, bytes).map_err(|e| Error::storage("write", &path, &e))?;
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
             let blanked =
@@ -139,11 +139,11 @@ impl WorkerLogs {
 
     /// Removes segments that were last written before `time`. Their lengths are noted, or a worker
     /// that still has them would send them again.
-    pub fn remove_before(&self, time: WallTime) -> Result<(), Problem> {
+    pub fn remove_before(&self, time: WallTime) -> Result<(), Error> {
         self.lock().horizon = Some(time);
         self.notices.announce();
         let time = clock::system(time);
-        let fault = |error| Problem::storage("clean up", &self.root, &error);
+        let fault = |error| Error::storage("clean up", &self.root, &error);
         for worker in fs::read_dir(&self.root).map_err(fault)? {
             let directory = worker.map_err(fault)?.path();
             for number in segments_in(&directory).map_err(fault)? {
@@ -163,8 +163,8 @@ impl WorkerLogs {
 
     /// Blanks the output of attempts for good. Segments that were last written before `since` have
     /// none of it.
-    pub fn blank(&self, attempts: &BTreeSet<Fence>, since: SystemTime) -> Result<(), Problem> {
-        let fault = |error| Problem::storage("clean up", &self.root, &error);
+    pub fn blank(&self, attempts: &BTreeSet<Fence>, since: SystemTime) -> Result<(), Error> {
+        let fault = |error| Error::storage("clean up", &self.root, &error);
         {
             let blanked = &mut self.lock().blanked;
             blanked.extend(attempts);
@@ -194,7 +194,7 @@ impl WorkerLogs {
         &self,
         worker: WorkerId,
         done: u64,
-    ) -> Result<Option<(u64, Notice)>, Problem> {
+    ) -> Result<Option<(u64, Notice)>, Error> {
         let directory = self.directory(worker);
         let path = directory.join(FOLLOWED);
         let known =
@@ -202,7 +202,7 @@ impl WorkerLogs {
         let known: u64 = known.unwrap_or(0);
         if done > known {
             let made = fs::create_dir_all(&directory);
-            made.map_err(|error| Problem::storage("make", &directory, &error))?;
+            made.map_err(|error| Error::storage("make", &directory, &error))?;
             files::replace(&path, done.to_string().as_bytes())?;
         }
         self.notices.after(done.max(known))
@@ -228,7 +228,7 @@ impl Logs for WorkerLogs {
         &self,
         place: &LogPlace,
         take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let mut wanted = true;
         let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
         if place.length == 0 && !place.is_cut() {
@@ -248,7 +248,7 @@ impl Logs for WorkerLogs {
     }
 
     /// Running attempts that have written nothing are there too: their output may come any moment.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Problem> {
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
         let mut live = Live { pieces: Vec::new(), next: from };
         let (worker, segment, ranges) = match self.lock().attempts.get(&fence) {
             Some(chunks) => (chunks.worker, chunks.segment, chunks.ranges.clone()),
@@ -283,7 +283,7 @@ impl WorkerLogs {
         &self,
         place: &LogPlace,
         visit: &mut dyn FnMut(LogText<&[u8]>),
-    ) -> Result<bool, Problem> {
+    ) -> Result<bool, Error> {
         let known = self.lock().find(place);
         let found = match known {
             None if !place.is_cut() => self.search(place)?.map(|worker| (worker, *place)),
@@ -299,7 +299,7 @@ impl WorkerLogs {
 
     /// The worker whose segments hold an attempt's output. Waits shortly for output that its
     /// outcome has overtaken.
-    fn worker_of(&self, place: &LogPlace) -> Result<Option<WorkerId>, Problem> {
+    fn worker_of(&self, place: &LogPlace) -> Result<Option<WorkerId>, Error> {
         let known = self.lock().worker_of(place);
         if let Some(worker) = known {
             return Ok(Some(worker));
@@ -315,8 +315,8 @@ impl WorkerLogs {
     }
 
     /// Looks through all workers: the chunk at a place carries the fence of its attempt.
-    fn search(&self, place: &LogPlace) -> Result<Option<WorkerId>, Problem> {
-        let fault = |error| Problem::storage("read", &self.root, &error);
+    fn search(&self, place: &LogPlace) -> Result<Option<WorkerId>, Error> {
+        let fault = |error| Error::storage("read", &self.root, &error);
         for entry in fs::read_dir(&self.root).map_err(fault)? {
             let name = entry.map_err(fault)?.file_name();
             let id = name.to_str().and_then(|name| u128::from_str_radix(name, 16).ok());
@@ -337,7 +337,7 @@ impl WorkerLogs {
 }
 
 impl Inner {
-    fn length(&mut self, directory: &Path, worker: WorkerId, number: u32) -> Result<u64, Problem> {
+    fn length(&mut self, directory: &Path, worker: WorkerId, number: u32) -> Result<u64, Error> {
         if let Some(length) = self.lengths.get(&(worker, number)) {
             return Ok(*length);
         }
@@ -383,7 +383,7 @@ impl Inner {
 }
 
 /// The numbers and lengths of the segments that were removed.
-fn removed(directory: &Path) -> Result<Vec<(u32, u64)>, Problem> {
+fn removed(directory: &Path) -> Result<Vec<(u32, u64)>, Error> {
     let bytes = files::read_if_there(&directory.join(REMOVED))?.unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let segment = |line: &str| {
@@ -400,21 +400,21 @@ fn write_at(path: &Path, offset: u64, bytes: &[u8]) -> std::io::Result<()> {
     file.write_all_at(bytes, offset)
 }
 
-fn never_came(place: &LogPlace) -> Problem {
+fn never_came(place: &LogPlace) -> Error {
     let message = format!("{} bytes of output are not here", place.length);
-    Problem::new(Code::Unreachable, message)
-        .because("their worker left before it had sent them")
-        .try_this("the same again, once that worker is back")
+    Error::new(Code::Unreachable, message)
+        .with_detail("their worker left before it had sent them")
+        .with_help("the same again, once that worker is back")
 }
 
-fn damaged(why: &str) -> Problem {
-    Problem::new(Code::Damaged, "output of a worker was damaged on its way").because(why)
+fn damaged(why: &str) -> Error {
+    Error::new(Code::Damaged, "output of a worker was damaged on its way").with_detail(why)
 }
 
-fn unreadable(directory: &Path, error: &LogError) -> Problem {
-    Problem::new(Code::Damaged, "the output of this step cannot be read")
+fn unreadable(directory: &Path, error: &LogError) -> Error {
+    Error::new(Code::Damaged, "the output of this step cannot be read")
         .at(error.place(directory).display().to_string())
-        .because(error.to_string())
+        .with_detail(error.to_string())
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_daemon::panics::isolate;
 
 /// The effect of quarantine on a run, for people.
@@ -13,10 +13,10 @@ pub(crate) const EFFECT: &str =
     "its conditions and sections are not evaluated, it sends no notifications and is not archived";
 
 /// Runs work that can fail, and turns its panic into a failure.
-pub(crate) fn isolated<T>(work: impl FnOnce() -> Result<T, Problem>) -> Result<T, Problem> {
+pub(crate) fn isolated<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     isolate(work).unwrap_or_else(|panicked| {
-        Err(Problem::new(Code::Internal, panicked.to_string())
-            .try_this("report this text and `dagmar version`"))
+        Err(Error::new(Code::Internal, panicked.to_string())
+            .with_help("report this text and `dagmar version`"))
     })
 }
 
@@ -42,12 +42,12 @@ impl Quarantine {
     }
 
     /// Refuses a request that needs the archive of a quarantined run.
-    pub(crate) fn check(&self, run: &RunId) -> Result<(), Problem> {
+    pub(crate) fn check(&self, run: &RunId) -> Result<(), Error> {
         if !self.contains(run) {
             return Ok(());
         }
-        Err(Problem::new(Code::Usage, format!("{run} is quarantined, so it is not archived"))
-            .try_this(format!("restart the coordinators without `--quarantine {run}`")))
+        Err(Error::new(Code::Usage, format!("{run} is quarantined, so it is not archived"))
+            .with_help(format!("restart the coordinators without `--quarantine {run}`")))
     }
 }
 

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::words::format_count;
 use dagmar_common::schedule::{Schedule, Times};
@@ -32,7 +32,7 @@ use crate::messenger::Messenger;
 use crate::notes;
 use crate::peers::{Leader, Roster};
 use crate::quarantine::isolated;
-use crate::services::Runs;
+use crate::services::RunService;
 
 pub use past::{Past, RECENT_MAX};
 
@@ -58,7 +58,7 @@ pub struct Scheduler {
 /// The parts of a coordinator that a scheduler needs.
 pub struct Needs {
     pub driver: Handle,
-    pub runs: Arc<dyn Runs>,
+    pub runs: Arc<dyn RunService>,
     /// The coordinators of the cluster; None if this one is alone.
     pub roster: Option<Arc<Roster>>,
     pub messenger: Messenger,
@@ -75,29 +75,29 @@ impl Scheduler {
 }
 
 /// Reads the schedule in a message.
-pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Problem> {
-    let times = Times::parse(&message.cron).map_err(|why| Problem::new(Code::Usage, why))?;
+pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Error> {
+    let times = Times::parse(&message.cron).map_err(|why| Error::new(Code::Usage, why))?;
     let time_zone = Some(message.time_zone.clone()).filter(|zone| !zone.is_empty());
     let schedule = Schedule { times, time_zone };
     match next_time(&schedule, clock::wall()) {
         Some(_) => Ok(schedule),
-        None => Err(Problem::new(Code::Usage, "the schedule has no next time: is its zone known?")),
+        None => Err(Error::new(Code::Usage, "the schedule has no next time: is its zone known?")),
     }
 }
 
 /// A schedule of the cluster: its name, and the text that the replicated state keeps.
 pub type Kept = (Arc<str>, Arc<[u8]>);
 
-pub fn all(driver: &Handle) -> Result<Vec<Kept>, Problem> {
+pub fn all(driver: &Handle) -> Result<Vec<Kept>, Error> {
     let list = |state: &State| {
         let all = state.recurring().filter(|(name, _)| !notes::is_note(name));
         all.map(|(name, kept)| (name.clone(), kept.clone())).collect()
     };
-    driver.read(list).map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
+    driver.read(list).map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }
 
 /// The manifests of the projects whose copies recurring runs get.
-pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Problem> {
+pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Error> {
     let project = |(_, kept): Kept| {
         let context = v1::Schedule::decode(&*kept).ok()?.submission?.context_json;
         let context: Json = serde_json::from_str(&context).ok()?;
@@ -121,8 +121,8 @@ fn decide(
     past: &mut Past,
     now: WallTime,
     is_there: impl Fn(&RunId) -> bool,
-    begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Problem>,
-) -> Result<Vec<Notice>, Problem> {
+    begin: impl FnOnce(&RunId) -> Result<Option<RunId>, Error>,
+) -> Result<Vec<Notice>, Error> {
     let named = |moment| Some((moment, run_at(&message.name, schedule, moment)?));
     // No moment before the creation of the schedule is ever due.
     let now = now.max(past.created);
@@ -193,8 +193,8 @@ impl Agenda {
         &mut self,
         (name, kept): Kept,
         now: WallTime,
-        begin: impl FnOnce(&[u8]) -> Result<WallTime, Problem>,
-    ) -> Result<(), Problem> {
+        begin: impl FnOnce(&[u8]) -> Result<WallTime, Error>,
+    ) -> Result<(), Error> {
         if self.0.get(&name).is_some_and(|(text, quiet)| *text == kept && quiet.contains(&now)) {
             return Ok(());
         }
@@ -208,8 +208,8 @@ impl Agenda {
 impl Work {
     fn serve(&mut self, until_dropped: &Receiver<()>) {
         loop {
-            if let Err(problem) = self.look() {
-                tracing::debug!("schedules cannot be read now: {problem}");
+            if let Err(error) = self.look() {
+                tracing::debug!("schedules cannot be read now: {error}");
             }
             if until_dropped.recv_timeout(LOOK_EVERY) != Err(RecvTimeoutError::Timeout) {
                 return;
@@ -218,9 +218,9 @@ impl Work {
     }
 
     /// Begins all runs that are due.
-    fn look(&mut self) -> Result<(), Problem> {
+    fn look(&mut self) -> Result<(), Error> {
         let roster = self.needs.roster.as_ref();
-        if roster.is_some_and(|roster| roster.leader() != Leader::Here) {
+        if roster.is_some_and(|roster| roster.leader() != Leader::LiveRuns) {
             self.agenda.0.clear();
             return Ok(());
         }
@@ -228,8 +228,8 @@ impl Work {
             let agreed = roster.and_then(|roster| roster.agreed_time());
             let (now, needs) = (trusted(clock::wall(), agreed), &self.needs);
             let begin = |kept: &[u8]| isolated(|| needs.begin_latest(kept, now));
-            if let Err(problem) = self.agenda.look((name.clone(), kept), now, begin) {
-                needs.tell("schedule.failed", &format!("{name} made no run: {problem}"));
+            if let Err(error) = self.agenda.look((name.clone(), kept), now, begin) {
+                needs.tell("schedule.failed", &format!("{name} made no run: {error}"));
             }
         }
         Ok(())
@@ -243,9 +243,9 @@ fn trusted(own: WallTime, agreed: Option<WallTime>) -> WallTime {
 
 impl Needs {
     /// Begins the run of the latest moment, tells of moments without a run, and returns the next.
-    fn begin_latest(&self, kept: &[u8], now: WallTime) -> Result<WallTime, Problem> {
+    fn begin_latest(&self, kept: &[u8], now: WallTime) -> Result<WallTime, Error> {
         let message = v1::Schedule::decode(kept)
-            .map_err(|error| Problem::new(Code::Damaged, format!("it cannot be read: {error}")))?;
+            .map_err(|error| Error::new(Code::Damaged, format!("it cannot be read: {error}")))?;
         let schedule = times_of(&message)?;
         let mut past = Past::read(&self.driver, &message)?;
         let before = past.decided;
@@ -253,9 +253,9 @@ impl Needs {
         let begin = |run: &RunId| self.begin(&message, run);
         let notices = decide((&message, &schedule), &mut past, now, is_there, begin)?;
         if past.decided != before
-            && let Err(problem) = past.write(&self.driver, &message.name)
+            && let Err(error) = past.write(&self.driver, &message.name)
         {
-            tracing::warn!("the next leader decides again about {}: {problem}", message.name);
+            tracing::warn!("the next leader decides again about {}: {error}", message.name);
         }
         for (event, text) in notices {
             self.tell(event, &text);
@@ -264,7 +264,7 @@ impl Needs {
     }
 
     /// Begins a run, or returns the earlier run that is in its way.
-    fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Problem> {
+    fn begin(&self, message: &v1::Schedule, run: &RunId) -> Result<Option<RunId>, Error> {
         if !message.overlaps
             && let Some(earlier) = self.still_running(&message.name)?
         {
@@ -280,14 +280,14 @@ impl Needs {
             ..request
         };
         let submission = submission(request)
-            .map_err(|fault| Problem::new(Code::Damaged, format!("its run: {fault}")))?;
+            .map_err(|fault| Error::new(Code::Damaged, format!("its run: {fault}")))?;
         self.runs.submit(submission)?;
         tracing::info!(%run, "begins by itself");
         Ok(None)
     }
 
     /// An earlier run of this schedule that goes on.
-    fn still_running(&self, name: &str) -> Result<Option<RunId>, Problem> {
+    fn still_running(&self, name: &str) -> Result<Option<RunId>, Error> {
         let beginning = format!("{name}-");
         let look = move |state: &State| {
             let found = state.runs().find(|run| {
@@ -298,7 +298,7 @@ impl Needs {
             found.map(|run| run.run_id().clone())
         };
         let found = self.driver.read(look);
-        found.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
+        found.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
     }
 
     fn tell(&self, event: &str, text: &str) {
@@ -364,7 +364,7 @@ mod tests {
             let told = agenda.look((Arc::from("nightly"), Arc::from(kept)), WallTime(now), begin);
             (begun, told.is_ok())
         };
-        let full = || Err(Problem::new(Code::Storage, "the disk is full"));
+        let full = || Err(Error::new(Code::Storage, "the disk is full"));
         let tomorrow = Ok(WallTime(AGAIN_AFTER * 100));
         assert_eq!(look(0, b"text", full()), (1, false));
         assert_eq!(look(1, b"text", full()), (1, true));

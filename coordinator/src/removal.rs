@@ -3,9 +3,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{RunStatus, StoryEntry, spread};
+use dagmar_common::record::{RunLogEntry, RunStatus, spread};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
@@ -16,7 +16,7 @@ use crate::history::archive::Archive;
 use crate::history::{LOOK_EVERY, blobs};
 use crate::notices::Notice;
 use crate::quarantine::isolated;
-use crate::services::Story;
+use crate::services::RunLog;
 use crate::sweeper::Kept;
 
 /// The time in which the archive of an ended run is written.
@@ -42,7 +42,7 @@ struct Left {
 impl Kept {
     /// Removes ended runs for good. Returns the number of files that went with them, and the number
     /// of files that stay because a run that goes on may need them.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(u64, u64), Problem> {
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(u64, u64), Error> {
         if runs.is_empty() {
             return Ok((0, 0));
         }
@@ -86,7 +86,7 @@ impl Kept {
         &self,
         mut left: HashSet<Digest>,
         runs: &BTreeSet<RunId>,
-    ) -> Result<(Vec<Digest>, usize), Problem> {
+    ) -> Result<(Vec<Digest>, usize), Error> {
         let mut gone = Vec::new();
         'look: for _ in 0..LOOKS_MAX {
             let (now, begun) = (clock::wall(), self.blobs.turn_to_remove().1);
@@ -113,7 +113,7 @@ impl Kept {
     }
 
     /// The number of the first runs that need at most so many bytes with output and files.
-    pub fn how_many_fit(&self, runs: &[RunId], most: u64) -> Result<u64, Problem> {
+    pub fn how_many_fit(&self, runs: &[RunId], most: u64) -> Result<u64, Error> {
         let (mut seen, mut bytes) = (HashSet::new(), 0);
         for (place, run) in (0..).zip(runs) {
             if self.is_kept_by_quarantine(run)? {
@@ -132,7 +132,7 @@ impl Kept {
     }
 
     /// Removes what other coordinators have removed.
-    pub fn follow(&self) -> Result<(), Problem> {
+    pub fn follow(&self) -> Result<(), Error> {
         let Some(mirror) = &self.mirror else { return Ok(()) };
         let runs = mirror.removed()?;
         if runs.is_empty() {
@@ -156,7 +156,7 @@ impl Kept {
         runs: &BTreeSet<RunId>,
         left: Left,
         blobs: Vec<Digest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let since = clock::before_all_clocks(left.began.unwrap_or_default());
         self.output.blank(&left.attempts, clock::system(since))?;
         let (attempts, blobs) = (left.attempts, blobs.into_iter().collect());
@@ -169,49 +169,49 @@ impl Kept {
     }
 
     /// The status of a run that is in the state.
-    fn status(&self, run: &RunId) -> Result<Option<RunStatus>, Problem> {
+    fn status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
         let run = run.clone();
         self.driver.read(move |state| Some(state.find_run(&run)?.status())).map_err(interrupted)
     }
 
     /// Whether a run has ended and will not be archived.
-    fn is_kept_by_quarantine(&self, run: &RunId) -> Result<bool, Problem> {
+    fn is_kept_by_quarantine(&self, run: &RunId) -> Result<bool, Error> {
         Ok(self.driver.quarantine().contains(run)
             && self.status(run)?.is_some_and(|status| status != RunStatus::Running))
     }
 
     /// Takes an ended run out of the state without an archive, and adds what it has left.
-    fn discard(&self, run: &RunId, left: &mut Left) -> Result<(), Problem> {
-        let stories = isolated(|| Ok((self.runs.story(run)?, self.runs.story(run)?)));
+    fn discard(&self, run: &RunId, left: &mut Left) -> Result<(), Error> {
+        let stories = isolated(|| Ok((self.runs.run_log(run)?, self.runs.run_log(run)?)));
         // Before the entries are read: if they crash this process, the run is gone all the same.
         let reply = self.driver.propose(Command::Archived { run: run.clone() });
         if reply.map_err(interrupted)? == Reply::Dropped {
-            return Err(Problem::new(Code::Busy, "another coordinator has become the leader")
-                .try_this("the same again"));
+            return Err(Error::new(Code::Busy, "another coordinator has become the leader")
+                .with_help("the same again"));
         }
-        let added = stories.and_then(|(story, again)| {
-            isolated(|| left.add(story, again.entries, &|blob| self.blobs.read(blob)))
+        let added = stories.and_then(|(run_log, again)| {
+            isolated(|| left.add(run_log, again.entries, &|blob| self.blobs.read(blob)))
         });
-        if let Err(problem) = added {
-            tracing::warn!(%run, "output and files of the run stay: {problem}");
+        if let Err(error) = added {
+            tracing::warn!(%run, "output and files of the run stay: {error}");
         }
         Ok(())
     }
 
     /// Waits until a run has left the state, and refuses one that goes on.
-    fn until_archived(&self, run: &RunId) -> Result<(), Problem> {
+    fn until_archived(&self, run: &RunId) -> Result<(), Error> {
         let since = Instant::now();
         loop {
             match self.status(run)? {
                 None => break,
                 Some(RunStatus::Running) => {
-                    return Err(Problem::new(Code::StillRunning, format!("{run} has not ended"))
-                        .try_this(format!("dagmar cancel {run}    and remove it then")));
+                    return Err(Error::new(Code::StillRunning, format!("{run} has not ended"))
+                        .with_help(format!("dagmar cancel {run}    and remove it then")));
                 }
                 Some(_) if since.elapsed() > ARCHIVED_WITHIN => {
                     let message = format!("the record of {run} is still being written");
                     return Err(
-                        Problem::new(Code::Busy, message).try_this("the same again in a moment")
+                        Error::new(Code::Busy, message).with_help("the same again in a moment")
                     );
                 }
                 Some(_) => std::thread::sleep(WAIT_EVERY),
@@ -219,18 +219,18 @@ impl Kept {
         }
         match self.history.contains(run)? {
             true => Ok(()),
-            false => Err(Problem::new(Code::NotFound, format!("there is no run {run}"))
-                .try_this("dagmar ls --all")),
+            false => Err(Error::new(Code::NotFound, format!("there is no run {run}"))
+                .with_help("dagmar ls --all")),
         }
     }
 
-    fn left_by(&self, runs: &BTreeSet<RunId>) -> Result<Left, Problem> {
+    fn left_by(&self, runs: &BTreeSet<RunId>) -> Result<Left, Error> {
         let (mut left, read) = (Left::default(), |blob| self.blobs.read(blob));
         self.blobs.each_kept(|run| runs.contains(run), &mut |blob| _ = left.blobs.insert(blob))?;
         for run in runs {
             self.blobs.each_ever_kept(run, &mut |blob| _ = left.blobs.insert(blob))?;
             for archive in Archive::all(&self.history, run)? {
-                left.add(archive.story()?, archive.entries(), &read)?;
+                left.add(archive.run_log()?, archive.entries(), &read)?;
             }
         }
         Ok(left)
@@ -241,30 +241,30 @@ impl Left {
     /// Adds one generation of a run; `entries` are those of the story once more.
     fn add(
         &mut self,
-        story: Story,
-        entries: impl Iterator<Item = Result<StoryEntry, Problem>>,
-        read: &dyn Fn(Digest) -> Result<Vec<u8>, Problem>,
-    ) -> Result<(), Problem> {
-        let submitted = story.record.submitted;
+        run_log: RunLog,
+        entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
+        read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+    ) -> Result<(), Error> {
+        let submitted = run_log.record.submitted;
         self.began = Some(self.began.map_or(submitted, |began| began.min(submitted)));
-        self.ended = story.record.ended.unwrap_or(submitted).max(self.ended);
-        blobs::each(story, read, &mut |blob| _ = self.blobs.insert(blob))?;
+        self.ended = run_log.record.ended.unwrap_or(submitted).max(self.ended);
+        blobs::each(run_log, read, &mut |blob| _ = self.blobs.insert(blob))?;
         for entry in entries {
             spread(entry?, &mut |entry| {
-                if let StoryEntry::Node(node) = entry {
+                if let RunLogEntry::Node(node) = entry {
                     for log in node.attempts.iter().filter_map(|attempt| attempt.log) {
                         if self.attempts.insert(log.fence) {
                             self.output_bytes += log.length;
                         }
                     }
                 }
-                Ok::<(), Problem>(())
+                Ok::<(), Error>(())
             })?;
         }
         Ok(())
     }
 }
 
-fn interrupted(stopped: Stopped) -> Problem {
-    Problem::new(Code::Interrupted, stopped.to_string())
+fn interrupted(stopped: Stopped) -> Error {
+    Error::new(Code::Interrupted, stopped.to_string())
 }

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
@@ -43,18 +43,18 @@ pub struct Restored {
 }
 
 /// Makes the log of a new cluster in `log` from a backup.
-pub fn from_backup(file: &Path, log: &Path, finished: &Finished) -> Result<Restored, Problem> {
+pub fn from_backup(file: &Path, log: &Path, finished: &Finished) -> Result<Restored, Error> {
     let state = replay::restore_file(file).map_err(|error| {
-        Problem::new(Code::Damaged, "the backup cannot be read")
+        Error::new(Code::Damaged, "the backup cannot be read")
             .at(file.display().to_string())
-            .because(error.to_string())
+            .with_detail(error.to_string())
     })?;
     begin(state, None, log, finished)
 }
 
 /// Makes a new cluster of the one coordinator whose log this is. Entries that were not known to be
 /// committed count too: others may have acknowledged them.
-pub fn from_survivor(log: &Path, aside: &Path, finished: &Finished) -> Result<Restored, Problem> {
+pub fn from_survivor(log: &Path, aside: &Path, finished: &Finished) -> Result<Restored, Error> {
     let (recovered, mut state) = look(log).map_err(|error| unusable(&error))?;
     let (mut at, mut applied) = (None, Applied::default());
     for (position, batch) in replay::decoded(&recovered.entries, recovered.base.index) {
@@ -62,7 +62,7 @@ pub fn from_survivor(log: &Path, aside: &Path, finished: &Finished) -> Result<Re
         at = Some(batch.wall);
         state.apply(position, batch, &mut applied);
     }
-    fs::rename(log, aside).map_err(|error| Problem::storage("rename", log, &error))?;
+    fs::rename(log, aside).map_err(|error| Error::storage("rename", log, &error))?;
     begin(state, at, log, finished)
 }
 
@@ -73,7 +73,7 @@ fn begin(
     at: Option<WallTime>,
     log: &Path,
     finished: &Finished,
-) -> Result<Restored, Problem> {
+) -> Result<Restored, Error> {
     let storage = identity(log)?;
     let cluster = ClusterId(random().map_err(|error| unusable(&error))?);
     let owner = Owner { cluster, replica: member_of(storage), storage };
@@ -143,6 +143,6 @@ impl Finished {
     }
 }
 
-fn unusable(error: &dyn std::fmt::Display) -> Problem {
-    Problem::new(Code::Storage, "the log cannot be made anew").because(error.to_string())
+fn unusable(error: &dyn std::fmt::Display) -> Error {
+    Error::new(Code::Storage, "the log cannot be made anew").with_detail(error.to_string())
 }

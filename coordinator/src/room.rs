@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words::format_bytes;
 
 /// The part of a disk that must be free for a new run.
@@ -36,21 +36,21 @@ pub fn is_short(directory: &Path) -> bool {
 }
 
 /// Refuses a new run if the disk of `directory` is nearly full.
-pub fn check(directory: &Path) -> Result<(), Problem> {
+pub fn check(directory: &Path) -> Result<(), Error> {
     match Space::of(directory) {
         Some(space) if space.is_short() => Err(full(directory, space)),
         _ => Ok(()),
     }
 }
 
-fn full(directory: &Path, space: Space) -> Problem {
+fn full(directory: &Path, space: Space) -> Error {
     let (free, total) = (format_bytes(space.free), format_bytes(space.total));
     let message = "the coordinator takes no new runs, because its disk is nearly full";
-    Problem::new(Code::Busy, message)
-        .because(format!("{} has {free} free of {total}", directory.display()))
-        .because(format!("below {FREE_PERCENT_MIN} % only runs that it has already go on"))
-        .try_this("make room on the disk, then submit again")
-        .try_this("coordinator --keep-runs 30d    removes older runs")
+    Error::new(Code::Busy, message)
+        .with_detail(format!("{} has {free} free of {total}", directory.display()))
+        .with_detail(format!("below {FREE_PERCENT_MIN} % only runs that it has already go on"))
+        .with_help("make room on the disk, then submit again")
+        .with_help("coordinator --keep-runs 30d    removes older runs")
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
 use dagmar_storage::STORED_AGAIN_AFTER;
@@ -22,7 +22,7 @@ use crate::output::WorkerLogs;
 use crate::peers::Roster;
 use crate::quarantine::isolated;
 use crate::recurring;
-use crate::services::{Blobs, Runs};
+use crate::services::{Blobs, RunService};
 
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 /// How often a coordinator looks for runs that another one has removed.
@@ -44,7 +44,7 @@ pub struct Kept {
     pub(crate) output: Arc<WorkerLogs>,
     pub(crate) driver: Handle,
     /// All runs, live and ended.
-    pub(crate) runs: Arc<dyn Runs>,
+    pub(crate) runs: Arc<dyn RunService>,
     pub(crate) blobs: Blobs,
 }
 
@@ -53,7 +53,7 @@ impl Kept {
         (history, mirror, backups): (History, Option<Arc<Mirror>>, Option<Arc<Backups>>),
         output: &Arc<WorkerLogs>,
         driver: &Handle,
-        runs: &Arc<dyn Runs>,
+        runs: &Arc<dyn RunService>,
         blobs: &Blobs,
     ) -> Kept {
         let (output, driver) = (output.clone(), driver.clone());
@@ -65,18 +65,18 @@ impl Kept {
         &self,
         mut left: HashSet<Digest>,
         gone: &BTreeSet<RunId>,
-    ) -> Result<HashSet<Digest>, Problem> {
+    ) -> Result<HashSet<Digest>, Error> {
         let read = |blob| self.blobs.read(blob);
         for run in self.runs.list()?.into_iter().filter(|run| !gone.contains(&run.run_id)) {
             if left.is_empty() {
                 return Ok(left);
             }
-            let story = self.runs.story(&run.run_id)?;
-            let newest = story.record.generation;
-            blobs::each(story, &read, &mut |blob| _ = left.remove(&blob))?;
+            let run_log = self.runs.run_log(&run.run_id)?;
+            let newest = run_log.record.generation;
+            blobs::each(run_log, &read, &mut |blob| _ = left.remove(&blob))?;
             let archives = Archive::all(&self.history, &run.run_id)?;
             for archive in archives.iter().filter(|it| it.manifest.record.generation != newest) {
-                blobs::each(archive.story()?, &read, &mut |blob| _ = left.remove(&blob))?;
+                blobs::each(archive.run_log()?, &read, &mut |blob| _ = left.remove(&blob))?;
             }
         }
         self.blobs.each_kept(|run| !gone.contains(run), &mut |blob| _ = left.remove(&blob))?;
@@ -87,7 +87,7 @@ impl Kept {
     }
 
     /// Removes the files that no run names and that nobody has needed within the grace period.
-    pub(crate) fn sweep_files(&self, asked: v1::FileSweep) -> Result<v1::SweptFiles, Problem> {
+    pub(crate) fn sweep_files(&self, asked: v1::FileSweep) -> Result<v1::SweptFiles, Error> {
         let (now, runs) = (clock::wall(), self.runs.list()?);
         blobs::check_readable(&self.history.list(|name| Some(RunId::new(name)))?.damage)?;
         let back = |time: WallTime, micros| WallTime(time.0.saturating_sub_unsigned(micros).max(0));
@@ -116,7 +116,7 @@ impl Kept {
         Ok(v1::SweptFiles { files: left.len() as u64, bytes, added_micros })
     }
 
-    fn remove_blobs(&self, blobs: &[Digest]) -> Result<(), Problem> {
+    fn remove_blobs(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.blobs.remove(blobs)?;
         if !blobs.is_empty() {
             // Workers may have copies.
@@ -146,8 +146,8 @@ fn serve(kept: &Kept, keep: Option<Span>, roster: Option<&Roster>, until_dropped
     let pause = if kept.mirror.is_some() { FOLLOW_EVERY } else { SWEEP_EVERY };
     let (mut sweeps, mut swept) = (0_u32, None::<Instant>);
     loop {
-        if let Err(problem) = isolated(|| kept.follow()) {
-            tracing::warn!("runs that others have removed stay here: {problem}; tries again");
+        if let Err(error) = isolated(|| kept.follow()) {
+            tracing::warn!("runs that others have removed stay here: {error}; tries again");
         }
         let is_due = swept.is_none_or(|at| at.elapsed() >= SWEEP_EVERY);
         // One clock that is ahead would take everything for old.
@@ -168,7 +168,7 @@ fn sweep_all(kept: &Kept, keep: Option<Span>, now: WallTime, sweeps: u32) {
         match isolated(|| sweep(kept, WallTime(now.0.saturating_sub(keep)))) {
             Ok(0) => {}
             Ok(runs) => tracing::info!(runs, "old runs are removed"),
-            Err(problem) => tracing::warn!("old runs cannot be removed: {problem}"),
+            Err(error) => tracing::warn!("old runs cannot be removed: {error}"),
         }
     }
     // Another coordinator than the leader may not know yet which runs name a file.
@@ -179,18 +179,18 @@ fn sweep_all(kept: &Kept, keep: Option<Span>, now: WallTime, sweeps: u32) {
         match isolated(|| sweep_blobs(kept, now)) {
             Ok(0) => {}
             Ok(files) => tracing::info!(files, "old files are removed, which no run names"),
-            Err(problem) => tracing::warn!("old files cannot be removed: {problem}"),
+            Err(error) => tracing::warn!("old files cannot be removed: {error}"),
         }
     }
 }
 
 /// Removes what ended before `horizon`, and returns the number of removed runs.
-fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
+fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Error> {
     let live = kept.driver.read(|state| {
         let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted));
         runs.collect::<BTreeMap<_, _>>()
     });
-    let live = live.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))?;
+    let live = live.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))?;
     let old = remove(&kept.history, &kept.output, &live, horizon)?;
     if let Some(mirror) = kept.mirror.as_ref().filter(|_| !old.is_empty()) {
         mirror.forget(&old)?;
@@ -204,7 +204,7 @@ fn sweep(kept: &Kept, horizon: WallTime) -> Result<usize, Problem> {
 
 /// Removes old blobs that no run names, and returns their number. One run that cannot be read keeps
 /// them all.
-fn sweep_blobs(kept: &Kept, now: WallTime) -> Result<usize, Problem> {
+fn sweep_blobs(kept: &Kept, now: WallTime) -> Result<usize, Error> {
     let left = kept.unnamed(kept.blobs.old(now)?.into_iter().collect(), &BTreeSet::new())?;
     let left: Vec<Digest> = left.into_iter().collect();
     kept.remove_blobs(&left).map(|()| left.len())
@@ -217,7 +217,7 @@ fn remove(
     output: &WorkerLogs,
     live: &BTreeMap<RunId, WallTime>,
     horizon: WallTime,
-) -> Result<BTreeSet<RunId>, Problem> {
+) -> Result<BTreeSet<RunId>, Error> {
     let ended = history.list(|name| Some(RunId::new(name)))?.runs;
     let (old, young): (Vec<_>, Vec<_>) = ended.into_iter().partition(|run| {
         run.ended.is_some_and(|ended| ended < horizon) && !live.contains_key(&run.run_id)

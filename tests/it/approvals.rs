@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 
 const DEPLOY: &str = "
 parameters: {place: test}
@@ -16,12 +16,12 @@ steps:
 ";
 
 /// Starts a run in the background, and waits until its step asks.
-fn begin(room: &Room, run: &str) -> Working {
-    let mut command = room.command(&["run", "--run-id", run]);
+fn begin(project: &TestProject, run: &str) -> RunningCommand {
+    let mut command = project.command(&["run", "--run-id", run]);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let working = Working::start(command);
+    let working = RunningCommand::start(command);
     until("the run waits", || {
-        let why = room.dagmar(&["why", run]).out;
+        let why = project.dagmar(&["why", run]).out;
         why.contains("waits for `dagmar approve r/sure`: Deploy to production?").then_some(())
     });
     working
@@ -29,36 +29,36 @@ fn begin(room: &Room, run: &str) -> Working {
 
 #[test]
 fn a_run_goes_on_when_somebody_approves_its_step() {
-    let room = Room::with(DEPLOY);
-    let run = begin(&room, "r");
-    assert!(room.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));
+    let project = TestProject::with(DEPLOY);
+    let run = begin(&project, "r");
+    assert!(project.dagmar(&["show", "r"]).out.contains("dagmar approve r/sure"));
     until("the list tells it", || {
-        room.dagmar(&["ls"]).out.contains("waits for approval: sure").then_some(())
+        project.dagmar(&["ls"]).out.contains("waits for approval: sure").then_some(())
     });
-    let wrong = room.dagmar(&["approve", "r/build"]);
+    let wrong = project.dagmar(&["approve", "r/build"]);
     assert_eq!(wrong.code, Some(7), "{wrong:?}");
     assert!(wrong.err.contains("dagmar approve r/sure"), "{wrong:?}");
-    let approved = room.dagmar(&["approve", "r", "-m", "looks good"]);
+    let approved = project.dagmar(&["approve", "r", "-m", "looks good"]);
     assert_eq!(approved.out, "r/sure is approved\n", "{approved:?}");
     let ended = run.end();
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("WAITING"), "{ended:?}");
-    let shown = room.dagmar(&["show", "r"]).out;
+    let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.contains("approved") && shown.contains("looks good"), "{shown}");
-    assert_eq!(room.dagmar(&["logs", "r/deploy"]).out, "deployed\n");
-    assert_eq!(room.dagmar(&["approve", "r"]).code, Some(7));
+    assert_eq!(project.dagmar(&["logs", "r/deploy"]).out, "deployed\n");
+    assert_eq!(project.dagmar(&["approve", "r"]).code, Some(7));
 }
 
 #[test]
 fn a_refused_step_fails() {
-    let room = Room::with(DEPLOY);
-    let run = begin(&room, "r");
-    let refused = room.dagmar(&["approve", "r/sure", "--refuse"]);
+    let project = TestProject::with(DEPLOY);
+    let run = begin(&project, "r");
+    let refused = project.dagmar(&["approve", "r/sure", "--refuse"]);
     assert_eq!(refused.out, "r/sure is refused\n", "{refused:?}");
     assert_eq!(run.end().code, Some(1));
-    assert_eq!(room.dagmar(&["logs", "r/back"]).out, "rolled back\n");
-    assert!(room.dagmar(&["show", "r"]).out.contains("refused by "));
-    let timeline = room.dagmar(&["timeline", "r"]).out;
+    assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
+    assert!(project.dagmar(&["show", "r"]).out.contains("refused by "));
+    let timeline = project.dagmar(&["timeline", "r"]).out;
     assert!(timeline.contains("class=\"bar failed\""), "{timeline}");
 }
 

@@ -10,29 +10,30 @@ use std::path::Path;
 use serde_json::Value as Json;
 
 use crate::clients::{has, python};
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 use crate::trace::skip;
 use controller::{Controller, Phase};
 
 /// A room with a pipeline, and a configuration for Argo whose store is a directory.
-fn room(pipeline: &str) -> Room {
-    let room = Room::with(pipeline);
-    std::fs::create_dir(room.path(".store")).expect("the room can be written");
-    let store = room.path(".store").display().to_string();
-    room.write(
+fn project(pipeline: &str) -> TestProject {
+    let project = TestProject::with(pipeline);
+    std::fs::create_dir(project.path(".store")).expect("the room can be written");
+    let store = project.path(".store").display().to_string();
+    project.write(
         "argo.yaml",
         &format!("executor: {{type: argo, image: x, store: 'file://{store}'}}"),
     );
-    room
+    project
 }
 
-fn export(room: &Room) {
-    let said = room.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
+fn export(project: &TestProject) {
+    let said =
+        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
     assert_eq!(said.code, Some(0), "{}", said.err);
 }
 
 /// A run log without names, times and places, which differ from run to run.
-fn story(mut record: Json) -> Json {
+fn run_log(mut record: Json) -> Json {
     const CHANGING: [&str; 12] = [
         "run_id",
         "run_config",
@@ -64,66 +65,66 @@ fn story(mut record: Json) -> Json {
 /// Runs a pipeline here, as a workflow of Argo and as a state machine of AWS, and compares the run
 /// logs.
 fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
-    if let Some((room, last, pods)) = run_on_aws(pipeline, given) {
-        check_logs(&room, last, &pods);
+    if let Some((project, last, pods)) = run_on_aws(pipeline, given) {
+        check_logs(&project, last, &pods);
     }
-    let room = room(pipeline);
-    export(&room);
-    let local = run_here(&room, given);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "there", given);
+    let project = project(pipeline);
+    export(&project);
+    let local = run_here(&project, given);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "there", given);
     let phase = controller.run();
     let pods = &controller.pods;
     assert_eq!(phase == Phase::Succeeded, local.code == Some(0), "{pods:#?}\n{}", local.err);
-    check_logs(&room, pods.len() - 1, &format!("{pods:#?}"));
+    check_logs(&project, pods.len() - 1, &format!("{pods:#?}"));
     phase
 }
 
 /// Compares the run log of the last pod with that of the local run.
-fn check_logs(room: &Room, last: usize, pods: &str) {
-    let there = log_of_pod(room, last, pods);
-    let here = room.record("here").expect("the local run has a log");
-    let (there, here) = (format!("{:#}", story(there)), format!("{:#}", story(here)));
+fn check_logs(project: &TestProject, last: usize, pods: &str) {
+    let there = log_of_pod(project, last, pods);
+    let here = project.record("here").expect("the local run has a log");
+    let (there, here) = (format!("{:#}", run_log(there)), format!("{:#}", run_log(here)));
     assert!(there == here, "{pods}\n{}", differences(&there, &here));
 }
 
-fn log_of_pod(room: &Room, last: usize, pods: &str) -> Json {
-    let mut show = room.command(&["show", "there", "-o", "json"]);
-    let shown = show.current_dir(room.path(&format!("pod-{last}"))).output();
+fn log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
+    let mut show = project.command(&["show", "there", "-o", "json"]);
+    let shown = show.current_dir(project.path(&format!("pod-{last}"))).output();
     let shown = shown.expect("the program starts").stdout;
     serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
 }
 
 /// Runs a pipeline here and as a state machine, if this machine has an interpreter for these.
 /// Returns the room, the number of the last container, and what all containers said.
-fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> Option<(Room, usize, String)> {
-    let room = Room::with(pipeline);
-    if !has(&room, "moto.stepfunctions.parser.api", "moto[server]") {
+fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> Option<(TestProject, usize, String)> {
+    let project = TestProject::with(pipeline);
+    if !has(&project, "moto.stepfunctions.parser.api", "moto[server]") {
         return None;
     }
     let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
     let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
-    room.write("aws.yaml", &format!("{executor}\n{store}\n"));
-    let local = run_here(&room, given);
+    project.write("aws.yaml", &format!("{executor}\n{store}\n"));
+    let local = run_here(&project, given);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("it/argo/aws.py");
-    let program = room.command(&[]).get_program().to_string_lossy().into_owned();
+    let program = project.command(&[]).get_program().to_string_lossy().into_owned();
     let given: Json = given.iter().map(|(name, value)| (*name, *value)).collect();
     let script = script.display().to_string();
-    let ran = python(&room, &[&script, &program, "there", &given.to_string()]).output();
+    let ran = python(&project, &[&script, &program, "there", &given.to_string()]).output();
     let ran = ran.expect("python runs");
     let said = String::from_utf8_lossy(&ran.stdout).into_owned();
     let ended: Json = serde_json::from_str(&said)
         .unwrap_or_else(|_| panic!("{said}\n{}", String::from_utf8_lossy(&ran.stderr)));
     let pods = format!("{ended:#}");
     assert_eq!(ended["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
-    Some((room, ended["pods"].as_array().map_or(0, Vec::len) - 1, pods))
+    Some((project, ended["pods"].as_array().map_or(0, Vec::len) - 1, pods))
 }
 
-fn run_here(room: &Room, given: &[(&str, &str)]) -> Said {
+fn run_here(project: &TestProject, given: &[(&str, &str)]) -> CommandOutput {
     let mut words = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
     words.extend(
         given.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
     );
-    room.dagmar(&words.iter().map(String::as_str).collect::<Vec<_>>())
+    project.dagmar(&words.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
 /// The lines that only one of two texts has.
@@ -222,7 +223,7 @@ steps:
 
 #[test]
 fn a_pod_that_is_killed_is_started_again() {
-    let room = room(
+    let project = project(
         "
 parameters: {mark: ''}
 steps:
@@ -234,9 +235,9 @@ steps:
   b: {needs: [a], command: 'test $a = 1'}
 ",
     );
-    export(&room);
-    let mark = room.path("mark").display().to_string();
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[("mark", &mark)]);
+    export(&project);
+    let mark = project.path("mark").display().to_string();
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[("mark", &mark)]);
     assert_eq!(controller.run(), Phase::Succeeded, "{:#?}", controller.pods);
     let names: Vec<&str> = controller.pods.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names[..3], ["a", "a", "b"]);
@@ -244,7 +245,7 @@ steps:
 
 #[test]
 fn steps_whose_pods_never_began_are_cancelled() {
-    let room = room(
+    let project = project(
         "
 steps:
   a: {command: 'true'}
@@ -252,14 +253,14 @@ steps:
   clean: {command: 'echo $DAGMAR_STATE', when: always()}
 ",
     );
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.unlucky.push("b".to_owned());
     assert_eq!(controller.run(), Phase::Failed);
     let (_, end) = controller.pods.last().expect("the end has run");
     assert_eq!(end.code, Some(3), "{end:?}");
-    let mut show = room.command(&["show", "r"]);
-    let show = show.current_dir(room.path("pod-1")).output().expect("the program starts");
+    let mut show = project.command(&["show", "r"]);
+    let show = show.current_dir(project.path("pod-1")).output().expect("the program starts");
     let shown = String::from_utf8_lossy(&show.stdout).into_owned();
     assert!(shown.contains("its workflow was stopped, or a pod could not start"), "{shown}");
     let state = |step: &str| {
@@ -270,7 +271,7 @@ steps:
 
 #[test]
 fn runs_of_argo_are_fetched_and_retried_here() {
-    let room = room(
+    let project = project(
         "
 steps:
   a: {command: 'echo one > file; echo value=1 >> $DAGMAR_OUTPUT', catalog: {put: [file]}}
@@ -280,22 +281,22 @@ steps:
     catalog: {get: [file]}
 ",
     );
-    room.write("broken", "");
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    project.write("broken", "");
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    let fetched = room.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let fetched = project.dagmar(&["fetch", "-c", "argo.yaml"]);
     assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
-    assert_eq!(room.dagmar(&["fetch", "-c", "argo.yaml"]).out, "");
-    room.remove("broken");
-    let retried = room.dagmar(&["retry", "r"]);
+    assert_eq!(project.dagmar(&["fetch", "-c", "argo.yaml"]).out, "");
+    project.remove("broken");
+    let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
 }
 
 #[test]
 fn secrets_of_kubernetes_are_masked_and_braces_in_values_stay() {
-    let room = room(
+    let project = project(
         "
 parameters: {prompt: 'Hello {{workflow.name}}'}
 steps:
@@ -304,38 +305,39 @@ steps:
 ",
     );
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
-    room.write(
+    project.write(
         "argo.yaml",
-        &room.read("argo.yaml").replace("image: x", &format!("image: x, {secret}")),
+        &project.read("argo.yaml").replace("image: x", &format!("image: x, {secret}")),
     );
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
-    assert_eq!(room.dagmar(&["fetch", "-c", "argo.yaml"]).out, "r\n");
+    assert_eq!(project.dagmar(&["fetch", "-c", "argo.yaml"]).out, "r\n");
     let told = "dagmar: `x` holds a secret; later steps get *** in its place\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
-    assert_eq!(room.dagmar(&["logs", "r/a"]).out, [greeting, told].concat());
-    assert_eq!(room.record("r").expect("it is there")["parameters"]["x"], "***");
+    assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, told].concat());
+    assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], "***");
 }
 
 #[test]
 fn a_fetched_run_is_retried_on_a_machine_without_its_project() {
-    let room = room(
+    let project = project(
         "
 steps:
   a: {command: 'echo value=1 >> $DAGMAR_OUTPUT'}
   b: {needs: [a], command: sh work/check.sh}
 ",
     );
-    std::fs::create_dir(room.path("work")).expect("the room can be written");
-    room.write("work/check.sh", "echo \"$value on $PLACE\"\ntest \"$PLACE\" = laptop\n");
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    std::fs::create_dir(project.path("work")).expect("the room can be written");
+    project.write("work/check.sh", "echo \"$value on $PLACE\"\ntest \"$PLACE\" = laptop\n");
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    let (laptop, store) = (Room::new(), format!("file://{}", room.path(".store").display()));
+    let (laptop, store) =
+        (TestProject::new(), format!("file://{}", project.path(".store").display()));
     assert_eq!(laptop.dagmar(&["fetch", &store]).out, "r\n");
-    drop(room);
+    drop(project);
     let mut retry = laptop.command(&["retry", "r"]);
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
     let said = String::from_utf8_lossy(&retried.stderr);
@@ -365,7 +367,7 @@ steps:
   clean: {command: x, when: always()}
 ";
     for pipeline in [COMPOSITES, night] {
-        let room = room(pipeline);
+        let project = project(pipeline);
         let options = "
   namespace: team
   parallelism: 5
@@ -374,12 +376,12 @@ steps:
   resources: {requests: {memory: 1Gi}}
   tolerations: [{key: spot, operator: Exists}]
 ";
-        let store = room.path(".store").display().to_string();
+        let store = project.path(".store").display().to_string();
         let executor = format!("executor:\n  type: argo\n  image: x\n  store: 'file://{store}'");
-        room.write("argo.yaml", &(executor + options));
-        export(&room);
+        project.write("argo.yaml", &(executor + options));
+        export(&project);
         let mut command = std::process::Command::new(&program);
-        let checked = command.arg(room.path("workflow.yaml")).output().expect("it starts");
+        let checked = command.arg(project.path("workflow.yaml")).output().expect("it starts");
         assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
     }
 }
@@ -409,23 +411,26 @@ steps:
     command: echo began; kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS; sleep 60
   tell: {command: 'echo ${#KEY}', secrets: [KEY], container: mail, when: always()}
 ";
-    let room = room(&pipeline.replace("OTHERS", others));
+    let project = project(&pipeline.replace("OTHERS", others));
     let secret = "secrets_from_k8s: [{environment_variable: KEY, secret_name: s, secret_key: k}]";
-    room.write("argo.yaml", &room.read("argo.yaml").replace("image", &format!("{secret}, image")));
-    export(&room);
-    assert!(room.read("workflow.yaml").contains("image: mail"));
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    project.write(
+        "argo.yaml",
+        &project.read("argo.yaml").replace("image", &format!("{secret}, image")),
+    );
+    export(&project);
+    assert!(project.read("workflow.yaml").contains("image: mail"));
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary".to_owned())].into();
     assert_eq!(controller.run(), Phase::Failed);
-    room.dagmar(&["fetch", "-c", "argo.yaml"]);
-    let output = ["r/a", "r/tell"].map(|step| room.dagmar(&["logs", step]).out);
+    project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let output = ["r/a", "r/tell"].map(|step| project.dagmar(&["logs", step]).out);
     assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
-    assert_eq!(room.record("r").expect("it is there")["status"], "CANCELLED");
+    assert_eq!(project.record("r").expect("it is there")["status"], "CANCELLED");
 }
 
 #[test]
 fn an_iteration_whose_pod_is_lost_is_not_repeated() {
-    let room = room(
+    let project = project(
         "
 parameters: {done: false}
 steps:
@@ -438,8 +443,8 @@ steps:
         a: {idempotent: false, command: \"kill -9 $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60\"}
 ",
     );
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
 }
@@ -453,8 +458,9 @@ steps:
   b: {needs: [a], type: loop, max_iterations: 2, branch: {steps: {c: {command: 'true'}}}}
   tell: {command: 'true', when: failure()}
 ";
-    let Some((room, last, pods)) = run_on_aws(pipeline, &[]) else { return };
-    let (there, here) = (log_of_pod(&room, last, &pods), room.record("here").expect("it ran"));
+    let Some((project, last, pods)) = run_on_aws(pipeline, &[]) else { return };
+    let (there, here) =
+        (log_of_pod(&project, last, &pods), project.record("here").expect("it ran"));
     // On a busy machine, the time is over before the first attempt.
     for field in ["/status", "/reason", "/dag_hash", "/steps/b/status", "/steps/tell/status"] {
         let expected = here.pointer(field).expect("run logs have the field");
@@ -464,7 +470,7 @@ steps:
 
 #[test]
 fn a_secret_of_one_step_is_masked_in_the_others_which_share_its_trace() {
-    let room = room(
+    let project = project(
         "
 steps:
   a: {command: 'echo $KEY >f; echo ${TRACEPARENT%-*-*}', secrets: [KEY], catalog: {put: [f]}}
@@ -478,14 +484,14 @@ steps:
         format!("{{environment_variable: {name}, secret_name: s, secret_key: {}}}", &name[..1])
     });
     let options = format!("secrets_from_k8s: [{}], image", secrets.join(", "));
-    room.write("argo.yaml", &room.read("argo.yaml").replace("image", &options));
-    export(&room);
-    let mut controller = Controller::submit(&room, "workflow.yaml", "r", &[]);
+    project.write("argo.yaml", &project.read("argo.yaml").replace("image", &options));
+    export(&project);
+    let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/K".into(), "canary-12345".into()), ("s/O".into(), "".into())].into();
     assert_eq!(controller.run(), Phase::Failed);
-    room.dagmar(&["fetch", "-c", "argo.yaml"]);
-    let [trace, other] = ["r/a", "r/b"].map(|step| room.dagmar(&["logs", step]).out);
+    project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let [trace, other] = ["r/a", "r/b"].map(|step| project.dagmar(&["logs", step]).out);
     assert!(trace.starts_with("00-"), "{trace}");
     assert_eq!(other, format!("*** unset {trace}"));
-    assert_eq!(room.read("pod-1/message.txt"), "b failed: exit 3");
+    assert_eq!(project.read("pod-1/message.txt"), "b failed: exit 3");
 }

@@ -1,7 +1,7 @@
 //! Code that was written for Magnus: it asks for files and secrets that its steps do not name.
 
+use crate::project::TestProject;
 use crate::python::{check, has_python};
-use crate::room::Room;
 use crate::secrets::search;
 
 const PIPELINE: &str = "
@@ -41,22 +41,22 @@ fn any_file_of_the_run_comes_when_the_code_asks_for_it() {
     if !has_python() {
         return;
     }
-    let room = Room::with(PIPELINE);
-    room.write("steps.py", STEPS);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let project = TestProject::with(PIPELINE);
+    project.write("steps.py", STEPS);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     let expected = "data/a.csv data/raw/c.txt gone.txt\n['copies/a.csv', 'copies/b.csv']";
-    check(&room.dagmar(&["logs", "r/use"]), expected);
-    assert_eq!(room.read("copies/b.csv"), "data/b.csv");
+    check(&project.dagmar(&["logs", "r/use"]), expected);
+    assert_eq!(project.read("copies/b.csv"), "data/b.csv");
     for folder in ["data", "copies"] {
-        std::fs::remove_dir_all(room.path(folder)).expect("the first run has made it");
+        std::fs::remove_dir_all(project.path(folder)).expect("the first run has made it");
     }
-    room.remove("gone.txt");
+    project.remove("gone.txt");
     // In a copy of the project there is nothing to remove.
-    room.write("pipeline.yaml", &PIPELINE.replace("rm -r data", "true"));
-    let run = room.dagmar(&["run", "--run-id", "s", "--isolated"]);
+    project.write("pipeline.yaml", &PIPELINE.replace("rm -r data", "true"));
+    let run = project.dagmar(&["run", "--run-id", "s", "--isolated"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "s/use"]), expected);
+    check(&project.dagmar(&["logs", "s/use"]), expected);
     assert!(!run.err.contains("left behind"), "{}", run.err);
 }
 
@@ -68,7 +68,7 @@ fn a_secret_comes_when_the_code_asks_for_it() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 dag:
   start_at: use
@@ -78,20 +78,20 @@ dag:
     success: {type: success}
 ",
     );
-    room.write("steps.py", "import helpers\ndef use(): print(helpers.secret())\n");
-    room.write(
+    project.write("steps.py", "import helpers\ndef use(): print(helpers.secret())\n");
+    project.write(
         "helpers.py",
         "from magnus import get_secret\ndef secret():\n    \
          try:\n        get_secret('MISSING')\n    \
          except Exception:\n        return get_secret('TOKEN')\n",
     );
-    room.write(".env", &format!("TOKEN={TOKEN}\n"));
-    room.write("config.yaml", "secrets: {type: dotenv}\n");
-    let run = room.dagmar(&["run", "--run-id", "r", "-c", "config.yaml"]);
+    project.write(".env", &format!("TOKEN={TOKEN}\n"));
+    project.write("config.yaml", "secrets: {type: dotenv}\n");
+    let run = project.dagmar(&["run", "--run-id", "r", "-c", "config.yaml"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/use"]), "***");
-    check(&room.dagmar(&["logs", "r/other"]), "TOKEN=***\nnone");
-    search(&room.path(".dagmar"), &[TOKEN]);
+    check(&project.dagmar(&["logs", "r/use"]), "***");
+    check(&project.dagmar(&["logs", "r/other"]), "TOKEN=***\nnone");
+    search(&project.path(".dagmar"), &[TOKEN]);
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn steps_of_our_own_name_what_they_get() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 secrets: {type: dotenv}
 steps:
@@ -107,7 +107,7 @@ steps:
   use: {command_type: python, command: steps.use, needs: [make]}
 ",
     );
-    room.write(".env", "TOKEN=secret\n");
+    project.write(".env", "TOKEN=secret\n");
     let code = "
 from dagmar import NotFound, get_from_catalog, get_secret
 
@@ -118,9 +118,9 @@ def use():
         except NotFound as error:
             print(error)
 ";
-    room.write("steps.py", code);
-    let run = room.dagmar(&["run", "--run-id", "r", "--isolated"]);
+    project.write("steps.py", code);
+    let run = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/use"]).out;
+    let logs = project.dagmar(&["logs", "r/use"]).out;
     assert!(logs.contains("`secrets: [TOKEN]`") && logs.contains("get: ['x.txt']"), "{logs}");
 }

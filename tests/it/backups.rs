@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 use crate::streams::{IDLE, succeeds};
 use crate::trace::skip;
 
@@ -18,21 +18,21 @@ steps:
 const AUTHORITY: [&str; 2] = ["authority.pem", "authority.key"];
 const SERVICE: u32 = 54_321;
 
-fn copy_authority(room: &Room, from: &str, to: &str) {
-    fs::create_dir_all(room.path(to)).expect("the directory can be written");
+fn copy_authority(project: &TestProject, from: &str, to: &str) {
+    fs::create_dir_all(project.path(to)).expect("the directory can be written");
     for name in AUTHORITY {
-        fs::copy(room.path(from).join(name), room.path(to).join(name)).expect("it is there");
+        fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it is there");
     }
 }
 
 #[test]
 fn a_single_coordinator_is_restored_from_its_store() {
-    let (store, room) = (Room::new(), Room::with(PIPELINE));
-    room.write("words", "from the project\n");
+    let (store, project) = (TestProject::new(), TestProject::with(PIPELINE));
+    project.write("words", "from the project\n");
     let url = format!("file://{}", store.path("").display());
     let settings = Settings { store: Some(url.clone()), ..Settings::default() };
-    let mut cluster = Cluster::with_settings(room, settings);
-    let place = format!("room={}", cluster.room.path("").display());
+    let mut cluster = Cluster::with_settings(project, settings);
+    let place = format!("room={}", cluster.project.path("").display());
     for run in ["ended", "live"] {
         succeeds(cluster.dagmar(&["run", "--detach", "--run-id", run, "-p", &place]));
         let waits = || cluster.dagmar(&["why", run]).out.contains("approv");
@@ -51,15 +51,15 @@ fn a_single_coordinator_is_restored_from_its_store() {
     }
     Cluster::kill(&mut cluster.worker);
     Cluster::kill(&mut cluster.coordinator);
-    let room = &cluster.room;
-    fs::rename(room.path("c"), room.path("lost")).expect("it is there");
-    fs::rename(room.path("w"), room.path("lost/w")).expect("it is there");
-    copy_authority(room, "lost", "c");
+    let project = &cluster.project;
+    fs::rename(project.path("c"), project.path("lost")).expect("it is there");
+    fs::rename(project.path("w"), project.path("lost/w")).expect("it is there");
+    copy_authority(project, "lost", "c");
     // A service that starts by itself must not write over the backups.
     let said =
-        room.dagmar(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url]);
+        project.dagmar(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &url]);
     assert!(said.err.contains("has a backup of another cluster"), "{said:?}");
-    let said = room.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
+    let said = project.dagmar(&["coordinator", "restore", &url, "--data", "c"]);
     assert!(said.out.contains("with 1 live run\n"), "{said:?}");
     cluster.start_coordinator();
     cluster.start_worker();
@@ -69,7 +69,7 @@ fn a_single_coordinator_is_restored_from_its_store() {
     succeeds(cluster.dagmar(&["approve", "live/ask"]));
     succeeds(cluster.dagmar(&["wait", "live"]));
     assert_eq!(cluster.dagmar(&["logs", "live/two"]).out, "from the project\n");
-    assert_eq!(cluster.room.read("ran"), "ended\nlive\n", "no finished step ran again");
+    assert_eq!(cluster.project.read("ran"), "ended\nlive\n", "no finished step ran again");
 }
 
 /// The entries in and below a directory that do not belong to the service.
@@ -91,32 +91,34 @@ fn commands_of_root_leave_the_files_to_the_service() {
     let cluster = Cluster::with(IDLE);
     succeeds(cluster.dagmar(&["run", "--detach"]));
     succeeds(cluster.dagmar(&["cluster", "backup", "file"]));
-    let room = &cluster.room;
+    let project = &cluster.project;
     let coordinator =
-        |line: &[&str], data| room.dagmar(&[&["coordinator"], line, &["--data", data]].concat());
-    let of_service = |name| chown(room.path(name), Some(SERVICE), Some(SERVICE)).expect("as root");
-    let check = |name| assert_eq!(foreign(&room.path(name)), [] as [PathBuf; 0]);
+        |line: &[&str], data| project.dagmar(&[&["coordinator"], line, &["--data", data]].concat());
+    let of_service =
+        |name| chown(project.path(name), Some(SERVICE), Some(SERVICE)).expect("as root");
+    let check = |name| assert_eq!(foreign(&project.path(name)), [] as [PathBuf; 0]);
     // The directory is the service's, and root has copied the authority into it.
-    copy_authority(room, "c", "old");
+    copy_authority(project, "c", "old");
     of_service("old");
-    room.write("secret", "");
-    symlink(room.path("secret"), room.path("old/link")).expect("the directory can be written");
+    project.write("secret", "");
+    symlink(project.path("secret"), project.path("old/link"))
+        .expect("the directory can be written");
     for line in [["restore", "file"], ["recover", "--force"]] {
         succeeds(coordinator(&line, "old"));
         check("old");
     }
-    assert_eq!(foreign(&room.path("secret")).len(), 1, "no link is followed");
+    assert_eq!(foreign(&project.path("secret")).len(), 1, "no link is followed");
     // Only the parent is the service's.
-    fs::create_dir(room.path("srv")).expect("the directory can be written");
+    fs::create_dir(project.path("srv")).expect("the directory can be written");
     of_service("srv");
     succeeds(coordinator(&["init"], "srv/deep/new"));
-    copy_authority(room, "c", "srv/copied");
+    copy_authority(project, "c", "srv/copied");
     succeeds(coordinator(&["restore", "file"], "srv/copied"));
     assert_ne!(coordinator(&["restore", "file"], "srv/failed").code, Some(0));
     check("srv");
     // A directory that root uses is not given away.
-    copy_authority(room, "c", "srv/private");
-    room.write("srv/private/notes", "");
+    copy_authority(project, "c", "srv/private");
+    project.write("srv/private/notes", "");
     succeeds(coordinator(&["init"], "srv/private"));
-    assert_eq!(foreign(&room.path("srv/private")).len(), 4);
+    assert_eq!(foreign(&project.path("srv/private")).len(), 4);
 }

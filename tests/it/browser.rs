@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value as Json, json};
 
-use crate::room::until;
+use crate::project::until;
 use crate::servers::Server;
 use crate::trace::skip;
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Working};
+use crate::project::{RunningCommand, TestProject};
 
 /// A pipeline that runs twice, and the change between the two runs.
 struct Planted {
@@ -147,11 +147,11 @@ fn the_first_cause_of_each_planted_difference_is_named() {
     for Planted { steps, files, change: (name, part, new), cause } in ALL {
         // Copies of the project have neither secrets nor virtual environments.
         let is_isolated = !steps.contains("python: env") && !steps.contains("secrets");
-        let room = Room::with(&format!("secrets: {{type: dotenv}}\nsteps:\n  {steps}\n"));
+        let project = TestProject::with(&format!("secrets: {{type: dotenv}}\nsteps:\n  {steps}\n"));
         let write = |name: &str, text: &str| {
-            let path = room.path(name);
+            let path = project.path(name);
             fs::create_dir_all(path.parent().expect("it lies in the room")).expect("it is ours");
-            room.write(name, text);
+            project.write(name, text);
             if text.starts_with("#!") {
                 let program = std::os::unix::fs::PermissionsExt::from_mode(0o755);
                 fs::set_permissions(path, program).expect("it is ours");
@@ -160,17 +160,17 @@ fn the_first_cause_of_each_planted_difference_is_named() {
         files.iter().for_each(|(name, text)| write(name, text));
         let run = |name: &str, stage: &str| {
             let isolated: &[&str] = if is_isolated { &["--isolated"] } else { &[] };
-            let mut command = room.command(&[&["run", "--run-id", name], isolated].concat());
+            let mut command = project.command(&[&["run", "--run-id", name], isolated].concat());
             command.env("STAGE", stage);
-            Working::start(command).end()
+            RunningCommand::start(command).end()
         };
         let first = run("one", "test");
         let stage = match name.strip_prefix('$') {
             Some(_) => new,
             None if *name == "pipeline.yaml" => {
-                let steps = room.read(name);
+                let steps = project.read(name);
                 assert!(steps.contains(part), "{steps}");
-                room.write(name, &steps.replacen(part, new, 1));
+                project.write(name, &steps.replacen(part, new, 1));
                 "test"
             }
             None => {
@@ -179,7 +179,7 @@ fn the_first_cause_of_each_planted_difference_is_named() {
             }
         };
         let second = run("two", stage);
-        let told = room.dagmar(&["diff", "one", "two"]);
+        let told = project.dagmar(&["diff", "one", "two"]);
         let expected = format!("\nbefore any step ran\n  {cause}");
         if told.code != Some(1) || !told.out.contains(&expected) {
             faults.push(format!("{cause}: {told:?}\n{first:?}\n{second:?}\n"));
@@ -190,7 +190,7 @@ fn the_first_cause_of_each_planted_difference_is_named() {
 
 #[test]
 fn what_varies_is_no_difference_and_what_is_not_known_is_not_called_the_same() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   a: {command: 'echo now=$(date +%N) >> $DAGMAR_OUTPUT', varies: [now]}
@@ -198,22 +198,22 @@ steps:
 ",
     );
     for run in ["one", "two"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(0));
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let told = room.dagmar(&["diff", "one", "two"]).out;
+    let told = project.dagmar(&["diff", "one", "two"]).out;
     assert!(told.starts_with("one and two first differ in b\n\nno difference is known"), "{told}");
     assert!(!told.contains("value now"), "{told}");
 }
 
 #[test]
 fn runs_without_copies_and_runs_of_a_cluster_know_their_files_too() {
-    let room = Room::with(&format!("steps:\n  {SCRIPT}\n"));
-    room.write("s.sh", "echo 1");
-    let cluster = Cluster::with_settings(room, Settings::default());
-    let here = |arguments: &[&str]| cluster.room.dagmar(arguments);
+    let project = TestProject::with(&format!("steps:\n  {SCRIPT}\n"));
+    project.write("s.sh", "echo 1");
+    let cluster = Cluster::with_settings(project, Settings::default());
+    let here = |arguments: &[&str]| cluster.project.dagmar(arguments);
     let there = |arguments: &[&str]| cluster.dagmar(arguments);
     for (run, text) in [("one", "echo 1"), ("two", "echo 2")] {
-        cluster.room.write("s.sh", text);
+        cluster.project.write("s.sh", text);
         for done in [here(&["run", "--run-id", run]), there(&["run", "--run-id", run])] {
             assert_eq!(done.code, Some(0), "{done:?}");
         }
@@ -226,20 +226,20 @@ fn runs_without_copies_and_runs_of_a_cluster_know_their_files_too() {
 
 #[test]
 fn a_retry_names_changed_files_and_uses_them_here_and_on_a_cluster() {
-    let room = Room::with("steps: {a: {command: sh s.sh}}");
-    let cluster = Cluster::with_settings(room, Settings::default());
-    let room = &cluster.room;
-    let here = |arguments: &[&str]| room.dagmar(arguments);
+    let project = TestProject::with("steps: {a: {command: sh s.sh}}");
+    let cluster = Cluster::with_settings(project, Settings::default());
+    let project = &cluster.project;
+    let here = |arguments: &[&str]| project.dagmar(arguments);
     let there = |arguments: &[&str]| cluster.dagmar(arguments);
     let run = ["run", "--run-id", "r"];
     let apart = ["run", "--isolated", "--run-id", "apart"];
-    room.write("s.sh", "exit 1");
+    project.write("s.sh", "exit 1");
     assert_eq!([here(&run), here(&apart), there(&run)].map(|said| said.code), [Some(1); 3]);
     let same = there(&["retry", "r"]);
     assert_eq!(same.code, Some(1));
     assert!(!same.err.contains("changed since"), "{same:?}");
 
-    room.write("s.sh", "exit 0");
+    project.write("s.sh", "exit 0");
     for retried in [here(&["retry", "apart"]), there(&["retry", "r"])] {
         assert_eq!(retried.code, Some(0), "{retried:?}");
         let named = "  changed since: file s.sh, line 1  exit 1 → exit 0\n";
@@ -252,12 +252,12 @@ fn a_retry_names_changed_files_and_uses_them_here_and_on_a_cluster() {
 
 #[test]
 fn a_retry_from_another_project_keeps_the_files_of_the_run() {
-    let room = Room::with("steps: {a: {command: 'cat f; exit 1'}}");
-    room.write("f", "first\n");
-    let cluster = Cluster::with_settings(room, Settings::default());
+    let project = TestProject::with("steps: {a: {command: 'cat f; exit 1'}}");
+    project.write("f", "first\n");
+    let cluster = Cluster::with_settings(project, Settings::default());
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    cluster.room.write("f", "second\n");
-    cluster.room.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
+    cluster.project.write("f", "second\n");
+    cluster.project.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
     let retried = cluster.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(1));
     let named = "pipeline.yaml is not that of r, which keeps its own files\n  dagmar amend r ";

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use crate::cluster::Cluster;
-use crate::room::Room;
+use crate::project::TestProject;
 use crate::trace::skip;
 
 const PIPELINE: &str = "
@@ -17,15 +17,15 @@ pub fn interpreter() -> String {
     std::env::var("DAGMAR_PYTHON").unwrap_or_else(|_| "python3".to_owned())
 }
 
-pub fn python(room: &Room, arguments: &[&str]) -> Command {
+pub fn python(project: &TestProject, arguments: &[&str]) -> Command {
     let mut command = Command::new(interpreter());
-    command.args(arguments).current_dir(room.path("")).env("PYTHONPATH", room.path(""));
+    command.args(arguments).current_dir(project.path("")).env("PYTHONPATH", project.path(""));
     command
 }
 
 /// Whether Python has these modules; says so if not.
-pub fn has(room: &Room, modules: &str, package: &str) -> bool {
-    let tried = python(room, &["-c", &format!("import {modules}")]).output();
+pub fn has(project: &TestProject, modules: &str, package: &str) -> bool {
+    let tried = python(project, &["-c", &format!("import {modules}")]).output();
     let has_them = tried.is_ok_and(|tried| tried.status.success());
     if !has_them {
         skip(&format!("libraries for Python: install {package}, or name a Python that has it"));
@@ -46,10 +46,10 @@ fn said(ran: &Output) -> String {
 /// Joins the cluster over TLS, and returns the certificate's file.
 fn join(cluster: &Cluster, role: &str) -> PathBuf {
     let made = cluster.dagmar(&["token", "create", role, "--quiet"]);
-    cluster.room.write("join", &made.out);
+    cluster.project.write("join", &made.out);
     let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
-    let home = cluster.room.path("home");
-    let joined = cluster.room.command(&add).env("XDG_CONFIG_HOME", &home).output();
+    let home = cluster.project.path("home");
+    let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
     said(&joined.expect("the program starts"));
     home.join(format!("dagmar/contexts/{role}.pem"))
 }
@@ -57,23 +57,23 @@ fn join(cluster: &Cluster, role: &str) -> PathBuf {
 #[test]
 fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
     let cluster = Cluster::with(PIPELINE);
-    let room = &cluster.room;
-    if !has(room, "grpc, grpc_tools", "grpcio-tools") {
+    let project = &cluster.project;
+    if !has(project, "grpc, grpc_tools", "grpcio-tools") {
         return;
     }
     let protos = file("proto").display().to_string();
     let ours = ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
     let made =
-        python(room, &[&ours[..], &["dagmar/v1/run.proto", "dagmar/v1/control.proto"]].concat())
+        python(project, &[&ours[..], &["dagmar/v1/run.proto", "dagmar/v1/control.proto"]].concat())
             .output();
     said(&made.expect("python runs"));
     let client = file("examples/clients/python/submit.py").display().to_string();
     let ways = [
-        ("DAGMAR_TOKEN_FILE", room.path("c/token")),
+        ("DAGMAR_TOKEN_FILE", project.path("c/token")),
         ("DAGMAR_CERTIFICATE", join(&cluster, "submitter")),
     ];
     for (variable, path) in ways {
-        let mut ran = python(room, &[&client, "pipeline.yaml"]);
+        let mut ran = python(project, &[&client, "pipeline.yaml"]);
         let ran = ran.env("DAGMAR_ADDR", &cluster.address).env(variable, path).output();
         let output = said(&ran.expect("python runs"));
         assert_eq!(output, "hello from a client\ngreeting = \"hi\"\n", "{variable}");
@@ -89,9 +89,9 @@ fn the_example_in_go_builds_a_graph_and_submits_it() {
     let cluster = Cluster::with(PIPELINE);
     let client = file("examples/clients/go/submit.go");
     let mut command = Command::new("go");
-    command.args(["run".as_ref(), client.as_os_str()]).current_dir(cluster.room.path(""));
+    command.args(["run".as_ref(), client.as_os_str()]).current_dir(cluster.project.path(""));
     command.env("DAGMAR_ADDR", &cluster.address);
-    command.env("DAGMAR_TOKEN_FILE", cluster.room.path("c/token"));
+    command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
     let answer = said(&command.output().expect("go runs"));
     let answer: serde_json::Value = serde_json::from_str(&answer).expect("the answer is JSON");
     let run = answer["runId"].as_str().expect("the run has a name");
@@ -106,13 +106,13 @@ fn the_example_in_go_builds_a_graph_and_submits_it() {
 #[test]
 fn a_client_that_knows_only_reflection_finds_and_uses_every_method() {
     let cluster = Cluster::with(PIPELINE);
-    let room = &cluster.room;
-    if !has(room, "grpc, grpc_reflection", "grpcio-reflection") {
+    let project = &cluster.project;
+    if !has(project, "grpc, grpc_reflection", "grpcio-reflection") {
         return;
     }
     let certificate = join(&cluster, "submitter").display().to_string();
     let client = file("tests/it/clients/raw.py").display().to_string();
-    let ran = python(room, &[&client, &cluster.address, &certificate]).output();
+    let ran = python(project, &[&client, &cluster.address, &certificate]).output();
     let output = said(&ran.expect("python runs"));
     assert!(output.ends_with("all is well\n"), "{output}");
 }

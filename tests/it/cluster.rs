@@ -6,9 +6,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use rustix::process::Signal;
 
 use crate::mutexes::HOLDER;
-use crate::room::{Room, Said, TWO_STEPS, Working, until};
+use crate::project::{CommandOutput, RunningCommand, TWO_STEPS, TestProject, until};
 
-/// The second step reports to the directory `room`, and waits for a file there.
+/// The second step reports to the directory `project`, and waits for a file there.
 pub const WAITS: &str = "
 steps:
   one: {command: echo said by one}
@@ -17,9 +17,9 @@ steps:
 
 /// The processes run in one room: `c` is the coordinator's directory, `w` the worker's.
 pub struct Cluster {
-    pub room: Room,
-    pub coordinator: Option<Working>,
-    pub worker: Option<Working>,
+    pub project: TestProject,
+    pub coordinator: Option<RunningCommand>,
+    pub worker: Option<RunningCommand>,
     pub address: String,
     pub settings: Settings,
 }
@@ -39,16 +39,16 @@ pub struct Settings {
 
 impl Cluster {
     pub fn with(pipeline: &str) -> Cluster {
-        Cluster::within(Room::with(pipeline))
+        Cluster::within(TestProject::with(pipeline))
     }
 
-    pub fn within(room: Room) -> Cluster {
-        Cluster::with_settings(room, Settings::default())
+    pub fn within(project: TestProject) -> Cluster {
+        Cluster::with_settings(project, Settings::default())
     }
 
-    pub fn with_settings(room: Room, settings: Settings) -> Cluster {
+    pub fn with_settings(project: TestProject, settings: Settings) -> Cluster {
         let address = "127.0.0.1:0".to_owned();
-        let mut cluster = Cluster { room, address, coordinator: None, worker: None, settings };
+        let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
         cluster.start_coordinator();
         cluster.start_worker();
         cluster
@@ -57,7 +57,7 @@ impl Cluster {
     /// Starts the coordinator, after the first time on the same port.
     pub fn start_coordinator(&mut self) {
         let arguments = ["coordinator", "--data", "c", "--listen", &self.address];
-        let mut command = self.room.command(&arguments);
+        let mut command = self.project.command(&arguments);
         let store = self.settings.store.iter();
         command.args(store.flat_map(|store| ["--store", store.as_str()]));
         let keep_runs = self.settings.keep_runs.iter();
@@ -65,20 +65,20 @@ impl Cluster {
         let config = self.settings.config.iter();
         command.args(config.flat_map(|file| ["--config", file.as_str()]));
         command.envs(self.settings.variables.clone());
-        self.coordinator = Some(Working::start(command));
+        self.coordinator = Some(RunningCommand::start(command));
         self.address = until("the coordinator listens", || {
-            let address = self.room.read("c/address").trim().to_owned();
+            let address = self.project.read("c/address").trim().to_owned();
             std::net::TcpStream::connect(&address).is_ok().then_some(address)
         });
     }
 
     pub fn start_worker(&mut self) {
         self.worker = Some(self.worker(&["--data", "w"]));
-        until("the worker has a directory", || self.room.path("w/lock").exists().then_some(()));
+        until("the worker has a directory", || self.project.path("w/lock").exists().then_some(()));
     }
 
     /// Starts another worker.
-    pub fn worker(&self, arguments: &[&str]) -> Working {
+    pub fn worker(&self, arguments: &[&str]) -> RunningCommand {
         // Steps write into the room.
         let user = rustix::process::geteuid().as_raw().to_string();
         let user: &[&str] = match arguments.contains(&"--task-user") {
@@ -86,19 +86,19 @@ impl Cluster {
             false => &["--task-user", &user],
         };
         let join = ["worker", "--join", &self.address];
-        let mut command = self.room.command(&[&join, user, arguments].concat());
+        let mut command = self.project.command(&[&join, user, arguments].concat());
         command.envs(self.settings.variables.clone());
-        Working::start(command)
+        RunningCommand::start(command)
     }
 
-    pub fn kill(process: &mut Option<Working>) {
+    pub fn kill(process: &mut Option<RunningCommand>) {
         let process = process.take().expect("it runs");
         process.signal(Signal::KILL);
         process.end();
     }
 
-    pub fn dagmar(&self, arguments: &[&str]) -> Said {
-        self.room.dagmar(&[arguments, &["--on", &self.address]].concat())
+    pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
+        self.project.dagmar(&[arguments, &["--on", &self.address]].concat())
     }
 }
 
@@ -141,8 +141,9 @@ fn output_that_a_worker_took_with_it_is_reported_as_missing() {
     assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
     Cluster::kill(&mut cluster.worker);
     // As if the worker had died before the upload.
-    for worker in cluster.room.names("c/output") {
-        std::fs::remove_dir_all(cluster.room.path("c/output").join(worker)).expect("it is there");
+    for worker in cluster.project.names("c/output") {
+        std::fs::remove_dir_all(cluster.project.path("c/output").join(worker))
+            .expect("it is there");
     }
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
@@ -154,29 +155,29 @@ fn output_that_a_worker_took_with_it_is_reported_as_missing() {
 #[test]
 fn a_run_goes_on_when_its_coordinator_was_killed() {
     let mut cluster = Cluster::with(WAITS);
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!((ran.code, ran.out.as_str()), (Some(0), "r\n"), "{ran:?}");
-    until("the second step runs", || (cluster.room.read("ran") == "two\n").then_some(()));
+    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
     Cluster::kill(&mut cluster.coordinator);
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     cluster.start_coordinator();
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
-    assert_eq!(cluster.room.read("ran"), "two\n", "the second step ran once");
+    assert_eq!(cluster.project.read("ran"), "two\n", "the second step ran once");
 }
 
 #[test]
 fn a_terminal_waits_for_a_coordinator_that_was_killed() {
     let mut cluster = Cluster::with(WAITS);
-    let room = format!("room={}", cluster.room.path("").display());
+    let project = format!("room={}", cluster.project.path("").display());
     let on = cluster.address.clone();
-    let run = ["run", "--run-id", "r", "--logs", "-p", &room, "--on", &on];
-    let terminal = cluster.room.start(&run);
-    until("the second step runs", || (cluster.room.read("ran") == "two\n").then_some(()));
+    let run = ["run", "--run-id", "r", "--logs", "-p", &project, "--on", &on];
+    let terminal = cluster.project.start(&run);
+    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
     Cluster::kill(&mut cluster.coordinator);
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     cluster.start_coordinator();
     let said = terminal.end();
     assert_eq!(said.code, Some(0), "{said:?}");
@@ -194,12 +195,13 @@ steps:
   two: {needs: [one], command: 'test ! -e same; echo two > same; cat same data/words'}
 ",
     );
-    let room = &cluster.room;
-    fs::create_dir(room.path("data")).expect("the room can be written");
-    room.write("data/words", "first\n");
-    room.write("script.sh", "#!/bin/sh\ncat latest\n");
-    fs::set_permissions(room.path("script.sh"), Permissions::from_mode(0o755)).expect("it is ours");
-    symlink("data/words", room.path("latest")).expect("the room can be written");
+    let project = &cluster.project;
+    fs::create_dir(project.path("data")).expect("the room can be written");
+    project.write("data/words", "first\n");
+    project.write("script.sh", "#!/bin/sh\ncat latest\n");
+    fs::set_permissions(project.path("script.sh"), Permissions::from_mode(0o755))
+        .expect("it is ours");
+    symlink("data/words", project.path("latest")).expect("the room can be written");
     let ran = cluster.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     // The directories of the daemons are no part of the project around them.
@@ -211,10 +213,13 @@ steps:
     check("r/read", "first\n");
     check("r/one", "one\n");
     check("r/two", "two\nfirst\n");
-    assert_eq!((room.read("data/words"), room.path("same").exists()), ("first\n".into(), false));
-    until("no workspace is left", || room.names("w/workspaces").is_empty().then_some(()));
+    assert_eq!(
+        (project.read("data/words"), project.path("same").exists()),
+        ("first\n".into(), false)
+    );
+    until("no workspace is left", || project.names("w/workspaces").is_empty().then_some(()));
     // Only the changed file is new to the coordinator, and the next run has it.
-    room.write("data/words", "second\n");
+    project.write("data/words", "second\n");
     assert_eq!(cluster.dagmar(&["run", "--run-id", "s"]).code, Some(0));
     check("s/read", "second\n");
 }
@@ -222,10 +227,10 @@ steps:
 #[test]
 fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
     let cluster = Cluster::with(HOLDER);
-    let told = || cluster.room.read("told");
-    let room = format!("room={}", cluster.room.path("").display());
+    let told = || cluster.project.read("told");
+    let project = format!("room={}", cluster.project.path("").display());
     for run in ["one", "two"] {
-        let ran = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &room]);
+        let ran = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &project]);
         assert_eq!(ran.code, Some(0), "{ran:?}");
         until("the first step runs", || (told() == "one begins\n").then_some(()));
     }
@@ -233,8 +238,8 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
         let why = cluster.dagmar(&["why", "two/load"]);
         why.out.contains("one/load holds it").then_some(())
     });
-    cluster.room.write("go-two", "");
-    cluster.room.write("go-one", "");
+    cluster.project.write("go-two", "");
+    cluster.project.write("go-one", "");
     let followed = cluster.dagmar(&["logs", "-f", "two"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
     assert_eq!(told(), "one begins\none ends\ntwo begins\ntwo ends\n");
@@ -243,7 +248,7 @@ fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
 #[test]
 fn a_call_without_the_token_is_refused() {
     let cluster = Cluster::with(TWO_STEPS);
-    cluster.room.write("other", "0123456789\n");
+    cluster.project.write("other", "0123456789\n");
     let refused = cluster.dagmar(&["ls", "--token-file", "other"]);
     assert_eq!(refused.code, Some(4), "{refused:?}");
     assert!(refused.err.contains("the token is not that of"), "{refused:?}");
@@ -252,9 +257,9 @@ fn a_call_without_the_token_is_refused() {
 
 #[test]
 fn a_cluster_for_trying_things_can_be_hurt_and_healed() {
-    let room = Room::with(TWO_STEPS);
+    let project = TestProject::with(TWO_STEPS);
     let dev = |arguments: &[&str]| {
-        let said = room.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        let said = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         said.out
     };
@@ -270,22 +275,22 @@ fn a_cluster_for_trying_things_can_be_hurt_and_healed() {
     });
     dev(&["start", "coordinator-1"]);
     dev(&["start", "worker-1"]);
-    let listed = room.dagmar(&["ls", "--on", address, "--token-file", "d/coordinator-1/token"]);
+    let listed = project.dagmar(&["ls", "--on", address, "--token-file", "d/coordinator-1/token"]);
     assert!(listed.out.contains("ready-"), "the first run is still there: {listed:?}");
     dev(&["stop"]);
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
 fn a_worker_for_a_while_takes_no_step_too_late_and_ends_by_itself() {
-    let room = Room::new();
-    let go = room.path("go").display().to_string();
+    let project = TestProject::new();
+    let go = project.path("go").display().to_string();
     let first = format!("until [ -e {go} ]; do sleep 0.01; done");
-    room.write(
+    project.write(
         "pipeline.yaml",
         &format!("steps: {{a: {{command: '{first}'}}, b: {{needs: [a], command: 'true'}}}}"),
     );
-    let mut cluster = Cluster::within(room);
+    let mut cluster = Cluster::within(project);
     Cluster::kill(&mut cluster.worker);
     let old = cluster.worker(&["--data", "old", "--name", "old", "--max-lifetime", "5s"]);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
@@ -295,7 +300,7 @@ fn a_worker_for_a_while_takes_no_step_too_late_and_ends_by_itself() {
         let old = workers.lines().find(|line| line.starts_with("old"))?.to_owned();
         old.split_whitespace().any(|word| word == "1/0").then_some(())
     });
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     let ended = old.end();
     assert_eq!(ended.code, Some(0), "{}", ended.err);
     let young = cluster.worker(&["--data", "y", "--name", "young", "--exit-when-idle", "2s"]);
@@ -324,7 +329,7 @@ steps:
 fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
     // A scheduler signals the first process of a job, or all of them.
     for (others, finisher) in [("", "old"), ("$PPID $$", "young")] {
-        let mut cluster = Cluster::within(Room::with(&EVICTED.replace("OTHERS", others)));
+        let mut cluster = Cluster::within(TestProject::with(&EVICTED.replace("OTHERS", others)));
         Cluster::kill(&mut cluster.worker);
         let old = cluster.worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
         assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
@@ -341,7 +346,7 @@ fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
 
 #[test]
 fn a_signal_for_the_supervisor_alone_takes_no_result() {
-    let mut cluster = Cluster::within(Room::with("steps: {a: {command: 'kill $PPID'}}"));
+    let mut cluster = Cluster::within(TestProject::with("steps: {a: {command: 'kill $PPID'}}"));
     Cluster::kill(&mut cluster.worker);
     cluster.worker = Some(cluster.worker(&["--data", "job", "--exit-when-idle", "1h"]));
     let run = cluster.dagmar(&["run"]);

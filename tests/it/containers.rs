@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::room::{Room, Working, signal, until};
+use crate::project::{RunningCommand, TestProject, signal, until};
 use crate::shells::typed;
 use crate::trace::skip;
 
@@ -45,7 +45,7 @@ steps:
 
 /// An engine of its own, which ends with this value.
 struct Engine {
-    room: Room,
+    project: TestProject,
     daemon: Child,
 }
 
@@ -57,16 +57,16 @@ impl Engine {
             skip("no container engine; install docker.io and run this test as root");
             return None;
         }
-        let room = Room::new();
-        let log = File::create(room.path("log")).expect("the room can be written");
+        let project = TestProject::new();
+        let log = File::create(project.path("log")).expect("the room can be written");
         let mut command = Command::new("dockerd");
         for (option, place) in [("--data-root", "data"), ("--exec-root", "run"), ("-p", "pid")] {
-            command.arg(option).arg(room.path(place));
+            command.arg(option).arg(project.path(place));
         }
         command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--host"]);
-        command.arg(format!("unix://{}", room.path("socket").display()));
+        command.arg(format!("unix://{}", project.path("socket").display()));
         let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        let engine = Engine { room, daemon: daemon.expect("dockerd starts") };
+        let engine = Engine { project, daemon: daemon.expect("dockerd starts") };
         until("the engine answers", || engine.docker(&["version"]).status.success().then_some(()));
         let made = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
         assert!(made.status.success(), "{made:?}");
@@ -75,8 +75,8 @@ impl Engine {
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.current_dir(self.room.path(""));
-        command.env("DOCKER_HOST", format!("unix://{}", self.room.path("socket").display()));
+        command.current_dir(self.project.path(""));
+        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
         command
     }
 
@@ -91,11 +91,11 @@ impl Engine {
     }
 
     /// Starts the program with this engine.
-    fn dagmar(&self, room: &Room, arguments: &[&str]) -> Working {
-        let mut command = room.command(arguments);
-        command.env("DOCKER_HOST", format!("unix://{}", self.room.path("socket").display()));
+    fn dagmar(&self, project: &TestProject, arguments: &[&str]) -> RunningCommand {
+        let mut command = project.command(arguments);
+        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
         command.env("OUTSIDE", "here");
-        Working::start(command)
+        RunningCommand::start(command)
     }
 }
 
@@ -109,13 +109,13 @@ impl Drop for Engine {
 #[test]
 fn a_step_runs_in_the_container_that_it_names() {
     let Some(engine) = Engine::start() else { return };
-    let room = Room::with(STEPS);
-    let run = engine.dagmar(&room, &["run", "--run-id", "r"]).end();
+    let project = TestProject::with(STEPS);
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
     assert_eq!(run.code, Some(1), "{}", run.err);
-    let output = |step: &str| room.dagmar(&["logs", &format!("r/{step}")]).out;
+    let output = |step: &str| project.dagmar(&["logs", &format!("r/{step}")]).out;
     assert_eq!(output("inside"), format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096));
     assert_eq!(output("outside"), "text\ntwo 4 here\n");
-    let record = room.record("r").expect("the run has a log");
+    let record = project.record("r").expect("the run has a log");
     let image = engine.docker(&["image", "inspect", "tools:1", "--format", "{{.Id}}"]);
     let image = String::from_utf8_lossy(&image.stdout);
     for step in ["inside", "fails"] {
@@ -128,7 +128,7 @@ fn a_step_runs_in_the_container_that_it_names() {
     assert_eq!(engine.containers(), "");
 
     // The executor of Magnus and runnable runs every task so.
-    let other = Room::with("steps: {a: {command: 'echo \"$GREETING\"; cat /image'}}\n");
+    let other = TestProject::with("steps: {a: {command: 'echo \"$GREETING\"; cat /image'}}\n");
     let executor = "executor: {type: local-container, config: {docker_image: 'tools:1', \
                     environment: {GREETING: hello}}}\n";
     other.write("config.yaml", executor);
@@ -138,20 +138,20 @@ fn a_step_runs_in_the_container_that_it_names() {
 
     check_a_name_that_moves(&engine);
 
-    let missing = Room::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
+    let missing = TestProject::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
     let run = engine.dagmar(&missing, &["run"]).end();
     assert!(run.err.contains("the image `localhost:1/none` cannot be pulled"), "{}", run.err);
 }
 
 fn check_a_name_that_moves(engine: &Engine) {
-    let room = Room::with(
+    let project = TestProject::with(
         "steps: {a: {container: app, cache: true, command: 'echo v=${V:-1} > $DAGMAR_OUTPUT'}}",
     );
     let sh = |text: &str| {
         let done = engine.command("sh").args(["-c", text]).output().expect("sh starts");
         assert!(done.status.success(), "{done:?}");
     };
-    let dagmar = |line: &str| engine.dagmar(&room, &line.split(' ').collect::<Vec<_>>()).end();
+    let dagmar = |line: &str| engine.dagmar(&project, &line.split(' ').collect::<Vec<_>>()).end();
     sh("docker tag tools:1 app");
     dagmar("run --run-id old");
     dagmar("run --run-id same");
@@ -160,7 +160,7 @@ fn check_a_name_that_moves(engine: &Engine) {
     sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
     assert_eq!(dagmar("plan --use-cached old").out, "a  runs: image app\n");
     dagmar("run --run-id new");
-    assert_eq!(room.record("new").expect("the run has a log")["parameters"]["v"], 2);
+    assert_eq!(project.record("new").expect("the run has a log")["parameters"]["v"], 2);
     let again = dagmar("reproduce old");
     assert_eq!(again.code, Some(0), "{again:?}");
     sh("docker rmi tools:1");
@@ -171,12 +171,12 @@ fn check_a_name_that_moves(engine: &Engine) {
 #[test]
 fn a_container_ends_with_its_step() {
     let Some(engine) = Engine::start() else { return };
-    let room = Room::with(
+    let project = TestProject::with(
         "steps: {a: {container: 'tools:1', command: 'echo $$ > began; sleep 1000 & wait'}}\n",
     );
-    let ends: [(&str, &dyn Fn(Working)); 3] = [
+    let ends: [(&str, &dyn Fn(RunningCommand)); 3] = [
         ("cancelled", &|run| {
-            assert_eq!(room.dagmar(&["cancel", "@latest"]).code, Some(0));
+            assert_eq!(project.dagmar(&["cancel", "@latest"]).code, Some(0));
             run.end();
         }),
         ("its run is killed", &|run| {
@@ -184,27 +184,27 @@ fn a_container_ends_with_its_step() {
             run.end();
         }),
         ("its run and its supervisor are killed", &|run| {
-            let supervisors = room.processes_of("__supervisor");
+            let supervisors = project.processes_of("__supervisor");
             run.signal(Signal::KILL);
             supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
             run.end();
         }),
     ];
     for (how, end) in ends {
-        let run = engine.dagmar(&room, &["run"]);
-        until("the step runs", || room.path("began").exists().then_some(()));
+        let run = engine.dagmar(&project, &["run"]);
+        until("the step runs", || project.path("began").exists().then_some(()));
         assert_eq!(engine.containers().lines().count(), 1);
         end(run);
         until(how, || engine.containers().is_empty().then_some(()));
-        room.until_nothing_runs();
-        room.remove("began");
+        project.until_nothing_runs();
+        project.remove("began");
     }
 }
 
 #[test]
 fn a_container_that_is_too_small_runs_again_with_more_memory() {
     let Some(engine) = Engine::start() else { return };
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 steps:
   eat:
@@ -216,18 +216,18 @@ steps:
       echo ${#x}
 "#,
     );
-    let run = engine.dagmar(&room, &["run", "--run-id", "r"]).end();
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
     assert_eq!(run.code, Some(0), "{run:?}");
-    let shown = room.dagmar(&["show", "r/eat"]).out;
+    let shown = project.dagmar(&["show", "r/eat"]).out;
     assert!(shown.contains("killed: out of memory"), "{shown}");
     assert!(shown.contains("\n2        done"), "{shown}");
-    assert_eq!(room.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
+    assert_eq!(project.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
 }
 
 #[test]
 fn a_container_sees_no_other_run_and_no_secret_and_has_a_shell() {
     let Some(engine) = Engine::start() else { return };
-    let room = Room::with(
+    let project = TestProject::with(
         "
 secrets: {type: dotenv}
 parameters: {city: Oslo}
@@ -240,15 +240,15 @@ steps:
     command: '[ ! -e .dagmar/runs ] && [ ! -s .env ] && cat f && exit 7'
 ",
     );
-    room.write(".env", "KEY=hidden-from-all\n");
-    room.write("f", "a file\n");
-    assert_eq!(engine.dagmar(&room, &["run", "--run-id", "r"]).end().code, Some(1));
-    assert_eq!(room.dagmar(&["logs", "r/look"]).out, "a file\n");
-    assert_eq!(room.read(".env"), "KEY=hidden-from-all\n");
+    project.write(".env", "KEY=hidden-from-all\n");
+    project.write("f", "a file\n");
+    assert_eq!(engine.dagmar(&project, &["run", "--run-id", "r"]).end().code, Some(1));
+    assert_eq!(project.dagmar(&["logs", "r/look"]).out, "a file\n");
+    assert_eq!(project.read(".env"), "KEY=hidden-from-all\n");
 
     for place in [&[][..], &["--in-place"]] {
-        let mut command = room.command(&[&["shell", "r/look"], place].concat());
-        command.env("DOCKER_HOST", format!("unix://{}", engine.room.path("socket").display()));
+        let mut command = project.command(&[&["shell", "r/look"], place].concat());
+        command.env("DOCKER_HOST", format!("unix://{}", engine.project.path("socket").display()));
         let said = typed(command, "echo $city $LEVEL; cat /image; step; echo code $?\n");
         assert_eq!(said.code, Some(0), "{said:?}");
         assert!(said.out.starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"), "{said:?}");

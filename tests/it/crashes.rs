@@ -1,6 +1,6 @@
 //! Steps that kill what runs them: they fail at the fifth death, and steps beside them succeed.
 
-use crate::room::Room;
+use crate::project::TestProject;
 
 /// `victim` names the process that the step kills. Each start is noted, and then the step waits to
 /// be swept.
@@ -20,46 +20,47 @@ steps:
     )
 }
 
-fn deaths(room: &Room) -> usize {
-    room.read("ran").lines().filter(|line| *line == "kills").count()
+fn deaths(project: &TestProject) -> usize {
+    project.read("ran").lines().filter(|line| *line == "kills").count()
 }
 
 #[track_caller]
-fn check_blame(room: &Room) {
-    assert_eq!(deaths(room), 5);
-    let record = room.record("r").expect("the run has ended");
+fn check_blame(project: &TestProject) {
+    assert_eq!(deaths(project), 5);
+    let record = project.record("r").expect("the run has ended");
     assert_eq!(record["steps"]["beside"]["status"], "SUCCESS", "{record}");
     assert_eq!(record["steps"]["kills"]["status"], "FAIL", "{record}");
-    let shown = room.dagmar(&["show", "r"]).out;
+    let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.contains("crash limit"), "{shown}");
 }
 
 #[test]
 fn a_step_that_kills_its_supervisor_fails_at_the_fifth_death() {
-    let room = Room::with(&killer("$PPID"));
-    let done = room.dagmar(&["run", "--run-id", "r"]);
+    let project = TestProject::with(&killer("$PPID"));
+    let done = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(done.code, Some(1), "{}", done.err);
-    check_blame(&room);
+    check_blame(&project);
 }
 
 #[test]
 fn a_step_that_kills_its_owner_fails_at_the_fifth_death() {
     // The owner is the parent of the supervisor, which is the parent of the step.
-    let room = Room::with(&killer("$(sed 's/.*) . \\([0-9]*\\) .*/\\1/' /proc/$PPID/stat)"));
-    let mut done = room.dagmar(&["run", "--run-id", "r"]);
+    let project =
+        TestProject::with(&killer("$(sed 's/.*) . \\([0-9]*\\) .*/\\1/' /proc/$PPID/stat)"));
+    let mut done = project.dagmar(&["run", "--run-id", "r"]);
     for life in 1..=5 {
-        assert_eq!((done.code, deaths(&room)), (None, life), "{}", done.err);
-        room.until_nothing_runs();
-        done = room.dagmar(&["resume", "r"]);
+        assert_eq!((done.code, deaths(&project)), (None, life), "{}", done.err);
+        project.until_nothing_runs();
+        done = project.dagmar(&["resume", "r"]);
     }
     assert_eq!(done.code, Some(1), "{}", done.err);
-    check_blame(&room);
+    check_blame(&project);
 }
 
 /// The supervisor may open no more files for two seconds.
 #[test]
 fn a_step_that_the_host_cannot_start_is_tried_again() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   limit:
@@ -73,10 +74,10 @@ steps:
   after: {command: 'echo after >> ran', needs: [gate]}
 ",
     );
-    let done = room.dagmar(&["run", "--run-id", "r"]);
+    let done = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(done.code, Some(0), "{}", done.err);
-    assert_eq!(room.read("ran"), "after\n");
-    let record = room.record("r").expect("the run has ended");
+    assert_eq!(project.read("ran"), "after\n");
+    let record = project.record("r").expect("the run has ended");
     let attempts = record["steps"]["after"]["attempts"].as_array().map(Vec::len);
     assert_eq!(attempts, Some(1), "no attempt was spent: {record}");
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value as Json, json};
 
-use crate::room::{Room, Said, TWO_STEPS};
+use crate::project::{CommandOutput, TWO_STEPS, TestProject};
 
 /// Another seed damages other places.
 const SEED: u64 = 20_261_121;
@@ -87,11 +87,11 @@ impl Harm {
 }
 
 /// Damages every file under `dir`, one at a time, and repairs it after each check.
-fn harm_all(room: &Room, dir: &str, check: impl Fn(Harm, &str, &Path)) {
-    let (dagmar, kept) = (room.path(".dagmar"), room.path("kept"));
+fn harm_all(project: &TestProject, dir: &str, check: impl Fn(Harm, &str, &Path)) {
+    let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
     copy(&dagmar, &kept);
     let mut random = SEED;
-    for file in files(&room.path(dir)) {
+    for file in files(&project.path(dir)) {
         let length = fs::metadata(&file).map_or(0, |found| found.len() as usize);
         // The input files of a task are written anew for each attempt, and a lock has no content.
         let is_read =
@@ -102,7 +102,7 @@ fn harm_all(room: &Room, dir: &str, check: impl Fn(Harm, &str, &Path)) {
         for harm in Harm::sample(&mut random, length) {
             harm.inflict(&file);
             check(harm, &format!("{harm:?} in {}, seed {SEED}", file.display()), &file);
-            room.until_nothing_runs();
+            project.until_nothing_runs();
             fs::remove_dir_all(&dagmar).expect("it can be removed");
             copy(&kept, &dagmar);
         }
@@ -110,7 +110,7 @@ fn harm_all(room: &Room, dir: &str, check: impl Fn(Harm, &str, &Path)) {
 }
 
 /// True for an answer; otherwise the command must have reported the damage.
-fn is_answer(said: &Said, what: &str) -> bool {
+fn is_answer(said: &CommandOutput, what: &str) -> bool {
     assert!(!said.err.contains("panicked"), "{what}: {}", said.err);
     let Some(code) = said.code else { panic!("{what}: a signal: {said:?}") };
     if code != 0 {
@@ -124,24 +124,24 @@ fn is_answer(said: &Said, what: &str) -> bool {
 }
 
 /// Damage to one run leaves all others visible.
-fn check_others(room: &Room, what: &str) {
-    let ls = room.dagmar(&["ls"]);
+fn check_others(project: &TestProject, what: &str) {
+    let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{what}: {ls:?}");
     assert!(ls.out.contains("\nother "), "{what}: {ls:?}");
     assert!((ls.out.clone() + &ls.err).contains("\nr "), "{what}: {ls:?}");
 }
 
-fn outputs(said: &Said, what: &str) -> Json {
+fn outputs(said: &CommandOutput, what: &str) -> Json {
     let record: Json = serde_json::from_str(&said.out).expect(what);
     record["steps"]["one"]["outputs"].clone()
 }
 
 #[test]
 fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
-    let room = Room::interrupted(TWO_STEPS);
+    let project = TestProject::interrupted(TWO_STEPS);
     let expected = json!({"value": "first"});
-    harm_all(&room, ".dagmar/live/r", |harm, what, file| {
-        let show = room.dagmar(&["show", "r", "-o", "json"]);
+    harm_all(&project, ".dagmar/live/r", |harm, what, file| {
+        let show = project.dagmar(&["show", "r", "-o", "json"]);
         let is_shown = is_answer(&show, what);
         if is_shown {
             assert_eq!(outputs(&show, what), expected, "{what}");
@@ -149,120 +149,121 @@ fn damage_to_an_interrupted_run_is_reported_and_affects_no_other() {
         if matches!(harm, Harm::Swapped { .. }) {
             return;
         }
-        check_others(&room, what);
-        let logs = room.dagmar(&["logs", "r/one"]);
+        check_others(&project, what);
+        let logs = project.dagmar(&["logs", "r/one"]);
         if is_answer(&logs, what) {
             assert_eq!(logs.out, "said by one\n", "{what}");
         }
-        let resume = room.dagmar(&["resume", "r"]);
+        let resume = project.dagmar(&["resume", "r"]);
         if is_answer(&resume, what) {
             assert!(is_shown, "{what}: {show:?}");
-            let end = room.dagmar(&["show", "r", "-o", "json"]);
+            let end = project.dagmar(&["show", "r", "-o", "json"]);
             assert_eq!(outputs(&end, what), expected, "{what}");
-            assert_eq!(room.live(), [""; 0], "{what}");
+            assert_eq!(project.live(), [""; 0], "{what}");
         } else {
-            assert!(file.exists() || room.live() == ["r"], "{what}: it is lost");
+            assert!(file.exists() || project.live() == ["r"], "{what}: it is lost");
         }
     });
     // After the repair, the run can be resumed.
-    let resumed = room.dagmar(&["resume", "r"]);
+    let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
 }
 
 #[test]
 fn damaged_records_are_reported_by_every_command() {
-    let room = Room::interrupted(&TWO_STEPS.replace("two: {", "two: {idempotent: false, "));
-    let (dagmar, kept) = (room.path(".dagmar"), room.path("kept"));
+    let project =
+        TestProject::interrupted(&TWO_STEPS.replace("two: {", "two: {idempotent: false, "));
+    let (dagmar, kept) = (project.path(".dagmar"), project.path("kept"));
     copy(&dagmar, &kept);
-    let file = room.path(".dagmar/live/r/records");
+    let file = project.path(".dagmar/live/r/records");
     let cuts = [0, 100, 150].map(|to| Harm::Cut { to });
     for harm in [Harm::Flipped { at: 100, by: 1 }, Harm::Gone].into_iter().chain(cuts) {
         harm.inflict(&file);
         for command in [&["show", "r"][..], &["why", "r/two"], &["logs", "r"], &["resume", "r"]] {
-            let said = room.dagmar(command);
+            let said = project.dagmar(command);
             assert!(!is_answer(&said, "damage"), "{harm:?} {command:?}: {said:?}");
             assert!(said.err.contains("E0901"), "{harm:?} {command:?}: {said:?}");
             assert!(said.err.contains(".dagmar/live/r/records"), "{command:?}: {said:?}");
         }
-        assert_eq!(room.read("ran"), "two\n", "{harm:?}");
+        assert_eq!(project.read("ran"), "two\n", "{harm:?}");
         // Removing the file, as the help says, lets the run go on.
         match file.exists() {
             true => fs::rename(&file, file.with_extension("damaged")).expect("it can be moved"),
             false => fs::write(file.with_extension("damaged"), "").expect("it can be made"),
         }
         // The step may have started, so it must not start again.
-        let said = room.dagmar(&["resume", "r"]);
+        let said = project.dagmar(&["resume", "r"]);
         assert_eq!(said.code, Some(1), "{harm:?}: {said:?}");
         assert!(said.err.contains("may not be started twice"), "{harm:?}: {said:?}");
-        assert_eq!(room.read("ran"), "two\n", "{harm:?}");
+        assert_eq!(project.read("ran"), "two\n", "{harm:?}");
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         copy(&kept, &dagmar);
     }
     // Without a readable note, the run continues.
-    let note = room.path(".dagmar/live/r/records.synced");
+    let note = project.path(".dagmar/live/r/records.synced");
     Harm::Flipped { at: 30, by: 1 }.inflict(&note);
-    let said = room.dagmar(&["resume", "r"]);
+    let said = project.dagmar(&["resume", "r"]);
     assert!(said.err.contains("E0901") && said.err.contains("records.synced"), "{said:?}");
     fs::remove_file(&note).expect("as the help says");
-    let why = room.dagmar(&["why", "r/two"]);
+    let why = project.dagmar(&["why", "r/two"]);
     assert!(why.out.contains("may not be started twice"), "{why:?}");
     // After the repair, no step runs twice.
-    assert_eq!(room.dagmar(&["resume", "r"]).code, Some(1));
-    assert_eq!(room.read("ran"), "two\n");
+    assert_eq!(project.dagmar(&["resume", "r"]).code, Some(1));
+    assert_eq!(project.read("ran"), "two\n");
 }
 
 #[test]
 fn damage_to_an_archive_is_reported_and_affects_no_other() {
-    let room = Room::with(TWO_STEPS);
-    room.write("go", "");
+    let project = TestProject::with(TWO_STEPS);
+    project.write("go", "");
     for run in ["other", "r"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(0));
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let truth = room.dagmar(&["show", "r", "-o", "json"]);
-    harm_all(&room, ".dagmar/runs/r/0", |_, what, _| {
-        check_others(&room, what);
-        let show = room.dagmar(&["show", "r", "-o", "json"]);
+    let truth = project.dagmar(&["show", "r", "-o", "json"]);
+    harm_all(&project, ".dagmar/runs/r/0", |_, what, _| {
+        check_others(&project, what);
+        let show = project.dagmar(&["show", "r", "-o", "json"]);
         if is_answer(&show, what) {
             assert_eq!(show.out, truth.out, "{what}");
         }
-        let logs = room.dagmar(&["logs", "r/one"]);
+        let logs = project.dagmar(&["logs", "r/one"]);
         if is_answer(&logs, what) {
             assert_eq!(logs.out, "said by one\n", "{what}");
         }
-        let again = room.dagmar(&["run", "--run-id", "r"]);
+        let again = project.dagmar(&["run", "--run-id", "r"]);
         assert!(again.err.contains("E0301"), "{what}: its name is free: {again:?}");
     });
-    assert_eq!(room.dagmar(&["show", "r", "-o", "json"]).out, truth.out);
+    assert_eq!(project.dagmar(&["show", "r", "-o", "json"]).out, truth.out);
 }
 
 #[test]
 fn damage_to_the_index_loses_nothing() {
-    let room = Room::with("steps:\n  one: {command: 'true'}\n");
+    let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     for run in ["other", "r"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(0));
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let index = room.path(".dagmar/index");
+    let index = project.path(".dagmar/index");
     let whole = fs::read(&index).expect("there is an index");
     let mut random = SEED;
     for harm in Harm::sample(&mut random, whole.len()) {
         harm.inflict(&index);
-        check_others(&room, &format!("{harm:?}, seed {SEED}"));
+        check_others(&project, &format!("{harm:?}, seed {SEED}"));
         fs::write(&index, &whole).expect("the index can be written");
     }
 }
 
 #[test]
 fn a_damaged_archive_is_written_again_while_its_log_exists() {
-    let room = Room::interrupted(TWO_STEPS);
+    let project = TestProject::interrupted(TWO_STEPS);
     // The state after an owner that died between writing its archive and removing the live
     // directory.
-    fs::create_dir_all(room.path(".dagmar/runs/r/0")).expect("it can be made");
-    room.write(".dagmar/runs/r/0/manifest", "this is no manifest");
-    let resumed = room.dagmar(&["resume", "r"]);
+    fs::create_dir_all(project.path(".dagmar/runs/r/0")).expect("it can be made");
+    project.write(".dagmar/runs/r/0/manifest", "this is no manifest");
+    let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
-    let record = room.record("r").expect("there is an archive");
+    let record = project.record("r").expect("there is an archive");
     assert_eq!(record["status"], "SUCCESS");
-    let aside = room.read(".dagmar/runs/r/0.damaged-0/manifest");
+    let aside = project.read(".dagmar/runs/r/0.damaged-0/manifest");
     assert_eq!(aside, "this is no manifest", "nothing is thrown away");
 }
 
@@ -291,24 +292,24 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_retry_with_a_damaged_value_fails_at_once_and_names_the_way_back() {
     let large = "printf 'words=\"%020000d\"\\n' 0 >> \"$DAGMAR_OUTPUT\"";
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "
 steps:
   count: {{command: {large:?}}}
   tell: {{needs: [count], command: 'echo ${{#words}}; test -e ok'}}
 "
     ));
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let texts = files(&room.path(".dagmar/catalog"));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let texts = files(&project.path(".dagmar/catalog"));
     let text = texts.iter().find(|file| fs::metadata(file).is_ok_and(|it| it.len() > 20_000));
     Harm::Flipped { at: 9, by: 1 }.inflict(text.expect("the value has a file"));
-    room.write("ok", "");
-    let failed = room.dagmar(&["retry", "r"]);
+    project.write("ok", "");
+    let failed = project.dagmar(&["retry", "r"]);
     assert_eq!(failed.code, Some(1), "{failed:?}");
     assert!(failed.err.contains("its parameter `words` is lost"), "{failed:?}");
     assert!(failed.err.contains("dagmar retry r --step NAME"), "{failed:?}");
-    let refused = room.dagmar(&["retry", "r"]);
+    let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step count"), "{refused:?}");
-    let healed = room.dagmar(&["retry", "r", "--step", "count"]);
+    let healed = project.dagmar(&["retry", "r", "--step", "count"]);
     assert_eq!(healed.code, Some(0), "{healed:?}");
 }

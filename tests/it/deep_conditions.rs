@@ -8,7 +8,7 @@ use dagmar_common::graph::encode;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::room::Room;
+use crate::project::TestProject;
 
 const REFUSAL: &str = "nested more than 100 levels deep";
 
@@ -36,7 +36,7 @@ fn graph(when: &str) -> Vec<u8> {
 
 /// Calls a method as JSON over HTTP, and returns the whole response.
 fn post(cluster: &Cluster, method: &str, request: &serde_json::Value) -> String {
-    let (body, token) = (request.to_string(), cluster.room.read("c/token"));
+    let (body, token) = (request.to_string(), cluster.project.read("c/token"));
     let head = format!(
         "POST /dagmar.v1.{method} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {}\r\n\
          content-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
@@ -53,13 +53,13 @@ fn post(cluster: &Cluster, method: &str, request: &serde_json::Value) -> String 
 
 #[test]
 fn lint_refuses_a_deep_condition_in_a_pipeline_and_in_a_compiled_graph() {
-    let room = Room::new();
+    let project = TestProject::new();
     for when in deep_conditions() {
-        room.write("pipeline.yaml", &pipeline(&when));
+        project.write("pipeline.yaml", &pipeline(&when));
         let sealed = envelope::seal(Kind::Graph, 1, &graph(&when));
-        std::fs::write(room.path("compiled"), sealed).expect("the room can be written");
+        std::fs::write(project.path("compiled"), sealed).expect("the room can be written");
         for command in [["lint", "pipeline.yaml"], ["lint", "compiled"], ["run", "compiled"]] {
-            let said = room.dagmar(&command);
+            let said = project.dagmar(&command);
             // Long messages are wrapped.
             let words: Vec<&str> = [&said.out, &said.err]
                 .into_iter()
@@ -99,7 +99,7 @@ steps:
 ",
     );
     for (number, when) in deep_conditions().iter().enumerate() {
-        cluster.room.write("section", &pipeline(when));
+        cluster.project.write("section", &pipeline(when));
         let run = format!("r{number}");
         cluster.dagmar(&["run", "--detach", "--run-id", &run]);
         assert_eq!(cluster.dagmar(&["wait", &run]).code, Some(1));

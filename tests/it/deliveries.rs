@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use crate::cluster::Cluster;
 use crate::destinations::{Recorder, SUCCEEDS, configured, submit};
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 use crate::three::Three;
 
 /// A server that accepts connections and never answers, with its address.
@@ -22,7 +22,7 @@ fn silent_destinations_delay_no_other() {
         "allow-url = ['http://{silent}', 'postgres://{silent}']\nnotify = '{}'",
         server.url
     );
-    let cluster = configured(Room::with(SUCCEEDS), &config, &[]);
+    let cluster = configured(TestProject::with(SUCCEEDS), &config, &[]);
     let services = format!(
         "run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}\n\
          notifier: {{type: webhook, url: 'http://{silent}/hook'}}"
@@ -37,10 +37,10 @@ fn silent_destinations_delay_no_other() {
 
 #[test]
 fn a_write_to_a_silent_postgres_has_a_deadline() {
-    let ((_listener, silent), room) = (silent(), Room::with(SUCCEEDS));
+    let ((_listener, silent), project) = (silent(), TestProject::with(SUCCEEDS));
     let services = format!("run_log_store: {{type: database, url: 'postgres://me@{silent}/runs'}}");
-    room.write("services.yaml", &services);
-    let said = room.dagmar(&["run", "-c", "services.yaml"]);
+    project.write("services.yaml", &services);
+    let said = project.dagmar(&["run", "-c", "services.yaml"]);
     assert!(said.code == Some(0) && said.err.contains("no answer within 20 s"), "{said:?}");
 }
 
@@ -49,11 +49,11 @@ fn a_failure_is_announced_while_the_store_is_down() {
     let (server, three) = (Recorder::start(), Three::with("steps: {gate: {type: approval}}"));
     let (on, _) = three.coordinator("coordinator-1");
     let services = format!("notifier: {{type: webhook, url: '{}', when: failure}}", server.url);
-    three.room.write("services.yaml", &services);
+    three.project.write("services.yaml", &services);
     // Uploads of archives fail, and everything else works.
     let obstacles = ["d/store/runs/first", "d/store/runs/second"];
-    fs::create_dir_all(three.room.path("d/store/runs")).expect("the store is ours");
-    obstacles.iter().for_each(|path| three.room.write(path, "no directory"));
+    fs::create_dir_all(three.project.path("d/store/runs")).expect("the store is ours");
+    obstacles.iter().for_each(|path| three.project.write(path, "no directory"));
     for run in ["first", "second"] {
         let said = three.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"], &on);
         assert_eq!(said.code, Some(0), "{said:?}");
@@ -62,11 +62,11 @@ fn a_failure_is_announced_while_the_store_is_down() {
         server.until(&[&format!("{run} failed"), r#""failed":["gate"]"#]);
     }
     let uploaded = || {
-        let marks = three.room.names("d/store/ended").into_iter();
+        let marks = three.project.names("d/store/ended").into_iter();
         marks.filter(|mark| mark.ends_with("-first") || mark.ends_with("-second")).count()
     };
     assert_eq!(uploaded(), 0);
-    obstacles.iter().for_each(|path| three.room.remove(path));
+    obstacles.iter().for_each(|path| three.project.remove(path));
     until("both are uploaded", || (uploaded() == 2).then_some(()));
     assert_eq!(server.with(&["run.ended"]).len(), 2, "each run is announced once");
 }
@@ -74,9 +74,10 @@ fn a_failure_is_announced_while_the_store_is_down() {
 #[test]
 fn a_run_that_cannot_be_archived_is_announced_once_also_after_a_restart() {
     let server = Recorder::start();
-    let mut cluster = configured(Room::with(SUCCEEDS), &format!("notify = '{}'", server.url), &[]);
-    fs::create_dir_all(cluster.room.path("c/runs/first")).expect("the directory is ours");
-    cluster.room.write("c/runs/first/.0.new", "no directory");
+    let mut cluster =
+        configured(TestProject::with(SUCCEEDS), &format!("notify = '{}'", server.url), &[]);
+    fs::create_dir_all(cluster.project.path("c/runs/first")).expect("the directory is ours");
+    cluster.project.write("c/runs/first/.0.new", "no directory");
     assert_eq!(submit(&cluster, "first", "").code, Some(0));
     server.until(&["first done"]);
     // One queue delivers in order, and notes a delivery before it starts the next.

@@ -9,22 +9,22 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 
 pub const SUCCEEDS: &str = "steps: {a: {command: 'true'}}";
 const TOKEN: (&str, &str) = ("MLFLOW_TRACKING_TOKEN", "daemon-secret");
 
 /// A cluster whose coordinator has this configuration file.
-pub fn configured(room: Room, config: &str, variables: &[(&str, &str)]) -> Cluster {
-    room.write("coordinator.toml", config);
+pub fn configured(project: TestProject, config: &str, variables: &[(&str, &str)]) -> Cluster {
+    project.write("coordinator.toml", config);
     let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
     let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
-    Cluster::with_settings(room, Settings { config, variables, ..Settings::default() })
+    Cluster::with_settings(project, Settings { config, variables, ..Settings::default() })
 }
 
 /// Starts a run with these services, and returns at once.
-pub fn submit(cluster: &Cluster, run: &str, services: &str) -> Said {
-    cluster.room.write("services.yaml", services);
+pub fn submit(cluster: &Cluster, run: &str, services: &str) -> CommandOutput {
+    cluster.project.write("services.yaml", services);
     cluster.dagmar(&["run", "--run-id", run, "-c", "services.yaml", "--detach"])
 }
 
@@ -78,7 +78,7 @@ fn answer(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resu
 
 /// Calls a method as JSON, without the checks of our client, and returns the whole answer.
 fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
-    let (token, body) = (cluster.room.read("c/token"), request.to_string());
+    let (token, body) = (cluster.project.read("c/token"), request.to_string());
     let mut connection = TcpStream::connect(&cluster.address).expect("the coordinator listens");
     let request = format!(
         "POST /dagmar.v1.{method} HTTP/1.1\r\nhost: {}\r\nauthorization: Bearer {}\r\n\
@@ -118,15 +118,15 @@ fn assert_refused(cluster: &Cluster, context: &Json, why: &str) {
 
 #[test]
 fn an_invalid_url_fails_lint() {
-    let room = Room::with(SUCCEEDS);
+    let project = TestProject::with(SUCCEEDS);
     for services in [
         "notifier: {type: webhook, url: 'http://127.0.0.1:80800/hook'}",
         "notifier: {type: webhook, url: 'http://1.2.3.999/'}",
         "experiment_tracker: {type: mlflow, server_url: 'http://[::1'}",
         "catalog: {type: minio, bucket: b, endpoint_url: 'http://127.0.0.1:80800'}",
     ] {
-        room.write("services.yaml", services);
-        let said = room.dagmar(&["lint", "-c", "services.yaml"]);
+        project.write("services.yaml", services);
+        let said = project.dagmar(&["lint", "-c", "services.yaml"]);
         assert!(said.code != Some(0) && said.err.contains("is no address of"), "{said:?}");
     }
 }
@@ -144,16 +144,16 @@ fn an_invalid_url_is_refused_at_submission() {
 
 #[test]
 fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
-    let room = Room::with(SUCCEEDS);
+    let project = TestProject::with(SUCCEEDS);
     let tracker = "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}";
     let notifier = "notifier: {type: webhook, url_variable: HOOK}";
-    room.write("services.yaml", &format!("{notifier}\n{tracker}"));
-    let mut run = room.command(&["run", "-c", "services.yaml"]);
+    project.write("services.yaml", &format!("{notifier}\n{tracker}"));
+    let mut run = project.command(&["run", "-c", "services.yaml"]);
     run.envs(["HOOK", "OTEL_EXPORTER_OTLP_ENDPOINT"].map(|name| (name, "http://127.0.0.1:80800")));
     let said = run.env(TOKEN.0, "two\nlines").output().expect("the program starts");
     let err = String::from_utf8_lossy(&said.stderr);
     assert!(said.status.success() && err.contains("invalid port number"), "{said:?}");
-    let said = room.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
+    let said = project.dagmar(&["coordinator", "--notify", "http://127.0.0.1:80800"]);
     assert!(said.code == Some(2) && said.err.contains("invalid port number"), "{said:?}");
 }
 
@@ -183,35 +183,42 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
 #[test]
 fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
     let cluster = Cluster::with("steps: {a: {command: 'false'}}");
-    cluster.room.write("services.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}");
-    assert_eq!(cluster.room.dagmar(&["run", "--run-id", "r", "-c", "services.yaml"]).code, Some(1));
-    let said = cluster.room.dagmar(&["send", "r", &cluster.address]);
+    cluster
+        .project
+        .write("services.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}");
+    assert_eq!(
+        cluster.project.dagmar(&["run", "--run-id", "r", "-c", "services.yaml"]).code,
+        Some(1)
+    );
+    let said = cluster.project.dagmar(&["send", "r", &cluster.address]);
     assert!(said.code == Some(4) && said.err.contains("does not allow"), "{said:?}");
 }
 
 #[test]
 fn a_run_selects_what_the_operator_has_defined() {
-    let (server, room) = (Recorder::start(), Room::with(SUCCEEDS));
-    room.write("dagmar-mail", &format!("#!/bin/sh\ncat > '{}'\n", room.path("mail").display()));
-    fs::set_permissions(room.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
-    let path = format!("{}:{}", room.path("").display(), std::env::var("PATH").unwrap_or_default());
+    let (server, project) = (Recorder::start(), TestProject::with(SUCCEEDS));
+    project
+        .write("dagmar-mail", &format!("#!/bin/sh\ncat > '{}'\n", project.path("mail").display()));
+    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    let path =
+        format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
     let block =
         crate::transcripts::block("docs/cluster.md", "Notifiers, trackers and databases", 1);
     let config = block.replace("https://", &format!("{}/", server.url));
     let config = config.replace("/var/lib/dagmar/", "");
-    let cluster = configured(room, &config, &[TOKEN, ("PATH", &path)]);
+    let cluster = configured(project, &config, &[TOKEN, ("PATH", &path)]);
     let services =
         crate::transcripts::block("docs/cluster.md", "Notifiers, trackers and databases", 2);
     let said = submit(&cluster, "r", &services.replace(", when: failure", ""));
     assert_eq!(said.code, Some(0), "{said:?}");
     assert!(!server.until(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));
     server.until(&["/mlflow.example.com/api/2.0/mlflow/runs/update", "Bearer daemon-secret"]);
-    let rows = || cluster.room.read_bytes("", "runs.db");
+    let rows = || cluster.project.read_bytes("", "runs.db");
     until("the database has the run", || rows().windows(7).position(|it| it == b"SUCCESS"));
     let record = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     assert!(record.contains("team") && !record.contains(&server.url), "{record}");
     assert_eq!(submit(&cluster, "s", "notifier: {name: mail}").code, Some(0));
-    until("the program was notified", || cluster.room.read("mail").find("s done"));
+    until("the program was notified", || cluster.project.read("mail").find("s done"));
     let said = submit(&cluster, "t", "notifier: {name: tema}");
     assert!(said.code == Some(2) && said.err.contains("one of: mail, team"), "{said:?}");
 }
@@ -221,7 +228,7 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
     let server = Recorder::start();
     let url = &server.url;
     let config = format!("allow-url = ['{url}/lab', '{url}/moved']\ntracker.lab = '{url}/lab'");
-    let cluster = configured(Room::with(SUCCEEDS), &config, &[TOKEN]);
+    let cluster = configured(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
     for path in ["/labs", "/lab/../admin", "/lab/..%2Fadmin", ".evil.example/lab", "@evil/lab"] {
         let context = json!({"notifier": {"url": format!("{url}{path}")}});
         assert_refused(&cluster, &context, "the run's notifier");
@@ -239,14 +246,14 @@ fn the_rules_at_the_time_of_a_delivery_or_retry_count() {
     let server = Recorder::start();
     let url = &server.url;
     let notify = format!("notify = '{url}/operator'");
-    let room = Room::with("steps: {a: {type: approval}}");
-    let mut cluster = configured(room, &format!("{notify}\nallow-any-url = true"), &[]);
+    let project = TestProject::with("steps: {a: {type: approval}}");
+    let mut cluster = configured(project, &format!("{notify}\nallow-any-url = true"), &[]);
     let database = "run_log_store: {type: database, url: 'sqlite:runs.db'}";
     let services = format!("{database}\nnotifier: {{type: webhook, url: '{url}/run'}}");
     assert_eq!(submit(&cluster, "r", &services).code, Some(0));
     server.until(&["POST /run", "run.asks"]);
     Cluster::kill(&mut cluster.coordinator);
-    cluster.room.write("coordinator.toml", &notify);
+    cluster.project.write("coordinator.toml", &notify);
     cluster.start_coordinator();
     cluster.dagmar(&["cancel", "r"]);
     server.until(&["POST /operator", "run.ended"]);
@@ -254,5 +261,5 @@ fn the_rules_at_the_time_of_a_delivery_or_retry_count() {
     let said = cluster.dagmar(&["retry", "r"]);
     assert!(said.code == Some(4) && said.err.contains("does not allow"), "{said:?}");
     assert_eq!(server.with(&["POST /run", "run.ended"]), [""; 0]);
-    assert!(!cluster.room.path("runs.db").exists());
+    assert!(!cluster.project.path("runs.db").exists());
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::room::{Room, TWO_STEPS, until};
+use crate::project::{TWO_STEPS, TestProject, until};
 use crate::trace::{Call, Disk, calls, traced};
 
 /// Writes to the log more often than the watermark has to be synced.
@@ -20,9 +20,9 @@ steps:
 ";
 
 /// Runs a command under `strace`, and shows each of its calls with the disk before it.
-fn watch(room: &Room, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
-    let file = room.path("calls");
-    let Some(mut command) = traced(&room.command(arguments), &file) else { return };
+fn watch(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
+    let file = project.path("calls");
+    let Some(mut command) = traced(&project.command(arguments), &file) else { return };
     let output = command.output().expect("strace starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut disk = Disk::default();
@@ -34,15 +34,15 @@ fn watch(room: &Room, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
 
 #[test]
 fn a_start_is_recorded_before_the_supervisor_hears_of_it() {
-    let room = Room::with(
+    let project = TestProject::with(
         "steps:\n  one: {command: ': first'}\n  two: {command: ': second', needs: [one], \
          idempotent: false}\n",
     );
-    let dagmar = room.path(".dagmar").display().to_string();
+    let dagmar = project.path(".dagmar").display().to_string();
     let records = format!("{dagmar}/live/r/records");
     let log = ["", "/live", "/live/r", "/live/r/log", "/live/r/log/log.redb"];
     let (mut recorded, mut asked) = (0, Vec::new());
-    watch(&room, &["run", "--run-id", "r"], |call, disk| match call {
+    watch(&project, &["run", "--run-id", "r"], |call, disk| match call {
         Call::Write { path } if *path == records => recorded += 1,
         Call::Send { text } if text.contains(": first") => {
             asked.push(("first", recorded));
@@ -63,11 +63,11 @@ fn a_start_is_recorded_before_the_supervisor_hears_of_it() {
 
 #[test]
 fn a_run_leaves_its_live_directory_when_its_archive_is_durable() {
-    let room = Room::with("steps:\n  one: {command: echo said}\n");
-    let (live, archive) = (room.path(".dagmar/live/r"), room.path(".dagmar/runs"));
+    let project = TestProject::with("steps:\n  one: {command: echo said}\n");
+    let (live, archive) = (project.path(".dagmar/live/r"), project.path(".dagmar/runs"));
     let (live, archive) = (live.display().to_string(), archive.display().to_string());
     let mut log_is_named = false;
-    watch(&room, &["run", "--run-id", "r"], |call, disk| {
+    watch(&project, &["run", "--run-id", "r"], |call, disk| {
         let Call::Rename { from, to } = call else { return };
         if to.ends_with("/log.redb") {
             log_is_named = true;
@@ -82,11 +82,11 @@ fn a_run_leaves_its_live_directory_when_its_archive_is_durable() {
 
 #[test]
 fn a_resumed_run_keeps_the_records_of_the_one_before() {
-    let room = Room::interrupted(&TWO_STEPS.replace("echo two", ": second; echo two"));
-    let live = room.path(".dagmar/live/r").display().to_string();
+    let project = TestProject::interrupted(&TWO_STEPS.replace("echo two", ": second; echo two"));
+    let live = project.path(".dagmar/live/r").display().to_string();
     let records = format!("{live}/records");
     let mut names = 0;
-    watch(&room, &["resume", "r"], |call, disk| match call {
+    watch(&project, &["resume", "r"], |call, disk| match call {
         Call::Rename { from, to } if *to == records => {
             names += 1;
             assert!(disk.has_data(from), "records are replaced");
@@ -101,9 +101,9 @@ fn a_resumed_run_keeps_the_records_of_the_one_before() {
 
 #[test]
 fn the_watermark_is_synced_while_writes_go_on() {
-    let room = Room::with(EVERY_QUARTER_SECOND);
+    let project = TestProject::with(EVERY_QUARTER_SECOND);
     let mut synced = 0;
-    watch(&room, &["run", "--run-id", "r"], |call, _| {
+    watch(&project, &["run", "--run-id", "r"], |call, _| {
         if let Call::Sync { path } = call {
             synced += u32::from(path.ends_with("/highest_durable"));
         }
@@ -117,36 +117,36 @@ const REPLACEABLE: [&str; 6] =
 
 #[test]
 fn files_of_daemons_are_synced_before_they_get_their_names() {
-    let room = Room::with("steps:\n  one: {command: echo 1 > a, catalog: {put: [a]}}\n");
+    let project = TestProject::with("steps:\n  one: {command: echo 1 > a, catalog: {put: [a]}}\n");
     let start = |arguments: &[&str], calls: &str| {
-        let command = traced(&room.command(arguments), &room.path(calls));
-        command.map(crate::room::Working::start)
+        let command = traced(&project.command(arguments), &project.path(calls));
+        command.map(crate::project::RunningCommand::start)
     };
     let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
     let Some(_coordinator) = start(&listen, "coordinator.calls") else { return };
     let address = until("the coordinator listens", || {
-        let address = fs::read_to_string(room.path("c/address"));
+        let address = fs::read_to_string(project.path("c/address"));
         address.ok().filter(|text| text.ends_with('\n'))
     });
     let address = address.trim();
     let _worker = start(&["worker", "--data", "w", "--join", address], "worker.calls");
-    let ran = room.dagmar(&["run", "--run-id", "r", "--on", address]);
+    let ran = project.dagmar(&["run", "--run-id", "r", "--on", address]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the run is archived", || room.path("c/runs/r/0").exists().then_some(()));
+    until("the run is archived", || project.path("c/runs/r/0").exists().then_some(()));
     let mut named = Vec::new();
     for calls_of in ["coordinator.calls", "worker.calls"] {
         let mut disk = Disk::default();
-        for call in calls(&room.read(calls_of)) {
+        for call in calls(&project.read(calls_of)) {
             if let Call::Rename { from, to } = &call {
-                let name = to.strip_prefix(&room.path("").display().to_string()).unwrap_or(to);
+                let name = to.strip_prefix(&project.path("").display().to_string()).unwrap_or(to);
                 let is_kept = !REPLACEABLE.iter().any(|one| name.starts_with(one));
                 assert!(!is_kept || disk.unsynced(from).iter().all(|path| path == from), "{name}");
                 named.push(name.to_owned());
             }
             disk.happens(&call);
         }
-        let (token, worker) = (room.path("c/token"), room.path("w/worker"));
-        for kept in [token, worker, room.path("c/blobs")] {
+        let (token, worker) = (project.path("c/token"), project.path("w/worker"));
+        for kept in [token, worker, project.path("c/blobs")] {
             assert_eq!(disk.unsynced(&kept.display().to_string()), [""; 0]);
         }
     }
@@ -158,21 +158,22 @@ fn files_of_daemons_are_synced_before_they_get_their_names() {
 /// After a crash the outputs of a step have to be read again, unless its end is recorded.
 #[test]
 fn outputs_stay_while_their_record_cannot_be_written() {
-    let room = Room::with("steps:\n  one: {command: 'sleep 0.3; echo v=1 >> $DAGMAR_OUTPUT'}\n");
-    let live = room.path(".dagmar/live/r");
+    let project =
+        TestProject::with("steps:\n  one: {command: 'sleep 0.3; echo v=1 >> $DAGMAR_OUTPUT'}\n");
+    let live = project.path(".dagmar/live/r");
     let (records, output) = (live.join("records"), live.join("tasks/1/outputs/1"));
-    let run = room.command(&["run", "--run-id", "r"]);
-    let Some(plain) = traced(&run, &room.path("unused")) else { return };
+    let run = project.command(&["run", "--run-id", "r"]);
+    let Some(plain) = traced(&run, &project.path("unused")) else { return };
     let mut command = std::process::Command::new(plain.get_program());
-    command.args(["-f", "-o"]).arg(room.path("calls"));
+    command.args(["-f", "-o"]).arg(project.path("calls"));
     command.arg("-P").arg(&records).arg("-P").arg(&output);
     command.args(["-e", "trace=pwrite64,unlink", "-e", "inject=pwrite64:error=ENOSPC:when=2+"]);
     command.arg(run.get_program()).args(run.get_args());
-    command.current_dir(room.path(""));
+    command.current_dir(project.path(""));
     command.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let ran = command.output().expect("strace starts");
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
-    let calls = room.read("calls");
+    let calls = project.read("calls");
     assert!(calls.contains("ENOSPC"), "{calls}");
     let removed = calls.lines().find(|line| line.contains("unlink(") && line.ends_with("= 0"));
     assert_eq!(removed, None, "{calls}");

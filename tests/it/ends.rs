@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
-use crate::room::{Room, TWO_STEPS, until};
+use crate::project::{TWO_STEPS, TestProject, until};
 
 const PIPELINE: &str = "
 steps:
@@ -23,45 +23,45 @@ const KILLS: usize = 3;
 
 /// Asserts that the result of run `r` stays, that nothing runs again, and that leftovers go away.
 #[track_caller]
-fn check(room: &Room, what: &str) {
-    let has_archive = room.path(".dagmar/runs/r/0").exists();
-    let shown = room.record("r").unwrap_or_else(|| panic!("{what}: it is lost"));
+fn check(project: &TestProject, what: &str) {
+    let has_archive = project.path(".dagmar/runs/r/0").exists();
+    let shown = project.record("r").unwrap_or_else(|| panic!("{what}: it is lost"));
     // Before the archive exists, nobody was told the result.
     let is_known = shown["status"] == "SUCCESS" || !has_archive;
     assert!(is_known, "{what}: {}", shown["status"]);
-    let resumed = room.dagmar(&["resume", "r"]);
+    let resumed = project.dagmar(&["resume", "r"]);
     let has_ended = resumed.code == Some(0) || resumed.err.contains("E0302");
     assert!(has_ended, "{what}: {resumed:?}");
-    assert_eq!(room.live(), [""; 0], "{what}");
-    assert_eq!(room.read("ran"), "one\ntwo\n", "{what}: a step ran again");
-    let record = room.record("r").unwrap_or_else(|| panic!("{what}: its end is lost"));
+    assert_eq!(project.live(), [""; 0], "{what}");
+    assert_eq!(project.read("ran"), "one\ntwo\n", "{what}: a step ran again");
+    let record = project.record("r").unwrap_or_else(|| panic!("{what}: its end is lost"));
     assert_eq!(record["status"], "SUCCESS", "{what}");
     assert_eq!(record["steps"]["one"]["outputs"]["value"], "first", "{what}");
     assert!(!has_archive || record == shown, "{what}: it is told otherwise");
-    let ls = room.dagmar(&["ls"]);
+    let ls = project.dagmar(&["ls"]);
     assert_eq!(ls.code, Some(0), "{what}: {ls:?}");
     let lines = ls.out.lines().filter(|line| line.starts_with("r ")).count();
     assert_eq!(lines, 1, "{what}: {ls:?}");
-    assert_eq!(room.dagmar(&["logs", "r/two"]).out, "said by two\n", "{what}");
-    room.until_nothing_runs();
+    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "said by two\n", "{what}");
+    project.until_nothing_runs();
 }
 
 /// Builds every intermediate state of the end from a run that could not be archived at first.
 #[test]
 fn an_interrupted_end_is_completed_from_every_step() {
-    let room = Room::with(PIPELINE);
-    let owner = room.begin("r");
-    let dagmar = room.path(".dagmar");
+    let project = TestProject::with(PIPELINE);
+    let owner = project.begin("r");
+    let dagmar = project.path(".dagmar");
     fs::create_dir_all(dagmar.join("runs")).expect("it can be made");
     fs::write(dagmar.join("runs/r"), "in the way").expect("it can be written");
-    room.write("go", "");
+    project.write("go", "");
     let refused = owner.end();
     assert_eq!(refused.code, Some(1), "it could not be archived: {refused:?}");
-    room.until_nothing_runs();
+    project.until_nothing_runs();
     fs::remove_file(dagmar.join("runs/r")).expect("it is there");
-    let (ended, done) = (room.path("ended"), room.path("done"));
+    let (ended, done) = (project.path("ended"), project.path("done"));
     copy(&dagmar, &ended);
-    check(&room, "nothing was in the way any more");
+    check(&project, "nothing was in the way any more");
     copy(&dagmar, &done);
 
     let live = |name: &str| copy(&ended.join("live/r"), &dagmar.join("live").join(name));
@@ -108,32 +108,32 @@ fn an_interrupted_end_is_completed_from_every_step() {
         fs::remove_dir_all(&dagmar).expect("it can be removed");
         fs::create_dir_all(dagmar.join("live")).expect("it can be made");
         make();
-        check(&room, what);
+        check(&project, what);
     }
 }
 
 /// A condition on the directory that becomes true at one step of the end.
-type Seen = fn(&Room) -> bool;
+type Seen = fn(&TestProject) -> bool;
 const END: [(&str, Seen); 4] = [
-    ("its archive is being written", |room| room.path(".dagmar/runs/r").exists()),
-    ("its archive is there", |room| room.path(".dagmar/runs/r/0").exists()),
-    ("the index has a line", |room| !room.read(".dagmar/index").is_empty()),
-    ("its live directory goes away", |room| !room.path(".dagmar/live/r").exists()),
+    ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
+    ("its archive is there", |project| project.path(".dagmar/runs/r/0").exists()),
+    ("the index has a line", |project| !project.read(".dagmar/index").is_empty()),
+    ("its live directory goes away", |project| !project.path(".dagmar/live/r").exists()),
 ];
 
 #[test]
 fn an_owner_killed_at_any_step_of_the_end_loses_nothing() {
     for round in 0..KILLS {
         for (what, is_seen) in END {
-            let room = Room::with(PIPELINE);
-            let mut owner = room.begin("r");
-            room.write("go", "");
+            let project = TestProject::with(PIPELINE);
+            let mut owner = project.begin("r");
+            project.write("go", "");
             // No pause here: some steps take only as long as an fsync.
-            while !is_seen(&room) && !owner.has_ended() {}
+            while !is_seen(&project) && !owner.has_ended() {}
             owner.signal(Signal::KILL);
             owner.end();
-            room.until_nothing_runs();
-            check(&room, &format!("round {round}, killed when {what}"));
+            project.until_nothing_runs();
+            check(&project, &format!("round {round}, killed when {what}"));
         }
     }
 }
@@ -141,12 +141,12 @@ fn an_owner_killed_at_any_step_of_the_end_loses_nothing() {
 /// The message must not promise a record, since that was removed with the directory.
 #[test]
 fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
-    let room = Room::with(TWO_STEPS);
-    let owner = room.begin("r");
-    until("the second step runs", || room.path("ran").exists().then_some(()));
+    let project = TestProject::with(TWO_STEPS);
+    let owner = project.begin("r");
+    until("the second step runs", || project.path("ran").exists().then_some(()));
     // A file that the run makes meanwhile fails a removal.
-    until("its directory is gone", || fs::remove_dir_all(room.path(".dagmar")).ok());
-    room.write("go", "");
+    until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
+    project.write("go", "");
     let said = owner.end();
     assert_eq!(said.code, Some(1), "{said:?}");
     assert!(said.err.contains("r SUCCEEDED"), "{said:?}");

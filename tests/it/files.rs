@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 
 /// The last step sees files of both, and none that nobody put.
 pub const PIPELINE: &str = "
@@ -31,7 +31,7 @@ steps:
     catalog: {get: [data/a.csv, '*.txt']}
 ";
 
-pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> Said) {
+pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let ran = dagmar(&["run", "--run-id", "r"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert_eq!(dagmar(&["logs", "r/sum"]).out, "1,2\n1,2\n1,2\n0\n");
@@ -51,33 +51,35 @@ pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> Said) {
 
 #[test]
 fn files_go_from_step_to_step_in_place() {
-    let room = Room::with(PIPELINE);
-    check_sum(&|arguments| room.dagmar(arguments));
+    let project = TestProject::with(PIPELINE);
+    check_sum(&|arguments| project.dagmar(arguments));
 }
 
 #[test]
 fn files_go_from_step_to_step_on_a_cluster() {
     let cluster = Cluster::with(PIPELINE);
     check_sum(&|arguments| cluster.dagmar(arguments));
-    assert!(!cluster.room.path("data").exists(), "steps write into workspaces alone");
-    until("no workspace is left", || cluster.room.names("w/workspaces").is_empty().then_some(()));
+    assert!(!cluster.project.path("data").exists(), "steps write into workspaces alone");
+    until("no workspace is left", || {
+        cluster.project.names("w/workspaces").is_empty().then_some(())
+    });
 }
 
 #[test]
 fn files_go_from_step_to_step_between_isolated_steps() {
-    let room = Room::with(PIPELINE);
+    let project = TestProject::with(PIPELINE);
     check_sum(&|arguments| match arguments {
-        ["run", rest @ ..] => room.dagmar(&[&["run", "--isolated"], rest].concat()),
-        other => room.dagmar(other),
+        ["run", rest @ ..] => project.dagmar(&[&["run", "--isolated"], rest].concat()),
+        other => project.dagmar(other),
     });
-    assert!(!room.path("data").exists(), "steps write into workspaces alone");
+    assert!(!project.path("data").exists(), "steps write into workspaces alone");
 }
 
 #[test]
 fn a_project_is_sent_while_one_of_its_files_grows() {
     let cluster = Cluster::with("steps: {a: {command: '[ -s log ]'}}");
-    cluster.room.write("log", "begun\n");
-    let log = cluster.room.path("log");
+    cluster.project.write("log", "begun\n");
+    let log = cluster.project.path("log");
     let is_over = AtomicBool::new(false);
     let ran = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -101,28 +103,28 @@ steps:
   look: {needs: [make], command: test ! -e gone}
 ";
     let cluster = Cluster::with(steps);
-    let room = Room::with(steps);
-    cluster.room.write("words", "first\n");
-    room.write("words", "first\n");
+    let project = TestProject::with(steps);
+    cluster.project.write("words", "first\n");
+    project.write("words", "first\n");
     for ran in [
-        room.dagmar(&["run", "--run-id", "r", "--isolated"]),
+        project.dagmar(&["run", "--run-id", "r", "--isolated"]),
         cluster.dagmar(&["run", "--run-id", "r"]),
     ] {
         assert_eq!(ran.code, Some(0), "{ran:?}");
         assert!(ran.err.contains("not kept: make wrote gone (12 bytes)\n"), "{ran:?}");
     }
-    let shown = room.dagmar(&["show", "r"]);
+    let shown = project.dagmar(&["show", "r"]);
     assert!(shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"), "{shown:?}");
 }
 
 #[test]
 fn an_isolated_run_is_retried_with_the_files_of_now() {
-    let room = Room::with("steps: {one: {command: cat words}}");
-    let ran = room.dagmar(&["run", "--run-id", "r", "--isolated"]);
+    let project = TestProject::with("steps: {one: {command: cat words}}");
+    let ran = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
-    room.write("words", "there\n");
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
-    assert_eq!(room.dagmar(&["logs", "r/one:2"]).out, "there\n");
+    project.write("words", "there\n");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/one:2"]).out, "there\n");
 }
 
 #[test]
@@ -135,9 +137,9 @@ steps:
   pipe: {command: mkfifo d, catalog: {put: [d]}}
 ";
     let cluster = Cluster::with(steps);
-    let room = Room::with(steps);
+    let project = TestProject::with(steps);
     let run = ["run", "--run-id", "r"];
-    for ran in [room.dagmar(&run), cluster.dagmar(&run)] {
+    for ran in [project.dagmar(&run), cluster.dagmar(&run)] {
         assert_eq!(ran.code, Some(1), "{ran:?}");
         let texts = [
             "no earlier step has put `b`",
@@ -153,7 +155,7 @@ steps:
 
 #[test]
 fn a_handler_sees_what_the_failed_step_wrote() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 start_at: work
 steps:
@@ -165,14 +167,14 @@ steps:
   tell: {command: 'cat report; echo ${value-unset}', catalog: {get: [report]}, next: success}
 ",
     );
-    let ran = room.dagmar(&["run", "--run-id", "r"]);
+    let ran = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "half\nunset\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "half\nunset\n");
 }
 
 #[test]
 fn files_of_an_earlier_run_in_the_project_hide_no_new_ones() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {day: mon, names: [x, y]}
 steps:
@@ -192,12 +194,12 @@ steps:
   r: {needs: [m], command: cat out/a out/x out/y, catalog: {get: [out]}}
 ",
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "first"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "first"]).code, Some(0));
     for (run, more) in [("here", &[][..]), ("apart", &["--isolated"])] {
-        room.write("out/a", "a mon\n");
+        project.write("out/a", "a mon\n");
         let run = [&["run", "--run-id", run, "-p", "day=tue"], more].concat();
-        assert_eq!(room.dagmar(&run).code, Some(0));
-        let read = room.dagmar(&["logs", &format!("{}/r", run[2])]).out;
+        assert_eq!(project.dagmar(&run).code, Some(0));
+        let read = project.dagmar(&["logs", &format!("{}/r", run[2])]).out;
         assert_eq!(read, "a tue\nx tue\ny tue\n", "{run:?}");
     }
 }
@@ -229,8 +231,8 @@ fail_fast: true
 
 #[test]
 fn a_daemon_that_outlives_its_step_writes_into_no_copy_of_another() {
-    let room = Room::new();
-    room.write("pipeline.yaml", &DAEMON.replace("ROOM", &room.path("").to_string_lossy()));
-    let run = room.dagmar(&["run", "--isolated", "--jobs", "4"]);
+    let project = TestProject::new();
+    project.write("pipeline.yaml", &DAEMON.replace("ROOM", &project.path("").to_string_lossy()));
+    let run = project.dagmar(&["run", "--isolated", "--jobs", "4"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
 }

@@ -1,6 +1,6 @@
 //! Compiled graphs in files, and runs that are watched from another terminal.
 
-use crate::room::{Room, TWO_STEPS, until};
+use crate::project::{TWO_STEPS, TestProject, until};
 
 const PIPELINE: &str = "
 parameters: {name: {type: text}}
@@ -10,7 +10,7 @@ steps:
 
 #[test]
 fn a_compiled_graph_runs_where_its_pipeline_is_not() {
-    let (here, there) = (Room::with(PIPELINE), Room::new());
+    let (here, there) = (TestProject::with(PIPELINE), TestProject::new());
     let compiled = here.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
     assert_eq!((compiled.code, &*compiled.out), (Some(0), "greet.graph: 1 step\n"));
     let graph = std::fs::read(here.path("greet.graph")).expect("it is written");
@@ -28,11 +28,11 @@ fn a_compiled_graph_runs_where_its_pipeline_is_not() {
 
 #[test]
 fn a_pipeline_on_stdin_is_checked_like_a_file() {
-    let room = Room::new();
-    room.write("p.json", r#"{"steps": {"a": {"x-written-at": "p.py:2", "comand": "ls"}}}"#);
-    room.write("p.py", "import json\n    print('a')\n");
-    let mut command = room.command(&["run", "-", "-o", "json"]);
-    let input = std::fs::File::open(room.path("p.json")).expect("it is there");
+    let project = TestProject::new();
+    project.write("p.json", r#"{"steps": {"a": {"x-written-at": "p.py:2", "comand": "ls"}}}"#);
+    project.write("p.py", "import json\n    print('a')\n");
+    let mut command = project.command(&["run", "-", "-o", "json"]);
+    let input = std::fs::File::open(project.path("p.json")).expect("it is there");
     let refused = command.stdin(input).output().expect("the program starts");
     let answer: serde_json::Value = serde_json::from_slice(&refused.stdout).expect("it is JSON");
     assert_eq!((refused.status.code(), &answer["code"]), (Some(2), &"E0100".into()));
@@ -41,26 +41,26 @@ fn a_pipeline_on_stdin_is_checked_like_a_file() {
 
 #[test]
 fn a_run_is_watched_from_another_terminal_until_it_ends() {
-    let room = Room::with(TWO_STEPS);
-    let owner = room.begin("r");
-    until("the second step runs", || (room.read("ran") == "two\n").then_some(()));
-    let watching = room.start(&["watch", "r", "-o", "json"]);
-    room.write("go", "");
+    let project = TestProject::with(TWO_STEPS);
+    let owner = project.begin("r");
+    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    let watching = project.start(&["watch", "r", "-o", "json"]);
+    project.write("go", "");
     let watched = watching.end();
     assert_eq!(watched.code, Some(0), "{}", watched.err);
     let log: serde_json::Value = serde_json::from_str(&watched.out).expect("it is the run log");
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
     assert_eq!(owner.end().code, Some(0));
     // An ended run is told at once.
-    let told = room.dagmar(&["watch", "r"]);
+    let told = project.dagmar(&["watch", "r"]);
     assert!(told.out.contains("r done"), "{}", told.out);
 }
 
 #[test]
 fn a_python_program_is_no_pipeline_file() {
-    let room = Room::new();
-    room.write("report.py", "print('hello')\n");
-    let refused = room.dagmar(&["run", "report.py"]);
+    let project = TestProject::new();
+    project.write("report.py", "print('hello')\n");
+    let refused = project.dagmar(&["run", "report.py"]);
     let expected = "error[E0002]: report.py is a Python program, and this command reads YAML\n  \
                     try: python report.py    if it runs a pipeline of its own\n";
     assert_eq!((refused.code, refused.out.as_str()), (Some(2), ""));
@@ -69,8 +69,12 @@ fn a_python_program_is_no_pipeline_file() {
 
 #[test]
 fn a_pipeline_is_checked_and_drawn_without_values_for_its_parameters() {
-    let room = Room::with(&PIPELINE.replace("text", "integer"));
-    assert_eq!(room.dagmar(&["lint"]).out, "pipeline.yaml: 1 step, no errors\n");
-    assert!(room.dagmar(&["graph", "pipeline.yaml"]).out.contains("greet"));
-    assert_eq!(room.dagmar(&["lint", "-p", "name=Ada"]).code, Some(2), "a given value is checked");
+    let project = TestProject::with(&PIPELINE.replace("text", "integer"));
+    assert_eq!(project.dagmar(&["lint"]).out, "pipeline.yaml: 1 step, no errors\n");
+    assert!(project.dagmar(&["graph", "pipeline.yaml"]).out.contains("greet"));
+    assert_eq!(
+        project.dagmar(&["lint", "-p", "name=Ada"]).code,
+        Some(2),
+        "a given value is checked"
+    );
 }

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 
 /// The address of the first machine, as the second sees it.
 pub const FIRST: &str = "10.77.0.1";
@@ -35,15 +35,15 @@ impl Hosts {
     }
 
     /// Starts a line of shell on the first or the second machine. `dagmar` in it is the program.
-    pub fn start(&self, room: &Room, host: usize, line: &str) -> Working {
-        let home = room.path(&format!("home-{host}"));
+    pub fn start(&self, project: &TestProject, host: usize, line: &str) -> RunningCommand {
+        let home = project.path(&format!("home-{host}"));
         std::fs::create_dir_all(&home).expect("the room can be written");
         let program = env!("CARGO_BIN_EXE_test-dagmar");
         let line = format!("dagmar() {{ {program} \"$@\"; }}\n{line}");
         let mut command = Command::new("ip");
         command
             .args(["netns", "exec", &self.names[host], "sh", "-c", &line])
-            .current_dir(room.path(""))
+            .current_dir(project.path(""))
             .env_remove("DAGMAR_LOG")
             .env("HOME", &home)
             .env("XDG_CONFIG_HOME", &home)
@@ -51,11 +51,11 @@ impl Hosts {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        Working::start(command)
+        RunningCommand::start(command)
     }
 
-    pub fn run(&self, room: &Room, host: usize, line: &str) -> Said {
-        self.start(room, host, line).end()
+    pub fn run(&self, project: &TestProject, host: usize, line: &str) -> CommandOutput {
+        self.start(project, host, line).end()
     }
 }
 

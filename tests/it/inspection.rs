@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, TWO_STEPS, until};
+use crate::project::{TWO_STEPS, TestProject, until};
 
 #[test]
 fn logs_of_a_live_run_are_ordered_by_time() {
@@ -34,11 +34,11 @@ steps:
     );
     Cluster::kill(&mut cluster.worker);
     cluster.worker = Some(cluster.worker(&["--data", "w", "--cpus", "2"]));
-    let dir = format!("dir={}", cluster.room.path("").display());
+    let dir = format!("dir={}", cluster.project.path("").display());
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &dir]).code, Some(0));
     for (line, next) in [("| 1", "2"), ("| 2", "3"), ("| 3", "end")] {
         until(line, || cluster.dagmar(&["logs", "r"]).out.contains(line).then_some(()));
-        cluster.room.write(next, "");
+        cluster.project.write(next, "");
     }
     assert_eq!(cluster.dagmar(&["logs", "r"]).out, "z | 1\na | 2\nz | 3\n");
 }
@@ -46,7 +46,7 @@ steps:
 #[test]
 fn show_summarizes_a_large_map_and_lists_the_steps_after_it() {
     let items: Vec<u32> = (0..300).collect();
-    let project = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "
 parameters: {{items: {items:?}}}
 steps:
@@ -71,7 +71,7 @@ steps:
 
 #[test]
 fn live_runs_are_listed_however_many_runs_have_finished_since() {
-    let project = Room::with(TWO_STEPS);
+    let project = TestProject::with(TWO_STEPS);
     project.write("quick.yaml", "steps:\n  a: {type: stub}\n");
     let _owner = project.begin("long");
     until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
@@ -87,7 +87,7 @@ fn live_runs_are_listed_however_many_runs_have_finished_since() {
 
 #[test]
 fn failure_summaries_have_no_colour_codes() {
-    let project = Room::with("steps:\n  a: {command: sh fail.sh}\n");
+    let project = TestProject::with("steps:\n  a: {command: sh fail.sh}\n");
     project.write("fail.sh", "printf '\\033[32mINFO\\033[0m no rows\\n'; exit 1");
     let result = project.dagmar(&["run", "--run-id", "r"]);
     for summary in [result.err, project.dagmar(&["show", "r"]).out] {

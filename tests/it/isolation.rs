@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 use crate::trace::skip;
 
 const NOBODY: u32 = 65_534;
@@ -17,19 +17,19 @@ const AS_NOBODY: [&str; 2] = ["--task-user", "65534"];
 /// A cluster whose only worker has these flags and variables. The directory `host` is not part of
 /// the project, anybody can write to it, and it comes first in the worker's PATH.
 fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
-    let room = Room::new();
-    fs::create_dir(room.path("host")).expect("the directory is ours");
-    room.write("host/.gitignore", "*\n");
-    set_mode(&room.path(""), 0o755);
-    set_mode(&room.path("host"), 0o777);
-    let host = room.path("host").display().to_string();
+    let project = TestProject::new();
+    fs::create_dir(project.path("host")).expect("the directory is ours");
+    project.write("host/.gitignore", "*\n");
+    set_mode(&project.path(""), 0o755);
+    set_mode(&project.path("host"), 0o777);
+    let host = project.path("host").display().to_string();
     let path = format!("{host}:{}", std::env::var("PATH").expect("PATH is set"));
     let own = [("PATH", &*path), ("HOME", &*host)];
     let variables = own.iter().chain(variables);
     let variables = variables.map(|(name, value)| (name.to_string(), value.to_string())).collect();
     let settings = Settings { variables, ..Settings::default() };
     let address = "127.0.0.1:0".to_owned();
-    let mut cluster = Cluster { room, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
     start_worker(&mut cluster, flags);
     cluster
@@ -37,7 +37,7 @@ fn cluster(flags: &[&str], variables: &[(&str, &str)]) -> Cluster {
 
 fn start_worker(cluster: &mut Cluster, flags: &[&str]) {
     cluster.worker = Some(cluster.worker(&[&["--data", "w", "--cpus", "4"], flags].concat()));
-    until("the worker has a directory", || cluster.room.path("w/lock").exists().then_some(()));
+    until("the worker has a directory", || cluster.project.path("w/lock").exists().then_some(()));
 }
 
 /// The same with a task user; None if this process cannot have one.
@@ -55,17 +55,17 @@ fn set_mode(path: &Path, mode: u32) {
 
 /// Replaces `HOST` by the path of that directory.
 fn expand(cluster: &Cluster, text: &str) -> String {
-    text.replace("HOST", &cluster.room.path("host").display().to_string())
+    text.replace("HOST", &cluster.project.path("host").display().to_string())
 }
 
 fn install(cluster: &Cluster, program: &str, script: &str) {
     let name = format!("host/{program}");
-    cluster.room.write(&name, &format!("#!/bin/sh\n{}\n", expand(cluster, script)));
-    set_mode(&cluster.room.path(&name), 0o755);
+    cluster.project.write(&name, &format!("#!/bin/sh\n{}\n", expand(cluster, script)));
+    set_mode(&cluster.project.path(&name), 0o755);
 }
 
-fn run(cluster: &Cluster, pipeline: &str, flags: &[&str]) -> Said {
-    cluster.room.write("pipeline.yaml", &expand(cluster, pipeline));
+fn run(cluster: &Cluster, pipeline: &str, flags: &[&str]) -> CommandOutput {
+    cluster.project.write("pipeline.yaml", &expand(cluster, pipeline));
     cluster.dagmar(&[&["run"], flags].concat())
 }
 
@@ -84,7 +84,7 @@ fn python_is_asked_for_its_packages_as_the_task_user() {
     let Some(cluster) = cluster_with_task_user(&["--secret", "SHARED"], &variables) else { return };
     install(&cluster, "python3", &format!("[ $1 != -c ] || {IDENTITY} >>HOST/ran"));
     succeeds(&cluster, "steps: {a: {cache: true, command: 'python3 x.py'}}");
-    let ran = cluster.room.read("host/ran");
+    let ran = cluster.project.read("host/ran");
     let is_nobody = |line: &str| line == "65534 65534 65534 65534 none none";
     assert!(!ran.is_empty() && ran.lines().all(is_nobody), "{ran}");
 }
@@ -99,7 +99,7 @@ fn a_secret_program_runs_as_the_task_user() {
     install(&cluster, "dagmar-test", &script);
     let pipeline = "secrets: {type: 'exec:test'}\nsteps: {a: {secrets: [KEY], command: 'true'}}";
     succeeds(&cluster, pipeline);
-    assert_eq!(cluster.room.read("host/ran"), "65534 65534 65534 65534 none shared\n");
+    assert_eq!(cluster.project.read("host/ran"), "65534 65534 65534 65534 none shared\n");
 }
 
 #[test]
@@ -119,23 +119,23 @@ fn a_secret_command_gets_no_credentials_of_a_worker_without_a_task_user() {
         "secrets: {type: command, command: 'echo ${PRIVATE-none} $SHARED | tee HOST/saw'}\n\
          steps: {a: {secrets: [KEY], command: 'true'}}",
     );
-    assert_eq!(cluster.room.read("host/saw"), "none shared\n");
+    assert_eq!(cluster.project.read("host/saw"), "none shared\n");
 }
 
 #[test]
 fn the_cache_lists_no_packages_that_the_task_user_cannot_read() {
     let Some(cluster) = cluster_with_task_user(&[], &[]) else { return };
     let packages = "host/closed/lib/python3/site-packages";
-    fs::create_dir_all(cluster.room.path(packages)).expect("the directory is ours");
-    set_mode(&cluster.room.path("host/closed"), 0o700);
-    cluster.room.write(&format!("{packages}/confidential.py"), "");
+    fs::create_dir_all(cluster.project.path(packages)).expect("the directory is ours");
+    set_mode(&cluster.project.path("host/closed"), 0o700);
+    cluster.project.write(&format!("{packages}/confidential.py"), "");
     install(&cluster, "python3", "echo 3.12; echo HOST/closed/lib/python3/site-packages");
     for command in ["python3 x.py", "HOST/closed/bin/python x.py || true"] {
         succeeds(&cluster, &format!("steps: {{a: {{cache: true, command: '{command}'}}}}"));
     }
     // Recipes are stored as JSON with the coordinator, and run logs name their changed parts.
     let mut grep = Command::new("grep");
-    let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.room.path("c")).output();
+    let found = grep.args(["-rlD", "skip", "confidential"]).arg(cluster.project.path("c")).output();
     assert_eq!(String::from_utf8_lossy(&found.expect("there is a grep").stdout), "");
 }
 
@@ -145,8 +145,8 @@ fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps()
     let pipeline = "steps: {a: {command: 'touch ~/file; ! ls ~/.. && ! cat ~/../worker'}}";
     succeeds(&cluster, pipeline);
     Cluster::kill(&mut cluster.worker);
-    let path = |name: &str| cluster.room.path(name);
-    cluster.room.write("host/key", "");
+    let path = |name: &str| cluster.project.path(name);
+    cluster.project.write("host/key", "");
     // A step can do this where `fs.protected_hardlinks` is off.
     fs::hard_link(path("host/key"), path("w/work").join("link")).expect("root can");
     // So it is after a start as the user of steps.
@@ -155,13 +155,13 @@ fn a_restarted_worker_gives_away_no_file_that_is_linked_into_the_home_of_steps()
     }
     start_worker(&mut cluster, &AS_NOBODY);
     succeeds(&cluster, pipeline);
-    assert_eq!(fs::metadata(cluster.room.path("host/key")).expect("it is there").uid(), 0);
+    assert_eq!(fs::metadata(cluster.project.path("host/key")).expect("it is there").uid(), 0);
 }
 
 #[test]
 fn kept_links_do_not_make_the_worker_write_outside_of_a_workspace() {
     let cluster = cluster(&[], &[]);
-    symlink(".", cluster.room.path("a")).expect("the directory is ours");
+    symlink(".", cluster.project.path("a")).expect("the directory is ours");
     // In the second attempt `a/a/up` is `up`, and would lead to the worker's data directory.
     succeeds(
         &cluster,
@@ -175,13 +175,13 @@ steps:
       rm a; mkdir -p a/a planted; touch a/a/file; ln -s ../.. a/a/up; ln -s . planted/link; exit 1
 ",
     );
-    assert!(!cluster.room.path("w/planted").exists());
+    assert!(!cluster.project.path("w/planted").exists());
 }
 
 #[test]
 fn a_root_worker_writes_no_files_into_the_store_directory_of_another_user() {
     let Some(mut cluster) = cluster_with_task_user(&[], &[]) else { return };
-    let store = cluster.room.path("host/store");
+    let store = cluster.project.path("host/store");
     fs::create_dir(&store).expect("the directory is ours");
     chown(&store, Some(61_235), None).expect("root can");
     Cluster::kill(&mut cluster.coordinator);
@@ -224,13 +224,13 @@ fn each_project_gets_its_own_secrets() {
     for source in [command, "{type: 'exec:test'}"] {
         let pipeline = expand(&cluster, &format!("secrets: {source}\nsteps: {{a: {step}}}"));
         for key in ["first-canary", "second-canary"] {
-            let project = Room::with(&pipeline);
+            let project = TestProject::with(&pipeline);
             project.write("key", key);
             let ran = project.dagmar(&["run", "--on", &cluster.address]);
             assert_eq!(ran.code, Some(0), "{source}, {key}: {ran:?}");
         }
     }
-    assert_eq!(cluster.room.read("host/asked"), "\n\n");
+    assert_eq!(cluster.project.read("host/asked"), "\n\n");
 }
 
 #[test]
@@ -267,7 +267,7 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
         "mkdir -p lib/p/site-packages/a; mkfifo lib/p/site-packages/a/RECORD",
     ];
     for (number, damage) in damages.iter().enumerate() {
-        cluster.room.write("requirements.txt", &format!("# environment {number}\n"));
+        cluster.project.write("requirements.txt", &format!("# environment {number}\n"));
         succeeds(
             &cluster,
             &format!(
@@ -276,7 +276,7 @@ fn pipes_devices_and_huge_files_in_a_virtual_environment_block_no_worker() {
             ),
         );
     }
-    cluster.room.write("requirements.txt", &"-r requirements.txt\n".repeat(100));
+    cluster.project.write("requirements.txt", &"-r requirements.txt\n".repeat(100));
     let pipeline = "python: {requirements: requirements.txt}\nsteps: {a: {command: 'true'}}";
     let ran = run(&cluster, pipeline, &[]);
     assert!(ran.code == Some(1) && ran.err.contains("does it include itself?"), "{ran:?}");
@@ -300,12 +300,13 @@ impl Drop for DeepTree {
 #[test]
 fn deeply_nested_directories_are_removed_and_abort_no_worker() {
     let cluster = cluster(&[], &[]);
-    let _tree = DeepTree(cluster.room.path("w/workspaces"));
+    let _tree = DeepTree(cluster.project.path("w/workspaces"));
     let nest = "import os\nfor _ in range(19000): os.mkdir('d'); os.chdir('d')\n";
-    cluster.room.write("nest.py", nest);
+    cluster.project.write("nest.py", nest);
     succeeds(&cluster, "steps: {a: {command: 'python3 nest.py'}}");
-    let is_nested = |name: &String| cluster.room.path(&format!("w/workspaces/{name}/d")).exists();
-    let is_clean = || !cluster.room.names("w/workspaces").iter().any(is_nested);
+    let is_nested =
+        |name: &String| cluster.project.path(&format!("w/workspaces/{name}/d")).exists();
+    let is_clean = || !cluster.project.names("w/workspaces").iter().any(is_nested);
     until("the directories are removed", || is_clean().then_some(()));
     succeeds(&cluster, "steps: {a: {command: 'true'}}");
 }
@@ -314,16 +315,19 @@ fn deeply_nested_directories_are_removed_and_abort_no_worker() {
 fn deeply_nested_directories_are_searched_and_abort_no_worker() {
     let cluster = cluster(&[], &[]);
     // Nearly the longest path that the system allows.
-    cluster.room.write("nest.py", "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')");
+    cluster
+        .project
+        .write("nest.py", "import os\nfor _ in range(1950): os.mkdir('d'); os.chdir('d')");
     let catalog = "{put: ['**/*.x'], optional: true}";
     succeeds(&cluster, &format!("steps: {{a: {{command: python3 nest.py, catalog: {catalog}}}}}"));
 }
 
 #[test]
 fn a_dotenv_file_cannot_expand_without_limit() {
-    let room = Room::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
-    room.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));
-    let ran = room.dagmar(&["run"]);
+    let project =
+        TestProject::with("secrets: {type: dotenv}\nsteps: {a: {secrets: [A], command: 'true'}}");
+    project.write(".env", &format!("A=0123456789\n{}", "A=${A}${A}\n".repeat(22)));
+    let ran = project.dagmar(&["run"]);
     assert!(ran.code == Some(1) && ran.err.contains("too much text"), "{ran:?}");
 }
 
@@ -339,9 +343,9 @@ steps: {a: {secrets: [KEY], command: 'true'}}
     for id in ["one", "two"] {
         assert_eq!(run(&cluster, slow, &["--detach", "--run-id", id]).code, Some(0));
     }
-    until("both commands run", || (cluster.room.read("host/asked") == "\n\n").then_some(()));
+    until("both commands run", || (cluster.project.read("host/asked") == "\n\n").then_some(()));
     succeeds(&cluster, "steps: {a: {command: 'true'}}");
     // Had this run waited for a command, that one would have missed its deadline.
-    cluster.room.write("host/go", "");
+    cluster.project.write("host/go", "");
     assert_eq!(cluster.dagmar(&["wait", "one", "two"]).code, Some(0));
 }

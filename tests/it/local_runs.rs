@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use serde_json::{Value as Json, json};
 
-use crate::room::{Room, example};
+use crate::project::{TestProject, example};
 
 /// A report of a failure must not be longer than this.
 const FAILURE_LINES_MAX: usize = 15;
@@ -26,22 +26,22 @@ fn every_example_runs_to_its_end() {
     let entries = std::fs::read_dir(example("")).expect("there are examples").flatten();
     let there = entries.filter(|entry| entry.path().is_file()).count();
     assert_eq!(there, examples.len(), "each example has its row here");
-    let room = Room::new();
+    let project = TestProject::new();
     for (number, (file, step, said)) in examples.into_iter().enumerate() {
         let run = format!("example-{number}");
-        let done = room.dagmar(&["run", &example(file), "--run-id", &run]);
+        let done = project.dagmar(&["run", &example(file), "--run-id", &run]);
         assert_eq!(done.code, Some(0), "{file}: {}", done.err);
         assert!(done.out.starts_with(&format!("✓ {run} done in ")), "{file}: {}", done.out);
-        let logs = room.dagmar(&["logs", &format!("{run}/{step}")]);
+        let logs = project.dagmar(&["logs", &format!("{run}/{step}")]);
         assert_eq!((logs.out.as_str(), logs.code), (said, Some(0)), "{file}");
     }
-    assert_eq!(room.live(), [""; 0]);
-    room.until_nothing_runs();
+    assert_eq!(project.live(), [""; 0]);
+    project.until_nothing_runs();
 }
 
 #[test]
 fn a_failure_is_told_and_everything_is_cleaned_up() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 steps:
   work: {command: "echo oh no; exit 3"}
@@ -49,9 +49,10 @@ steps:
   tell: {command: cat "$DAGMAR_FAILURES", when: failure()}
 "#,
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    assert_eq!(room.dagmar(&["logs", "r/clean"]).out, "clean: failed\n");
-    let told: Json = serde_json::from_str(&room.dagmar(&["logs", "r/tell"]).out).expect("is JSON");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["logs", "r/clean"]).out, "clean: failed\n");
+    let told: Json =
+        serde_json::from_str(&project.dagmar(&["logs", "r/tell"]).out).expect("is JSON");
     let expected = json!([{
         "step": "work", "item": null, "attempt": 1, "reason": "exit 3", "last_lines": "oh no"
     }]);
@@ -63,14 +64,14 @@ fn one_job_runs_one_step_at_a_time() {
     let alone = "mkdir here && sleep 0.1 && rmdir here";
     let steps: String =
         ["a", "b", "c"].map(|name| format!("  {name}: {{command: {alone}}}\n")).concat();
-    let room = Room::with(&format!("steps:\n{steps}"));
-    let done = room.dagmar(&["run", "-j", "1"]);
+    let project = TestProject::with(&format!("steps:\n{steps}"));
+    let done = project.dagmar(&["run", "-j", "1"]);
     assert_eq!(done.code, Some(0), "{}", done.err);
 }
 
 #[test]
 fn steps_read_and_write_values_as_in_magnus_and_runnable() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 dag:
   start_at: make
@@ -104,7 +105,7 @@ dag:
       command: echo "$rows, $note, $last"
 "#,
     );
-    let done = room.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
+    let done = project.dagmar(&["run", "pipeline.yaml", "--run-id", "a", "--tag", "t"]);
     assert_eq!(done.code, Some(0), "{}", done.err);
     for (step, said) in [
         ("each.0.one", "{\"chunk\": \"a.b\"} t 1\n"),
@@ -112,10 +113,10 @@ dag:
         ("each.3.one", "{\"chunk\": {\"k\": 2}} t 1\n"),
         ("tell", "42, a b, {\"k\": 2}\n"),
     ] {
-        let logs = room.dagmar(&["logs", &format!("a/{step}")]);
+        let logs = project.dagmar(&["logs", &format!("a/{step}")]);
         assert_eq!((logs.out.as_str(), logs.code), (said, Some(0)), "{step}");
     }
-    let record = room.record("a").expect("it has ended");
+    let record = project.record("a").expect("it has ended");
     assert_eq!(record["steps"]["make"]["outputs"], json!({"note": "a b", "rows": 42}));
     let branches = record["steps"]["each"]["branches"].as_object().expect("a map has items");
     let labels = branches.iter().map(|(name, branch)| (name.as_str(), &branch["label"]));
@@ -127,8 +128,8 @@ dag:
 
 #[test]
 fn a_short_run_reports_each_step_once() {
-    let room = Room::new();
-    let done = room.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
+    let project = TestProject::new();
+    let done = project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
     let events = done.err.lines().filter(|line| !line.starts_with(' '));
     let told = events.map(|line| {
         let words: Vec<&str> = line.split(' ').skip(2).collect();
@@ -142,9 +143,9 @@ fn a_short_run_reports_each_step_once() {
 
 #[test]
 fn a_run_log_has_the_inputs_and_outputs_of_each_attempt() {
-    let room = Room::new();
-    assert_eq!(room.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]).code, Some(0));
-    let record = room.record("h").expect("it has ended");
+    let project = TestProject::new();
+    assert_eq!(project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]).code, Some(0));
+    let record = project.record("h").expect("it has ended");
     let people = json!(["Ada", "Grace", "Edsger"]);
     let start = json!({"greeting": "Hello", "people": people});
     let opening = json!({"opening": "Hello and welcome"});
@@ -184,7 +185,7 @@ fn seen(step: &Json) -> &Json {
 
 #[test]
 fn a_failed_step_is_shown_with_its_last_lines() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   before: {command: echo fine}
@@ -197,41 +198,41 @@ steps:
   after: {needs: [work], command: echo never}
 ",
     );
-    let done = room.dagmar(&["run", "--run-id", "f"]);
+    let done = project.dagmar(&["run", "--run-id", "f"]);
     assert_eq!(done.code, Some(1));
     let report = done.err.split_once("\n\n").expect("events, then what failed").1;
     assert!(report.lines().count() <= FAILURE_LINES_MAX, "{report}");
     for part in ["work  exit 7", "| line 200", "| cannot parse row 2", "dagmar logs f/work"] {
         assert!(report.contains(part), "no {part:?} in {report}");
     }
-    let record = room.record("f").expect("it has ended");
+    let record = project.record("f").expect("it has ended");
     assert_eq!(record["status"], "FAIL");
     assert_eq!(record["steps"]["after"]["status"], "SKIPPED");
     assert_eq!(record["steps"]["after"]["message"], "upstream failed: work");
-    assert_eq!(room.live(), [""; 0]);
+    assert_eq!(project.live(), [""; 0]);
 }
 
 #[test]
 fn a_faulty_pipeline_reports_all_mistakes_and_leaves_no_files() {
-    let room = Room::with("steps:\n  a: {comand: x}\n  b: {needs: [c], command: x}\n");
-    let done = room.dagmar(&["run", "--run-id", "bad"]);
+    let project = TestProject::with("steps:\n  a: {comand: x}\n  b: {needs: [c], command: x}\n");
+    let done = project.dagmar(&["run", "--run-id", "bad"]);
     assert_eq!((done.code, done.out.as_str()), (Some(2), ""));
     for part in ["pipeline.yaml:2:7", "did you mean `command`", "pipeline.yaml:3:"] {
         assert!(done.err.contains(part), "no {part:?} in {}", done.err);
     }
-    assert_eq!(room.live(), [""; 0]);
-    assert_eq!(room.names(".dagmar/runs"), [""; 0]);
-    assert_eq!(room.dagmar(&["show", "bad"]).code, Some(7));
+    assert_eq!(project.live(), [""; 0]);
+    assert_eq!(project.names(".dagmar/runs"), [""; 0]);
+    assert_eq!(project.dagmar(&["show", "bad"]).code, Some(7));
 }
 
 #[test]
 fn a_reader_that_closes_stdout_causes_no_error() {
-    let room = Room::new();
-    room.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
+    let project = TestProject::new();
+    project.dagmar(&["run", &example("hello.yaml"), "--run-id", "h"]);
     for arguments in [&["show", "h"][..], &["show", "h", "-o", "json"], &["ls"], &["logs", "h"]] {
         let (reader, writer) = std::io::pipe().expect("there are pipes");
         drop(reader);
-        let mut command = room.command(arguments);
+        let mut command = project.command(arguments);
         let done = command.stdout(Stdio::from(writer)).output().expect("the program starts");
         let said = String::from_utf8_lossy(&done.stderr);
         assert_eq!((done.status.code(), &*said), (Some(0), ""), "{arguments:?}");

@@ -3,7 +3,7 @@
 use dagmar_common::ids::Digest;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 use crate::stores::Bucket;
 
 const PIPELINE: &str = "
@@ -14,7 +14,7 @@ steps:
 ";
 
 #[track_caller]
-fn check(said: Said, code: i32, words: &[&str]) {
+fn check(said: CommandOutput, code: i32, words: &[&str]) {
     assert_eq!(said.code, Some(code), "{said:?}");
     assert!(words.iter().all(|word| said.err.contains(word)), "{said:?}");
 }
@@ -22,11 +22,11 @@ fn check(said: Said, code: i32, words: &[&str]) {
 #[test]
 fn a_removal_takes_nothing_from_uploads_that_go_on() {
     let Some(bucket) = Bucket::open() else { return };
-    let cluster = Cluster::with_settings(Room::with(PIPELINE), bucket.settings());
-    let (room, on, away) = (&cluster.room, &*cluster.address, Room::new());
+    let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
+    let (project, on, away) = (&cluster.project, &*cluster.address, TestProject::new());
     let remove_during = |run, arguments: &[&str]| {
         let (upload, removed) =
-            bucket.holding(|| room.start(arguments), || cluster.dagmar(&["rm", run]));
+            bucket.holding(|| project.start(arguments), || cluster.dagmar(&["rm", run]));
         (upload.end(), removed)
     };
     let tar = away.beside("run.tar");
@@ -39,7 +39,7 @@ fn a_removal_takes_nothing_from_uploads_that_go_on() {
     check(ran, 0, &[]);
     check_whole("two");
 
-    room.write("data", "held-project");
+    project.write("data", "held-project");
     let (ran, removed) = remove_during("two", &["run", "--run-id", "three", "--on", on]);
     check(removed, 0, &[]);
     check(ran, 0, &[]);
@@ -47,17 +47,17 @@ fn a_removal_takes_nothing_from_uploads_that_go_on() {
 
     // `send` is done with the project when the results are on their way.
     let local = ["run", "--isolated", "--run-id", "four", "-p", "text=held-result", "-p", "code=1"];
-    check(room.dagmar(&local), 1, &[]);
+    check(project.dagmar(&local), 1, &[]);
     let (sent, _) = remove_during("three", &["send", "four", on]);
     assert!(sent.err.contains("have just been removed"), "{sent:?}");
 }
 
 #[test]
 fn a_damaged_file_leaves_a_shared_store_and_is_made_again() {
-    let shared = Room::new();
+    let shared = TestProject::new();
     let store = Some(format!("file://{}", shared.path("").display()));
     let settings = Settings { store, ..Settings::default() };
-    let cluster = Cluster::with_settings(Room::with(PIPELINE), settings);
+    let cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
     check(cluster.dagmar(&["run", "--run-id", "r", "-p", "code=1"]), 1, &[]);
     let blob = Digest::of(b"plain\n").to_string();
     let object = format!("blobs/{}/{blob}", &blob[..2]);
@@ -74,8 +74,8 @@ fn a_damaged_file_leaves_a_shared_store_and_is_made_again() {
 
 #[test]
 fn an_export_names_the_files_that_are_lost() {
-    let room = Room::with(PIPELINE);
-    check(room.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
-    room.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
-    check(room.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
+    let project = TestProject::with(PIPELINE);
+    check(project.dagmar(&["run", "--isolated", "--run-id", "r"]), 0, &[]);
+    project.remove(&format!(".dagmar/catalog/{}", Digest::of(b"plain\n")));
+    check(project.dagmar(&["export", "r"]), 0, &["lacks 1 file", "step a: its result own"]);
 }

@@ -3,14 +3,14 @@
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 use crate::worker_health::{listed, without_workers};
 
 #[test]
 fn less_than_a_minute_is_refused() {
-    let room = Room::new();
+    let project = TestProject::new();
     for daemon in [&["coordinator"][..], &["worker", "--join", "127.0.0.1:1"]] {
-        let said = room.dagmar(&[daemon, &["--lost-after", "59s"]].concat());
+        let said = project.dagmar(&[daemon, &["--lost-after", "59s"]].concat());
         assert!(said.code == Some(2) && said.err.contains("at least 60s"), "{said:?}");
     }
 }
@@ -29,8 +29,8 @@ fn a_worker_has_its_own_setting_or_that_of_its_coordinator() {
     until_they_have(&cluster, [300, 60]);
     Cluster::kill(&mut cluster.coordinator);
     let arguments = ["coordinator", "--data", "c", "--listen", &cluster.address];
-    let mut command = cluster.room.command(&arguments);
+    let mut command = cluster.project.command(&arguments);
     command.args(["--lost-after", "2m"]);
-    cluster.coordinator = Some(Working::start(command));
+    cluster.coordinator = Some(RunningCommand::start(command));
     until_they_have(&cluster, [120, 60]);
 }

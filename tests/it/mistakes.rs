@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 
-use dagmar_common::problem::Code;
+use dagmar_common::error::Code;
 use dagmar_proto::client::{self, Credentials, Places, Token};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
@@ -13,7 +13,7 @@ use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 use crate::secure::told;
 use crate::services::SmallDisk;
 use crate::trace::skip;
@@ -63,12 +63,12 @@ fn stranger(answer: Option<&'static str>) -> String {
 
 #[test]
 fn an_address_without_a_coordinator_is_named() {
-    let room = Room::with(ECHO);
-    room.write("token", "0123456789\n");
-    let ls = |address: &str| room.dagmar(&["ls", "--on", address, "--token-file", "token"]);
+    let project = TestProject::with(ECHO);
+    project.write("token", "0123456789\n");
+    let ls = |address: &str| project.dagmar(&["ls", "--on", address, "--token-file", "token"]);
     let nobody = "no coordinator answers at 127.0.0.1:9";
     told(|| ls("127.0.0.1:9"), nobody, "coordinator --data DIR --listen 127.0.0.1:9");
-    told(|| room.dagmar(&["ls", "--on", "127.0.0.1:9"]), nobody, "coordinator --data DIR");
+    told(|| project.dagmar(&["ls", "--on", "127.0.0.1:9"]), nobody, "coordinator --data DIR");
     let other = stranger(Some("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"));
     told(|| ls(&other), &format!("the program at {other} is no coordinator"), "`serves …`");
     let other = stranger(None);
@@ -77,12 +77,12 @@ fn an_address_without_a_coordinator_is_named() {
 
 /// Starts a worker that has reason to complain, and waits for its sentence and its advice.
 #[track_caller]
-fn complains(room: &Room, arguments: &[&str], parts: [&str; 2]) {
-    let mut command = room.command(&[&["worker"], arguments].concat());
-    command.stderr(File::create(room.path("said")).expect("the room can be written"));
-    let worker = Working::start(command);
+fn complains(project: &TestProject, arguments: &[&str], parts: [&str; 2]) {
+    let mut command = project.command(&[&["worker"], arguments].concat());
+    command.stderr(File::create(project.path("said")).expect("the room can be written"));
+    let worker = RunningCommand::start(command);
     until(&format!("the worker says {parts:?}"), || {
-        let said = room.read("said");
+        let said = project.read("said");
         parts.iter().all(|part| said.contains(part)).then_some(())
     });
     worker.signal(Signal::KILL);
@@ -92,23 +92,23 @@ fn complains(room: &Room, arguments: &[&str], parts: [&str; 2]) {
 #[test]
 fn a_worker_says_why_it_cannot_join() {
     let cluster = Cluster::with(ECHO);
-    let (room, address) = (&cluster.room, &*cluster.address);
-    room.write("other", "0123456789\n");
+    let (project, address) = (&cluster.project, &*cluster.address);
+    project.write("other", "0123456789\n");
     let nobody = ["no coordinator answers at 127.0.0.1:9", "coordinator --data DIR"];
-    complains(room, &["--join", "127.0.0.1:9", "--data", "x"], nobody);
+    complains(project, &["--join", "127.0.0.1:9", "--data", "x"], nobody);
     let token = ["--token-file", "other"];
     let refused = ["the token is not that of the program", "--token-file FILE"];
-    complains(room, &[&["--join", address, "--data", "y"], &token[..]].concat(), refused);
-    room.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
+    complains(project, &[&["--join", address, "--data", "y"], &token[..]].concat(), refused);
+    project.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
     let of_program = ["ls", "--on", address, "--token-file", "program"];
-    told(|| room.dagmar(&of_program), "is for programs that call by HTTP", "without `--for`");
+    told(|| project.dagmar(&of_program), "is for programs that call by HTTP", "without `--for`");
 }
 
 #[test]
 fn a_worker_of_another_version_is_told_which_one_it_needs() {
     let cluster = Cluster::with(ECHO);
     let places = Places::parse(&cluster.address).expect("it has an address");
-    let token = Token::read(&cluster.room.path("c/token")).expect("it has a token");
+    let token = Token::read(&cluster.project.path("c/token")).expect("it has a token");
     let hello = v1::Hello {
         worker_id: vec![7; 16],
         program_version: "0.0.1".to_owned(),
@@ -128,10 +128,10 @@ fn a_worker_of_another_version_is_told_which_one_it_needs() {
         let answers = service.lease(requests).await.expect("the stream opens");
         answers.into_inner().message().await.expect_err("another version")
     });
-    let problem = from_status(&refused);
-    assert_eq!(problem.code, Code::Newer, "{problem:?}");
-    assert_eq!(problem.message, "a worker of version 0.0.1 cannot work for this coordinator");
-    assert!(problem.help[0].starts_with("install dagmar "), "{problem:?}");
+    let error = from_status(&refused);
+    assert_eq!(error.code, Code::Newer, "{error:?}");
+    assert_eq!(error.message, "a worker of version 0.0.1 cannot work for this coordinator");
+    assert!(error.help[0].starts_with("install dagmar "), "{error:?}");
 }
 
 /// Fills a disk to the last byte.
@@ -144,22 +144,22 @@ fn fill(directory: &Path) {
 
 #[test]
 fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
-    let room = Room::with(LONG_OUTPUTS);
-    let Some(disk) = SmallDisk::on(room.path("c"), 64) else {
+    let project = TestProject::with(LONG_OUTPUTS);
+    let Some(disk) = SmallDisk::on(project.path("c"), 64) else {
         return skip("a test of full disks, since no disk can be mounted; run it as root");
     };
-    let mut cluster = Cluster::within(room);
-    let place = format!("room={}", cluster.room.path("").display());
+    let mut cluster = Cluster::within(project);
+    let place = format!("room={}", cluster.project.path("").display());
     let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &place]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the first step runs", || cluster.room.path("ran").exists().then_some(()));
-    fill(&cluster.room.path("c"));
-    cluster.room.write("go", "");
+    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
+    fill(&cluster.project.path("c"));
+    cluster.project.write("go", "");
     let said = cluster.coordinator.take().expect("it runs").end();
     for part in ["No space left on device", "make room"] {
         assert!(said.err.contains(part), "no {part:?} in {said:?}");
     }
-    cluster.room.remove("c/filler");
+    cluster.project.remove("c/filler");
     cluster.start_coordinator();
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
@@ -168,32 +168,32 @@ fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
 
 #[test]
 fn a_worker_whose_disk_is_full_says_so_and_goes_on_later() {
-    let room = Room::with(ECHO);
-    let Some(disk) = SmallDisk::on(room.path("w"), 64) else {
+    let project = TestProject::with(ECHO);
+    let Some(disk) = SmallDisk::on(project.path("w"), 64) else {
         return skip("a test of full disks, since no disk can be mounted; run it as root");
     };
-    let cluster = Cluster::within(room);
+    let cluster = Cluster::within(project);
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
-    fill(&cluster.room.path("w"));
+    fill(&cluster.project.path("w"));
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     until("`why` names the full disk", || {
         let why = cluster.dagmar(&["why", "r"]);
         why.out.contains("No space left").then_some(())
     });
-    cluster.room.remove("w/filler");
+    cluster.project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
     drop(disk);
 }
 
 #[test]
 fn a_store_that_cannot_be_used_is_named_at_the_start() {
-    let room = Room::with(ECHO);
+    let project = TestProject::with(ECHO);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "x"));
     let start = |store: &str, endpoint: &str| {
         let arguments = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", store];
-        let mut command = room.command(&arguments);
+        let mut command = project.command(&arguments);
         command.envs(keys).env("AWS_ENDPOINT_URL", endpoint);
-        Working::start(command).end()
+        RunningCommand::start(command).end()
     };
     let nowhere = "http://127.0.0.1:9";
     told(|| start("s3://files", nowhere), "writing fails in s3://files", "AWS_ENDPOINT_URL");

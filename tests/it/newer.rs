@@ -4,7 +4,7 @@ use std::fs;
 
 use dagmar_common::envelope::{Kind, open_first, seal};
 
-use crate::room::{Room, TWO_STEPS};
+use crate::project::{TWO_STEPS, TestProject};
 
 /// A version far above every known one.
 const LATER: u16 = 900;
@@ -26,8 +26,8 @@ fn raised(bytes: &[u8], kind: Kind) -> Vec<u8> {
 }
 
 /// Raises the version of one file, runs the commands, and checks that the file is unchanged.
-fn check(room: &Room, file: &str, kind: Kind, commands: &[&[&str]]) {
-    let path = room.path(file);
+fn check(project: &TestProject, file: &str, kind: Kind, commands: &[&[&str]]) {
+    let path = project.path(file);
     let before = fs::read(&path).expect("the file is there");
     let later = raised(&before, kind);
     let put = |bytes: &[u8]| {
@@ -37,7 +37,7 @@ fn check(room: &Room, file: &str, kind: Kind, commands: &[&[&str]]) {
     };
     put(&later);
     for arguments in commands {
-        let said = room.dagmar(arguments);
+        let said = project.dagmar(arguments);
         let what = format!("{arguments:?} with a newer {file}: {said:?}");
         assert_eq!(said.code, Some(1), "{what}");
         assert!(said.err.contains("E0903"), "{what}");
@@ -46,37 +46,37 @@ fn check(room: &Room, file: &str, kind: Kind, commands: &[&[&str]]) {
         assert!(said.err.contains(".dagmar/"), "which file: {what}");
         assert!(fs::read(&path).is_ok_and(|now| now == later), "it is touched: {what}");
     }
-    let ls = room.dagmar(&["ls"]);
+    let ls = project.dagmar(&["ls"]);
     assert!(ls.code == Some(0) && ls.out.contains("other  "), "{ls:?}");
     put(&before);
 }
 
 #[test]
 fn a_newer_archive_is_reported_and_unchanged() {
-    let room = Room::with(TWO_STEPS);
-    room.write("go", "");
+    let project = TestProject::with(TWO_STEPS);
+    project.write("go", "");
     for run in ["other", "r"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(0));
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(0));
     }
-    let truth = room.dagmar(&["show", "r", "-o", "json"]).out;
+    let truth = project.dagmar(&["show", "r", "-o", "json"]).out;
     let home = ".dagmar/runs/r/0";
     let show: &[&str] = &["show", "r", "-o", "json"];
-    check(&room, &format!("{home}/manifest"), Kind::Manifest, &[show, &["logs", "r"]]);
-    check(&room, &format!("{home}/graph"), Kind::Graph, &[show]);
+    check(&project, &format!("{home}/manifest"), Kind::Manifest, &[show, &["logs", "r"]]);
+    check(&project, &format!("{home}/graph"), Kind::Graph, &[show]);
     // Segments are named by their digest, so a newer segment needs a newer manifest.
-    for log in room.names(&format!("{home}/logs")) {
-        check(&room, &format!("{home}/logs/{log}"), Kind::LogChunk, &[&["logs", "r"]]);
+    for log in project.names(&format!("{home}/logs")) {
+        check(&project, &format!("{home}/logs/{log}"), Kind::LogChunk, &[&["logs", "r"]]);
     }
-    assert_eq!(room.dagmar(show).out, truth);
+    assert_eq!(project.dagmar(show).out, truth);
 }
 
 #[test]
 fn a_newer_interrupted_run_is_reported_and_unchanged() {
-    let room = Room::interrupted(TWO_STEPS);
+    let project = TestProject::interrupted(TWO_STEPS);
     let home = ".dagmar/live/r";
     let all: &[&[&str]] = &[&["resume", "r"], &["show", "r"], &["logs", "r"]];
-    check(&room, &format!("{home}/records"), Kind::WorkerRecord, all);
-    check(&room, &format!("{home}/log/highest_durable"), Kind::Watermark, all);
-    let resumed = room.dagmar(&["resume", "r"]);
+    check(&project, &format!("{home}/records"), Kind::WorkerRecord, all);
+    check(&project, &format!("{home}/log/highest_durable"), Kind::Watermark, all);
+    let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{}", resumed.err);
 }

@@ -5,8 +5,8 @@ use std::process::Command;
 use serde_json::{Value as Json, json};
 
 use crate::clients::{has, interpreter};
+use crate::project::TestProject;
 use crate::python::check;
-use crate::room::Room;
 use crate::trace::skip;
 
 fn has_ipython() -> bool {
@@ -31,7 +31,7 @@ fn a_notebook_runs_once() {
     if !has_ipython() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {rows: 3, lambda: 1}
 steps:
@@ -44,12 +44,12 @@ steps:
         cell("", "open('ran', 'a').write('once')\ndouble = rows * 2"),
         cell("magnus_output", "print({'told': double + 1})"),
     ];
-    room.write("count.ipynb", &notebook(&cells));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("count.ipynb", &notebook(&cells));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/after"]), "3 6 7");
-    assert_eq!(room.read("ran"), "once");
-    assert!(room.read("count_out.ipynb").contains("injected-parameters"));
+    check(&project.dagmar(&["logs", "r/after"]), "3 6 7");
+    assert_eq!(project.read("ran"), "once");
+    assert!(project.read("count_out.ipynb").contains("injected-parameters"));
 }
 
 #[test]
@@ -57,18 +57,18 @@ fn an_executed_notebook_shows_no_secret() {
     if !has_ipython() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 secrets: {type: dotenv}
 steps: {a: {command_type: notebook, command: a.ipynb, secrets: [KEY]}}
 ",
     );
-    room.write(".env", "KEY=canary-71\n");
+    project.write(".env", "KEY=canary-71\n");
     let source = "import os\nprint('it is', os.environ['KEY'])\nos.environ['KEY']";
-    room.write("a.ipynb", &notebook(&[cell("", source)]));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("a.ipynb", &notebook(&[cell("", source)]));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let executed = room.read("a_out.ipynb");
+    let executed = project.read("a_out.ipynb");
     assert!(executed.contains("it is ***") && !executed.contains("canary"), "{executed}");
 }
 
@@ -78,11 +78,11 @@ fn a_broken_notebook_is_named_without_a_traceback() {
         return;
     }
     let check = |text: &str, expected: &str| {
-        let room = Room::with("steps: {a: {command_type: notebook, command: a.ipynb}}\n");
-        room.write("a.ipynb", text);
-        let run = room.dagmar(&["run", "--run-id", "r"]);
+        let project = TestProject::with("steps: {a: {command_type: notebook, command: a.ipynb}}\n");
+        project.write("a.ipynb", text);
+        let run = project.dagmar(&["run", "--run-id", "r"]);
         assert_eq!(run.code, Some(1), "{}", run.err);
-        let logs = room.dagmar(&["logs", "r/a"]).out;
+        let logs = project.dagmar(&["logs", "r/a"]).out;
         assert!(logs.starts_with("dagmar: `a.ipynb` is no notebook: "), "{logs}");
         assert!(logs.contains(expected) && !logs.contains("Traceback"), "{logs}");
     };
@@ -95,18 +95,19 @@ fn a_broken_notebook_is_named_without_a_traceback() {
 #[test]
 fn plots_stand_in_the_executed_notebook() {
     let step = "{command_type: notebook, command: a.ipynb, notebook_output_path: out/a.ipynb}";
-    let room = Room::with(&format!("python: '{}'\nsteps: {{a: {step}}}\n", interpreter()));
-    if !has(&room, "IPython, matplotlib", "ipython and matplotlib") {
+    let project =
+        TestProject::with(&format!("python: '{}'\nsteps: {{a: {step}}}\n", interpreter()));
+    if !has(&project, "IPython, matplotlib", "ipython and matplotlib") {
         return;
     }
     let cells = [
         cell("", "import matplotlib.pyplot as plt\nplt.plot([1, 2]); plt.show()"),
         cell("", "%matplotlib inline\nplt.plot([2, 1])"),
     ];
-    room.write("a.ipynb", &json!({"cells": cells, "nbformat_minor": 5}).to_string());
-    let run = room.dagmar(&["run"]);
+    project.write("a.ipynb", &json!({"cells": cells, "nbformat_minor": 5}).to_string());
+    let run = project.dagmar(&["run"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let executed = room.read("out/a.ipynb");
+    let executed = project.read("out/a.ipynb");
     assert_eq!(executed.matches("\"image/png\"").count(), 2, "{executed}");
     assert!(executed.contains("\"id\": \"injected-parameters"), "{executed}");
 }

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
 const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";
 
@@ -44,13 +44,13 @@ fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
 #[test]
 fn a_webhook_is_told_that_a_run_has_failed() {
     let (url, bodies) = webhook(&["200 OK"]);
-    let room = Room::with(FAILS);
-    room.write("hook.yaml", "notifier: {type: webhook, url_variable: HOOK, when: failure}");
+    let project = TestProject::with(FAILS);
+    project.write("hook.yaml", "notifier: {type: webhook, url_variable: HOOK, when: failure}");
     let run = |name: &str, file: &[&str]| {
         let arguments = [&["run", "--run-id", name, "-c", "hook.yaml"], file].concat();
-        room.command(&arguments).env("HOOK", &url).output().expect("the program starts")
+        project.command(&arguments).env("HOOK", &url).output().expect("the program starts")
     };
-    room.write("fine.yaml", "steps: {fine: {command: 'true'}}");
+    project.write("fine.yaml", "steps: {fine: {command: 'true'}}");
     assert!(run("well", &["fine.yaml"]).status.success());
     assert_eq!(run("r", &[]).status.code(), Some(1));
     let told = bodies.try_recv().expect("it was told before the command ended");
@@ -58,7 +58,7 @@ fn a_webhook_is_told_that_a_run_has_failed() {
     assert_eq!((&told["run"]["status"], &told["failed"][0]), (&"FAIL".into(), &"load".into()));
     let text = told["text"].as_str().expect("there is a text");
     assert!(text.starts_with("r failed after ") && text.ends_with(": load"), "{text}");
-    assert!(!room.record("r").expect("it is archived").to_string().contains(&url));
+    assert!(!project.record("r").expect("it is archived").to_string().contains(&url));
     assert!(bodies.try_recv().is_err(), "the other run has succeeded");
 }
 
@@ -67,8 +67,8 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
     let (url, bodies) = webhook(&["200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
     let settings = Settings { variables, ..Settings::default() };
-    let room = Room::with("steps: {sure: {type: approval, message: 'Ship it?'}}");
-    let mut cluster = Cluster::with_settings(room, settings);
+    let project = TestProject::with("steps: {sure: {type: approval, message: 'Ship it?'}}");
+    let mut cluster = Cluster::with_settings(project, settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let told = bodies.recv().expect("the coordinator works");
     assert_eq!((&told["event"], &told["step"]), (&"run.asks".into(), &"sure".into()));
@@ -76,11 +76,11 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
     // The next life of the coordinator does not ask again.
     until("the log has the note", || {
         let mut grep = std::process::Command::new("grep");
-        grep.args(["-rqa", "note asked"]).arg(cluster.room.path("c"));
+        grep.args(["-rqa", "note asked"]).arg(cluster.project.path("c"));
         grep.status().expect("there is a grep").success().then_some(())
     });
     // Written is not yet durable, but a later entry that is acknowledged proves that.
-    cluster.room.write("idle.yaml", "steps: {a: {command: echo, resources: {cpus: 999}}}");
+    cluster.project.write("idle.yaml", "steps: {a: {command: echo, resources: {cpus: 999}}}");
     assert_eq!(cluster.dagmar(&["run", "idle.yaml", "--detach"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
     cluster.start_coordinator();
@@ -91,11 +91,11 @@ fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
 #[test]
 fn a_collector_gets_the_trace_of_a_run() {
     let (url, bodies) = webhook(&["200 OK", "200 OK"]);
-    let room = Room::with(
+    let project = TestProject::with(
         "parameters: {xs: [1, 2]}\nsteps:\n  say: {command: 'echo $TRACEPARENT'}\n  each: {type: \
          map, iterate_on: xs, iterate_as: x, branch: {steps: {work: {command: 'test $x = 1'}}}}\n",
     );
-    let mut command = room.command(&["run", "--run-id", "r"]);
+    let mut command = project.command(&["run", "--run-id", "r"]);
     command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url.trim_end_matches("/hook"));
     command.env("OTEL_RESOURCE_ATTRIBUTES", "team=a%20b");
     assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
@@ -117,8 +117,8 @@ fn a_collector_gets_the_trace_of_a_run() {
     let say = named("say");
     let (trace, span) = (say["traceId"].as_str(), say["spanId"].as_str());
     let expected = format!("00-{}-{}-01\n", trace.unwrap_or(""), span.unwrap_or(""));
-    assert_eq!(room.dagmar(&["logs", "r/say"]).out, expected);
-    assert_eq!(room.dagmar(&["rm", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/say"]).out, expected);
+    assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
     assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
     let other = bodies.try_recv().expect("the second run was told, too");
     assert_ne!(other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"], say["traceId"]);
@@ -128,8 +128,9 @@ fn a_collector_gets_the_trace_of_a_run() {
 fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
     let (url, bodies) = webhook(&["200 OK"]);
     let variables = vec![("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT".to_owned(), url)];
-    let room = Room::with("steps: {a: {command: 'echo $TRACEPARENT; test $DAGMAR_ATTEMPT = 2'}}");
-    let cluster = Cluster::with_settings(room, Settings { variables, ..Settings::default() });
+    let project =
+        TestProject::with("steps: {a: {command: 'echo $TRACEPARENT; test $DAGMAR_ATTEMPT = 2'}}");
+    let cluster = Cluster::with_settings(project, Settings { variables, ..Settings::default() });
     for (words, attempt) in [(&["run", "--run-id", "r"][..], "r/a:1"), (&["retry", "r"], "r/a:2")] {
         let said = cluster.dagmar(words);
         let spans = next_spans(&bodies);
@@ -142,13 +143,14 @@ fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
 #[test]
 fn a_lost_attempt_has_a_span_of_its_own_beside_its_repetition() {
     let (url, bodies) = webhook(&["200 OK"]);
-    let room = Room::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
-    let owner = room.begin("r");
-    until("the step runs", || room.read("mark").pop());
+    let project =
+        TestProject::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
+    let owner = project.begin("r");
+    until("the step runs", || project.read("mark").pop());
     owner.signal(Signal::KILL);
     owner.end();
-    room.until_nothing_runs();
-    let mut resume = room.command(&["resume", "r"]);
+    project.until_nothing_runs();
+    let mut resume = project.command(&["resume", "r"]);
     resume.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url).output().expect("the program starts");
     let spans = next_spans(&bodies);
     assert_eq!(spans[0]["status"]["message"], "lost", "{spans:?}");
@@ -163,17 +165,18 @@ fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
 
 #[test]
 fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
-    let room = Room::with(FAILS);
+    let project = TestProject::with(FAILS);
     let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\n";
-    room.write("dagmar-mail", program);
-    fs::set_permissions(room.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    project.write("dagmar-mail", program);
+    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
     let tracker = "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}";
-    room.write("mail.yaml", &format!("notifier: {{type: 'exec:mail'}}\n{tracker}"));
-    let path = format!("{}:{}", room.path("").display(), std::env::var("PATH").unwrap_or_default());
-    let mut command = room.command(&["run", "--run-id", "r", "-c", "mail.yaml"]);
-    let said = command.env("PATH", path).env("ROOM", room.path("")).output();
+    project.write("mail.yaml", &format!("notifier: {{type: 'exec:mail'}}\n{tracker}"));
+    let path =
+        format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
+    let mut command = project.command(&["run", "--run-id", "r", "-c", "mail.yaml"]);
+    let said = command.env("PATH", path).env("ROOM", project.path("")).output();
     assert_eq!(said.expect("the program starts").status.code(), Some(1));
-    let told: Json = serde_json::from_str(&room.read("notice")).expect("it is JSON");
+    let told: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
     assert_eq!(told["run"]["run_id"], "r");
 }
 
@@ -182,7 +185,7 @@ fn a_coordinator_tells_of_all_runs_and_tries_again() {
     let (url, bodies) = webhook(&["503 Service Unavailable", "200 OK"]);
     let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
     let settings = Settings { variables, ..Settings::default() };
-    let cluster = Cluster::with_settings(Room::with(FAILS), settings);
+    let cluster = Cluster::with_settings(TestProject::with(FAILS), settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let first = bodies.recv().expect("the coordinator works");
     let second = bodies.recv().expect("the coordinator works");

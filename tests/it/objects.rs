@@ -1,14 +1,14 @@
 //! Objects that Python functions hand on: from step to step, and out of maps.
 
+use crate::project::TestProject;
 use crate::python::{check, has_python};
-use crate::room::Room;
 
 #[test]
 fn any_object_goes_from_function_to_function() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   make: {command_type: python, command: m.make, returns: [{name: model, kind: object}, size]}
@@ -21,15 +21,15 @@ steps:
                 def make(): return Model(3), 1\n\
                 def use(model, size: int):\n    \
                 print(type(model).__name__, model.n, dagmar.get_parameter('model').n + size)\n";
-    room.write("m.py", code);
+    project.write("m.py", code);
     let script = "import dagmar\ntry: dagmar.get_object('model')\n\
                   except dagmar.NotFound as error: print(str(error).split(':')[0])\n";
-    room.write("script.py", script);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("script.py", script);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/use"]), "Model 3 4");
-    check(&room.dagmar(&["logs", "r/script"]), "the object 'model' is not here");
-    check(&room.dagmar(&["logs", "r/shell"]), "object of type m.Model in model");
+    check(&project.dagmar(&["logs", "r/use"]), "Model 3 4");
+    check(&project.dagmar(&["logs", "r/script"]), "the object 'model' is not here");
+    check(&project.dagmar(&["logs", "r/shell"]), "object of type m.Model in model");
 }
 
 /// Functions that hand on objects and files by the API, and items that must not see each other's.
@@ -57,7 +57,7 @@ fn objects_and_files_reach_the_steps_that_they_are_meant_for() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {l: [1, 2, 3, 4]}
 steps:
@@ -74,11 +74,11 @@ steps:
   after: {needs: [m], command: 'echo $all'}
 ",
     );
-    room.write("steps.py", HANDED_ON);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("steps.py", HANDED_ON);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/two"]).out, "hi {1, 2}\n");
-    assert_eq!(room.dagmar(&["logs", "r/after"]).out, "[1, 2, 3, 4]\n");
+    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "hi {1, 2}\n");
+    assert_eq!(project.dagmar(&["logs", "r/after"]).out, "[1, 2, 3, 4]\n");
 }
 
 /// Steps that make objects in a map, and use all of them after it.
@@ -106,7 +106,7 @@ fn a_map_hands_on_the_objects_of_all_its_items() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {l: [1, 2, 3]}
 x-item: &item
@@ -123,13 +123,13 @@ steps:
   after: {needs: [count], command: 'echo $model'}
 ",
     );
-    room.write("m.py", OF_ITEMS);
-    let run = room.dagmar(&["run", "--isolated", "--run-id", "r"]);
+    project.write("m.py", OF_ITEMS);
+    let run = project.dagmar(&["run", "--isolated", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/use"]), "[10, 20, 30] [10, 20, 30]");
-    check(&room.dagmar(&["logs", "r/one.1.tell"]), "Model 20");
-    check(&room.dagmar(&["logs", "r/tell"]), "Model 30");
-    check(&room.dagmar(&["logs", "r/after"]), "3");
+    check(&project.dagmar(&["logs", "r/use"]), "[10, 20, 30] [10, 20, 30]");
+    check(&project.dagmar(&["logs", "r/one.1.tell"]), "Model 20");
+    check(&project.dagmar(&["logs", "r/tell"]), "Model 30");
+    check(&project.dagmar(&["logs", "r/after"]), "3");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn an_object_lives_as_long_as_a_value_stands_for_it() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {l: [1, 2]}
 x-make: &make {command_type: python, command: m.make, returns: [{name: df, kind: object}]}
@@ -155,13 +155,13 @@ sections:
     let code = "import os\ndef make(): return {os.environ['DAGMAR_STEP']}\n\
                 def tell(df, old=None):\n    \
                 print(old, df, len(os.listdir(os.environ['DAGMAR_OBJECTS'] + '/df')))\n";
-    room.write("m.py", code);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("m.py", code);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/s.dag.tell"]), "{'b'} {'s.dag.c'} 2");
+    check(&project.dagmar(&["logs", "r/s.dag.tell"]), "{'b'} {'s.dag.c'} 2");
     let all = "None [[{'o.0.i.0.m'}, {'o.0.i.1.m'}], [{'o.1.i.0.m'}, {'o.1.i.1.m'}]] 4";
-    check(&room.dagmar(&["logs", "r/all"]), all);
-    let record = room.record("r").expect("the run has ended");
+    check(&project.dagmar(&["logs", "r/all"]), all);
+    let record = project.record("r").expect("the run has ended");
     let files = record["steps"]["b"]["data_catalog"].as_array().expect("it is a list");
     assert_eq!(files.iter().filter(|file| file["stage"] == "put").count(), 1, "{files:?}");
 }
@@ -184,7 +184,7 @@ fn items_that_ask_for_one_folder_take_turns() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "
 import_as: magnus
 parameters: {l: [1, 2]}
@@ -193,7 +193,7 @@ steps:
     a: {command_type: python, command: m.put, next: b}, b: {command_type: python, command: m.get}}}}
 ",
     );
-    room.write("m.py", FOLDER_OF_ITEM);
-    let run = room.dagmar(&["run"]);
+    project.write("m.py", FOLDER_OF_ITEM);
+    let run = project.dagmar(&["run"]);
     assert!(run.code == Some(0) && run.err.contains("run one at a time"), "{}", run.err);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::room::{signal, until};
+use crate::project::{signal, until};
 use crate::three::Three;
 use crate::trace::skip;
 
@@ -72,7 +72,7 @@ fn no_run_is_lost_and_no_step_runs_twice_whatever_happens_to_coordinators() {
         assert_eq!(said.code, Some(0), "{run}: {said:?} {:?}", three.dagmar(&["why", run], &on));
     }
     let mut marks = BTreeMap::new();
-    for mark in three.room.read("ran").lines() {
+    for mark in three.project.read("ran").lines() {
         *marks.entry(mark.to_owned()).or_insert(0) += 1;
     }
     let twice: Vec<_> = marks.iter().filter(|(_, times)| **times != 1).collect();
@@ -96,14 +96,14 @@ impl Drop for Over<'_> {
 
 /// Submits one run after another, and returns those that were accepted.
 fn submit(three: &Three, on: &str, is_over: &AtomicBool) -> Vec<String> {
-    let room = format!("room={}", three.room.path("").display());
+    let project = format!("room={}", three.project.path("").display());
     let mut accepted = Vec::new();
     for number in 0.. {
         if is_over.load(Ordering::Relaxed) {
             break;
         }
         let (run, name) = (format!("run-{number}"), format!("name=run-{number}"));
-        let submit = ["run", "--run-id", &run, "-p", &room, "-p", &name, "--detach"];
+        let submit = ["run", "--run-id", &run, "-p", &project, "-p", &name, "--detach"];
         if three.dagmar(&submit, on).code == Some(0) {
             accepted.push(run);
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
 
-use crate::room::{Room, signal, until};
+use crate::project::{TestProject, signal, until};
 use crate::services::SmallDisk;
 use crate::trace::skip;
 
@@ -24,8 +24,8 @@ struct Follower {
 }
 
 impl Follower {
-    fn of(room: &Room, arguments: &[&str]) -> Follower {
-        let mut command = room.command(arguments);
+    fn of(project: &TestProject, arguments: &[&str]) -> Follower {
+        let mut command = project.command(arguments);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the program starts");
         let out = child.stdout.take().expect("its stdout is ours");
         let lines = Arc::new(Mutex::new(Vec::new()));
@@ -58,19 +58,19 @@ impl Follower {
 
 #[test]
 fn parallel_steps_are_followed_in_parallel() {
-    let room = Room::with(TWO);
-    let owner = room.begin("r");
-    let follower = Follower::of(&room, &["logs", "-f", "r"]);
+    let project = TestProject::with(TWO);
+    let owner = project.begin("r");
+    let follower = Follower::of(&project, &["logs", "-f", "r"]);
     follower.until("a | a begins");
     follower.until("b | b begins");
     for (what, said) in [("r", "a | a begins\nb | b begins\n"), ("r/b", "b begins\n")] {
-        let logs = room.dagmar(&["logs", what]);
+        let logs = project.dagmar(&["logs", what]);
         // Either step may have written first.
         let mut lines: Vec<&str> = logs.out.split_inclusive('\n').collect();
         lines.sort_unstable();
         assert_eq!((lines.concat().as_str(), logs.code), (said, Some(0)), "so far");
     }
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(owner.end().code, Some(0));
     let mut lines = follower.end();
     lines.sort();
@@ -88,23 +88,23 @@ steps:
 
 #[test]
 fn output_of_a_lost_attempt_and_the_next_one_comes_in_order_and_once() {
-    let room = Room::with(TALKS);
-    let owner = room.begin("r");
-    let follower = Follower::of(&room, &["logs", "-f", "r"]);
+    let project = TestProject::with(TALKS);
+    let owner = project.begin("r");
+    let follower = Follower::of(&project, &["logs", "-f", "r"]);
     let says = |at_least| {
         until("it talks", || (follower.lines().len() >= at_least).then_some(()));
     };
     says(10);
-    let supervisors = room.processes_of("__supervisor");
+    let supervisors = project.processes_of("__supervisor");
     supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
     until("the loss is told", || {
         follower.lines().iter().any(|line| line.starts_with("talks ! cut off")).then_some(())
     });
     says(follower.lines().len() + 10);
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(owner.end().code, Some(0));
     check_once(&follower.end());
-    check_once(&room.dagmar(&["logs", "r"]).out.lines().map(str::to_owned).collect::<Vec<_>>());
+    check_once(&project.dagmar(&["logs", "r"]).out.lines().map(str::to_owned).collect::<Vec<_>>());
 }
 
 /// Asserts that each attempt is complete from its first line on, and only the first one is cut off.
@@ -130,63 +130,63 @@ fn check_once(lines: &[String]) {
 
 #[test]
 fn output_saved_by_a_killed_owner_is_shown_before_and_after_resume() {
-    let room = Room::with(TWO);
-    let owner = room.begin("r");
-    let follower = Follower::of(&room, &["logs", "-f", "r/a"]);
+    let project = TestProject::with(TWO);
+    let owner = project.begin("r");
+    let follower = Follower::of(&project, &["logs", "-f", "r/a"]);
     follower.until("a begins");
     // The segments are saved once a second.
-    let segments = || room.names(".dagmar/live/r/logs");
+    let segments = || project.names(".dagmar/live/r/logs");
     let kept =
-        || segments().iter().any(|one| !room.read_bytes(".dagmar/live/r/logs", one).is_empty());
+        || segments().iter().any(|one| !project.read_bytes(".dagmar/live/r/logs", one).is_empty());
     until("its words are kept", || kept().then_some(()));
     owner.signal(Signal::KILL);
     owner.end();
-    room.until_nothing_runs();
-    let logs = room.dagmar(&["logs", "r/a"]);
+    project.until_nothing_runs();
+    let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!((logs.out.as_str(), logs.code), ("a begins\n", Some(0)));
     assert!(logs.err.contains("warning: a: cut off"), "{}", logs.err);
     let length = |record: &serde_json::Value| {
         record["steps"]["a"]["attempts"][0]["log"]["length"].as_u64().unwrap_or(0)
     };
-    let so_far = room.record("r").expect("it is interrupted");
+    let so_far = project.record("r").expect("it is interrupted");
     assert!(length(&so_far) > 0, "{so_far:#}");
-    room.write("go", "");
-    assert_eq!(room.dagmar(&["resume", "r"]).code, Some(0));
-    let record = room.record("r").expect("it has ended");
+    project.write("go", "");
+    assert_eq!(project.dagmar(&["resume", "r"]).code, Some(0));
+    let record = project.record("r").expect("it has ended");
     let attempts = &record["steps"]["a"]["attempts"];
     assert_eq!(
         (&attempts[0]["status"], &attempts[1]["status"]),
         (&"LOST".into(), &"SUCCESS".into())
     );
     assert!(attempts[0]["log"]["length"].as_u64() > Some(0), "{attempts:#}");
-    let logs = room.dagmar(&["logs", "r/a"]);
+    let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!(logs.out, "a begins\na begins\na ends\n");
-    let named = room.dagmar(&["logs", "r/a:1"]);
+    let named = project.dagmar(&["logs", "r/a:1"]);
     assert_eq!(named.out, "a begins\na ends\n", "what counts, not what was lost");
-    let shown = room.dagmar(&["show", "r/a:1", "-o", "json"]);
+    let shown = project.dagmar(&["show", "r/a:1", "-o", "json"]);
     assert!(!shown.out.contains("LOST"), "{}", shown.out);
 }
 
 #[test]
 fn a_run_prints_the_output_of_its_steps_or_says_how_to_see_it() {
-    let room = Room::with("steps:\n  one: {command: 'echo hello; echo again >&2'}\n");
-    let run = room.dagmar(&["run", "--logs", "--run-id", "r"]);
+    let project = TestProject::with("steps:\n  one: {command: 'echo hello; echo again >&2'}\n");
+    let run = project.dagmar(&["run", "--logs", "--run-id", "r"]);
     let mut lines: Vec<&str> = run.out.lines().collect();
     let last = lines.pop().unwrap_or_default();
     lines.sort_unstable();
     assert_eq!((lines, run.code), (vec!["one | again", "one | hello"], Some(0)), "{}", run.err);
     assert!(last.contains("r done in"), "{last}");
-    let run = room.dagmar(&["run", "--run-id", "s"]);
+    let run = project.dagmar(&["run", "--run-id", "s"]);
     assert!(run.err.ends_with("  logs   dagmar logs s\n"), "{}", run.err);
     assert_eq!(run.out.lines().count(), 1, "{}", run.out);
 }
 
 #[test]
 fn lines_have_the_times_at_which_they_were_written() {
-    let room = Room::with("steps:\n  one: {command: 'echo hello'}\n");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let project = TestProject::with("steps:\n  one: {command: 'echo hello'}\n");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     for (what, end) in [("r", " one | hello\n"), ("r/one", " | hello\n")] {
-        let logs = room.dagmar(&["logs", "-t", what]);
+        let logs = project.dagmar(&["logs", "-t", what]);
         let time = logs.out.strip_suffix(end).unwrap_or_else(|| panic!("{}", logs.out));
         assert_eq!((time.len(), &time[..2], &time[10..11]), (24, "20", "T"), "{time}");
     }
@@ -203,14 +203,14 @@ import os, time
 print('begun')
 while not os.path.exists('go'): time.sleep(0.01)
 ";
-    let room = Room::with("steps:\n  one: {command: [python3, talk.py]}\n");
-    room.write("talk.py", script);
-    let mut run = room.command(&["run", "--run-id", "r"]);
+    let project = TestProject::with("steps:\n  one: {command: [python3, talk.py]}\n");
+    project.write("talk.py", script);
+    let mut run = project.command(&["run", "--run-id", "r"]);
     let run = run.env_remove("PYTHONUNBUFFERED").spawn().expect("the program starts");
-    until("the run is there", || (room.dagmar(&["show", "r"]).code == Some(0)).then_some(()));
-    let follower = Follower::of(&room, &["logs", "-f", "r"]);
+    until("the run is there", || (project.dagmar(&["show", "r"]).code == Some(0)).then_some(()));
+    let follower = Follower::of(&project, &["logs", "-f", "r"]);
     follower.until("one | begun");
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(follower.end(), ["one | begun"]);
     let output = run.wait_with_output().expect("it is our child");
     assert!(output.status.success());
@@ -219,24 +219,24 @@ while not os.path.exists('go'): time.sleep(0.01)
 /// The supervisor knows more of the output than the disk has.
 #[test]
 fn output_that_a_full_disk_has_lost_is_told_and_hides_nothing_else() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   loud: {command: 'yes a loud line | head -c 20000000'}
   after: {needs: [loud], command: 'echo after'}
 ",
     );
-    let Some(disk) = SmallDisk::on(room.path(".dagmar"), 3) else {
+    let Some(disk) = SmallDisk::on(project.path(".dagmar"), 3) else {
         return skip("a test of full disks, since no disk can be mounted; run it as root");
     };
-    room.write(".dagmar/filler", &"x".repeat(1 << 20));
-    let full = room.dagmar(&["run", "--run-id", "r"]);
+    project.write(".dagmar/filler", &"x".repeat(1 << 20));
+    let full = project.dagmar(&["run", "--run-id", "r"]);
     assert!(full.err.contains("No space left"), "{full:?}");
-    room.remove(".dagmar/filler");
-    let resumed = room.dagmar(&["resume", "r"]);
+    project.remove(".dagmar/filler");
+    let resumed = project.dagmar(&["resume", "r"]);
     assert_eq!(resumed.code, Some(0), "{resumed:?}");
     assert!(resumed.err.contains("some output of its steps is lost"), "{resumed:?}");
-    let logs = room.dagmar(&["logs", "r"]);
+    let logs = project.dagmar(&["logs", "r"]);
     assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
     assert!(logs.out.contains("of output dropped\n"), "it is told");
     assert!(logs.out.ends_with("after | after\n"));
@@ -245,7 +245,7 @@ steps:
 
 #[test]
 fn the_follower_of_a_step_ends_with_that_step() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   p:
@@ -254,20 +254,20 @@ steps:
   sure: {type: approval}
 ",
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    let mut follower = room.start(&["logs", "-f", "r/p"]);
-    until("the step runs", || room.dagmar(&["logs", "r"]).out.contains("one").then_some(()));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    let mut follower = project.start(&["logs", "-f", "r/p"]);
+    until("the step runs", || project.dagmar(&["logs", "r"]).out.contains("one").then_some(()));
     assert!(!follower.has_ended());
-    room.write("go", "");
+    project.write("go", "");
     assert!(follower.end().out.ends_with("one\n"));
-    assert_eq!(room.dagmar(&["logs", "-f", "r/p.x.a"]).out, "one\n");
-    assert_eq!(room.dagmar(&["approve", "r"]).code, Some(0));
-    room.until_nothing_runs();
+    assert_eq!(project.dagmar(&["logs", "-f", "r/p.x.a"]).out, "one\n");
+    assert_eq!(project.dagmar(&["approve", "r"]).code, Some(0));
+    project.until_nothing_runs();
 }
 
 #[test]
 fn the_follower_of_an_item_waits_for_the_item_and_ends_with_it() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {xs: [x, y, z]}
 steps:
@@ -279,16 +279,16 @@ steps:
     branch: {steps: {a: {command: 'echo $file; until [ -e $file ]; do sleep 0.05; done'}}}
 ",
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
     let [item, attempt] =
-        ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::of(&room, &["logs", "-f", part]));
-    assert_eq!(room.dagmar(&["logs", "-f", "r/each[1].typo"]).code, Some(7));
-    room.write("x", "");
+        ["r/each[1]", "r/each[1].a:1"].map(|part| Follower::of(&project, &["logs", "-f", part]));
+    assert_eq!(project.dagmar(&["logs", "-f", "r/each[1].typo"]).code, Some(7));
+    project.write("x", "");
     until("the item speaks", || item.lines().pop());
-    room.write("y", "");
+    project.write("y", "");
     assert_eq!(attempt.end(), ["y"]);
     until("the follower has ended", || (Arc::strong_count(&item.lines) == 1).then_some(()));
     assert_eq!(item.end().len(), 1);
-    room.write("z", "");
-    room.until_nothing_runs();
+    project.write("z", "");
+    project.until_nothing_runs();
 }

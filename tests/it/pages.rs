@@ -1,6 +1,6 @@
 //! The files in the documentation: pipelines compile without a warning, configurations are valid.
 
-use crate::room::Room;
+use crate::project::TestProject;
 use crate::transcripts::{Block, blocks, pages, read};
 
 /// The first keys of files that Prometheus and Ansible read.
@@ -24,9 +24,9 @@ fn pipelines_and_configurations_on_pages_are_correct() {
                 assert!(found.iter().next().is_none(), "{}", found.render(false));
                 continue;
             }
-            let room = Room::new();
-            room.write("config.yaml", &block);
-            let said = room.dagmar(&["config", "check", "config.yaml"]);
+            let project = TestProject::new();
+            project.write("config.yaml", &block);
+            let said = project.dagmar(&["config", "check", "config.yaml"]);
             assert!(said.code == Some(0) && !said.err.contains("warning"), "{place}: {said:?}");
         }
     }

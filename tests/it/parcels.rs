@@ -4,7 +4,7 @@ use std::fs::File;
 
 use rustix::process::Signal;
 
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 
 const STEPS: &str = "
 steps:
@@ -14,11 +14,11 @@ steps:
 
 #[test]
 fn a_run_goes_on_where_it_was_imported() {
-    let room = Room::with(STEPS);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let other = Room::with(STEPS);
+    let project = TestProject::with(STEPS);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let other = TestProject::with(STEPS);
     let file = other.path("r.tar").display().to_string();
-    let exported = room.dagmar(&["export", "r", "-o", &file]);
+    let exported = project.dagmar(&["export", "r", "-o", &file]);
     assert_eq!((exported.code, exported.out), (Some(0), format!("{file}\n")), "{}", exported.err);
     let refused = other.dagmar(&["import", "r.tar", "--on", "127.0.0.1:1"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
@@ -34,17 +34,17 @@ fn a_run_goes_on_where_it_was_imported() {
     assert_eq!(again.code, Some(0), "{again:?}");
     assert_eq!(other.dagmar(&["logs", "r/tell:2"]).out, "a\n", "its file came along");
 
-    assert_eq!(room.dagmar(&["rm", "r"]).code, Some(0));
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let refused = room.dagmar(&["import", &file]);
+    assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let refused = project.dagmar(&["import", &file]);
     assert!(refused.err.contains("there is another run r here"), "{refused:?}");
     assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("holds no run"));
-    assert_eq!((room.live(), other.live()), (Vec::new(), Vec::new()));
+    assert_eq!((project.live(), other.live()), (Vec::new(), Vec::new()));
 }
 
 #[test]
 fn the_lineage_of_a_file_names_its_maker_and_its_users() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   load: {command: 'echo raw > raw.csv', catalog: {put: [raw.csv]}}
@@ -55,25 +55,25 @@ steps:
   fit: {needs: [clean], command: 'cat clean.csv', catalog: {get: [clean.csv]}}
 ",
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let told = room.dagmar(&["catalog", "lineage", "clean.csv"]).out;
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let told = project.dagmar(&["catalog", "lineage", "clean.csv"]).out;
     let (head, lines) = told.split_once('\n').expect("several lines");
     let hash = head.strip_prefix("clean.csv  ").expect("the name and the hash");
     let (made, used) = lines.split_once('\n').expect("two more lines");
     assert!(made.starts_with("  made by r/clean  from raw.csv "), "{told}");
     assert_eq!(used, "  used by r/fit\n");
     for name in ["r:clean.csv", &hash[..8]] {
-        assert_eq!(room.dagmar(&["catalog", "lineage", name]).out, told, "{name}");
+        assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, told, "{name}");
     }
-    assert_eq!(room.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
+    assert_eq!(project.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
 }
 
 #[test]
 fn a_run_in_a_file_is_shown_without_an_import() {
-    let (room, other) = (Room::with(STEPS), Room::new());
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let (project, other) = (TestProject::with(STEPS), TestProject::new());
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let file = other.path("r.tar").display().to_string();
-    assert_eq!(room.dagmar(&["export", "r", "-o", &file]).code, Some(0));
+    assert_eq!(project.dagmar(&["export", "r", "-o", &file]).code, Some(0));
     let shown = other.dagmar(&["open", "r.tar", "show", "@latest"]).out;
     assert!(shown.contains("  logs   dagmar open r.tar logs r/tell"), "{shown}");
     assert_eq!(other.dagmar(&["open", "r.tar", "logs", "r/load"]).out, "said\n");
@@ -84,7 +84,7 @@ fn a_run_in_a_file_is_shown_without_an_import() {
     let mut command = other.command(&["open", "r.tar"]);
     command.env("TMPDIR", other.path("")).env_remove("DISPLAY").env_remove("WAYLAND_DISPLAY");
     command.stdout(File::create(other.path("address")).expect("the room can be written"));
-    let page = Working::start(command);
+    let page = RunningCommand::start(command);
     until("the page is there", || other.read("address").ends_with("/run/r\n").then_some(()));
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
@@ -103,11 +103,11 @@ steps:
   tell: {{needs: [count, load], command: 'cat out.txt; test -e ok', catalog: {{get: [out.txt]}}}}
 "
     );
-    let (room, other) = (Room::with(&steps), Room::with(&steps));
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let (project, other) = (TestProject::with(&steps), TestProject::with(&steps));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let (bare, full) = (other.path("bare.tar"), other.path("full.tar"));
     let (bare, full) = (bare.display().to_string(), full.display().to_string());
-    assert_eq!(room.dagmar(&["export", "r", "-o", &bare, "--no-files"]).code, Some(0));
+    assert_eq!(project.dagmar(&["export", "r", "-o", &bare, "--no-files"]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     other.write("ok", "");
     let refused = other.dagmar(&["retry", "r"]);
@@ -120,32 +120,33 @@ steps:
     for name in ["words", "out.txt"] {
         assert!(plan.out.contains(&format!("its result {name} is not in the catalog")), "{plan:?}");
     }
-    assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", "copied"]).code, Some(1));
-    assert_eq!(room.dagmar(&["export", "copied", "-o", &bare, "--no-files"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "copied"]).code, Some(1));
+    assert_eq!(project.dagmar(&["export", "copied", "-o", &bare, "--no-files"]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
     let refused = other.dagmar(&["reproduce", "copied"]);
     assert!(refused.err.contains("the files of the project of copied"), "{refused:?}");
     assert_eq!(other.live(), Vec::<String>::new());
     assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "nothing began");
-    assert_eq!(room.dagmar(&["export", "r", "-o", &full]).code, Some(0));
+    assert_eq!(project.dagmar(&["export", "r", "-o", &full]).code, Some(0));
     assert_eq!(other.dagmar(&["import", &full]).code, Some(0));
     assert_eq!(other.dagmar(&["retry", "r"]).code, Some(0));
 }
 
 #[test]
 fn a_run_takes_the_files_of_its_project_along() {
-    let room = Room::with("steps: {a: {command: 'sh job.sh; echo n=2 >> $DAGMAR_OUTPUT'}}\n");
-    room.write("job.sh", "echo said by the job; exit ${FAILS:-0}\n");
-    let failed = room.command(&["run", "--run-id", "r"]).env("FAILS", "3").output();
+    let project =
+        TestProject::with("steps: {a: {command: 'sh job.sh; echo n=2 >> $DAGMAR_OUTPUT'}}\n");
+    project.write("job.sh", "echo said by the job; exit ${FAILS:-0}\n");
+    let failed = project.command(&["run", "--run-id", "r"]).env("FAILS", "3").output();
     assert_eq!(failed.expect("it starts").status.code(), Some(1));
-    assert_eq!(room.dagmar(&["run", "--run-id", "good"]).code, Some(0));
-    let other = Room::new();
+    assert_eq!(project.dagmar(&["run", "--run-id", "good"]).code, Some(0));
+    let other = TestProject::new();
     let take = |run: &str| {
         let file = other.path("r.tar").display().to_string();
-        let exported = room.dagmar(&["export", run, "-o", &file]);
+        let exported = project.dagmar(&["export", run, "-o", &file]);
         let imported = other.dagmar(&["import", "r.tar"]);
         assert_eq!([exported.code, imported.code], [Some(0); 2], "{exported:?} {imported:?}");
-        assert_eq!(room.dagmar(&["import", &file]).code, Some(0), "it is here already");
+        assert_eq!(project.dagmar(&["import", &file]).code, Some(0), "it is here already");
         exported.err
     };
     assert_eq!(take("r"), "");
@@ -158,7 +159,7 @@ fn a_run_takes_the_files_of_its_project_along() {
     assert_eq!(same.code, Some(0), "{same:?}");
     assert_eq!(other.dagmar(&["rm", "good"]).code, Some(0));
 
-    room.write("job.sh", "echo another job\n");
+    project.write("job.sh", "echo another job\n");
     let told = take("good");
     assert!(told.contains("changed since: file job.sh"), "{told}");
     let refused = other.dagmar(&["reproduce", "good"]);

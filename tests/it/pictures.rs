@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
 const MIXED: &str = "
 parameters: {items: [3, 5]}
@@ -20,9 +20,9 @@ steps:
 
 #[test]
 fn a_pipeline_and_its_runs_are_drawn() {
-    let room = Room::with(MIXED);
+    let project = TestProject::with(MIXED);
     let drawn = |arguments: &[&str]| {
-        let said = room.dagmar(arguments);
+        let said = project.dagmar(arguments);
         assert_eq!((said.code, said.err.as_str()), (Some(0), ""), "{arguments:?}");
         said.out
     };
@@ -32,7 +32,7 @@ fn a_pipeline_and_its_runs_are_drawn() {
     assert!(picture.starts_with("<svg") && picture.contains("each.*.work &amp; rest"), "{picture}");
     assert!(drawn(&["graph", "pipeline.yaml", "-o", "dot"]).starts_with("digraph"));
 
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let picture = drawn(&["graph", "r", "-o", "svg"]);
     let says = "1 failed, 1 done\neach.1.work &amp; rest: exit 1: &lt;n&gt; is 5";
     assert!(picture.contains(&format!("each.*.work &amp; rest: {says}")), "{picture}");
@@ -45,28 +45,28 @@ fn a_pipeline_and_its_runs_are_drawn() {
     assert!(page.contains("&lt;n> is 5") && page.ends_with("</html>\n"), "{page}");
     assert!(page.contains("<li>each.1.work &amp; rest: failed: exit 1"), "{page}");
     assert!(page.contains("<title>each.1.work &amp; rest: failed</title>"), "{page}");
-    let missing = room.dagmar(&["timeline", "r/no"]);
+    let missing = project.dagmar(&["timeline", "r/no"]);
     assert_eq!((missing.code, missing.out.as_str()), (Some(7), ""), "{}", missing.err);
 
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
     let timeline = drawn(&["timeline", "r"]);
     let load = timeline.split("<g><title>").find(|row| row.starts_with("load: done"));
     let load = load.expect("the step has a row");
     assert!(load.contains("<title>before the run was retried: attempt 1: "), "{load}");
 
     let red = r"a: {command: [printf, '\033[31mred\033[0m']}";
-    room.write("red.yaml", &format!("steps:\n  {red}\n  tell: {{type: stub, when: failure()}}"));
-    assert_eq!(room.dagmar(&["run", "red.yaml", "--run-id", "red"]).code, Some(0));
+    project.write("red.yaml", &format!("steps:\n  {red}\n  tell: {{type: stub, when: failure()}}"));
+    assert_eq!(project.dagmar(&["run", "red.yaml", "--run-id", "red"]).code, Some(0));
     let page = drawn(&["graph", "red", "-o", "html"]);
     assert!(page.contains("a | red\n") && page.contains(">when failure()<"), "{page}");
 }
 
 #[test]
 fn programs_get_the_graph_of_a_file_and_of_a_run_as_a_message() {
-    let room = Room::with(MIXED);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "-q"]).code, Some(1));
+    let project = TestProject::with(MIXED);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-q"]).code, Some(1));
     let message = |of: &str| {
-        let mut graph = room.command(&["graph", of, "-o", "proto"]);
+        let mut graph = project.command(&["graph", of, "-o", "proto"]);
         let bytes = graph.output().expect("the program starts").stdout;
         dagmar_common::graph::decode(&bytes).expect("the message is whole")
     };
@@ -78,27 +78,27 @@ fn programs_get_the_graph_of_a_file_and_of_a_run_as_a_message() {
 #[test]
 fn wait_tells_how_runs_ended() {
     let waits = "steps: {one: {command: 'until [ -e go ]; do sleep 0.01; done; exit $(cat go)'}}";
-    let room = Room::with(waits);
-    let (good, bad) = (room.begin("good"), room.begin("bad"));
-    let late = room.dagmar(&["wait", "good", "--timeout", "100ms"]);
+    let project = TestProject::with(waits);
+    let (good, bad) = (project.begin("good"), project.begin("bad"));
+    let late = project.dagmar(&["wait", "good", "--timeout", "100ms"]);
     assert_eq!((late.code, late.out.as_str()), (Some(6), ""), "{}", late.err);
     assert!(late.err.contains("E0304"), "{}", late.err);
-    let waiting = room.start(&["wait", "good", "bad"]);
-    assert_eq!(room.dagmar(&["cancel", "bad"]).code, Some(0));
+    let waiting = project.start(&["wait", "good", "bad"]);
+    assert_eq!(project.dagmar(&["cancel", "bad"]).code, Some(0));
     assert_eq!(bad.end().code, Some(3));
-    room.write("go", "0");
+    project.write("go", "0");
     assert_eq!(good.end().code, Some(0));
     let waited = waiting.end();
     assert_eq!(waited.code, Some(3), "{}", waited.err);
     assert!(waited.out.contains("good done") && waited.out.contains("bad cancelled"), "{waited:?}");
-    assert_eq!(room.dagmar(&["wait", "good", "-q"]).out, "good\n");
+    assert_eq!(project.dagmar(&["wait", "good", "-q"]).out, "good\n");
 
-    room.remove("go");
-    let killed = room.begin("gone");
+    project.remove("go");
+    let killed = project.begin("gone");
     killed.signal(Signal::KILL);
     killed.end();
     until("its run is interrupted", || {
-        let said = room.dagmar(&["wait", "gone", "--timeout", "5s"]);
+        let said = project.dagmar(&["wait", "gone", "--timeout", "5s"]);
         (said.code == Some(1) && said.err.contains("dagmar resume gone")).then_some(())
     });
 }
@@ -107,11 +107,11 @@ fn wait_tells_how_runs_ended() {
 fn bash_completes_runs_and_their_steps() {
     let cluster = Cluster::with(MIXED);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "report-2", "--detach"]).code, Some(0));
-    let room = &cluster.room;
-    assert_eq!(room.dagmar(&["run", "--run-id", "report-1"]).code, Some(1));
-    std::fs::create_dir(room.path("bin")).expect("the room can be written");
+    let project = &cluster.project;
+    assert_eq!(project.dagmar(&["run", "--run-id", "report-1"]).code, Some(1));
+    std::fs::create_dir(project.path("bin")).expect("the room can be written");
     let program = env!("CARGO_BIN_EXE_test-dagmar");
-    std::os::unix::fs::symlink(program, room.path("bin/dagmar")).expect("it is new");
+    std::os::unix::fs::symlink(program, project.path("bin/dagmar")).expect("it is new");
     let completed = |words: &str| {
         // The same variables as at a Tab.
         let script = format!(
@@ -120,7 +120,7 @@ fn bash_completes_runs_and_their_steps() {
              _clap_complete_dagmar dagmar \"${{COMP_WORDS[-1]}}\"; echo \"${{COMPREPLY[@]}}\""
         );
         let mut bash = std::process::Command::new("bash");
-        let said = bash.args(["-c", &script]).current_dir(room.path("")).output();
+        let said = bash.args(["-c", &script]).current_dir(project.path("")).output();
         let said = said.expect("there is a bash");
         let (out, err) =
             (String::from_utf8_lossy(&said.stdout), String::from_utf8_lossy(&said.stderr));
@@ -139,26 +139,26 @@ fn bash_completes_runs_and_their_steps() {
 
 #[test]
 fn top_doctor_and_manual_pages_say_what_is_there() {
-    let room = Room::with(MIXED);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let top = room.dagmar(&["top", "--once"]);
+    let project = TestProject::with(MIXED);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let top = project.dagmar(&["top", "--once"]);
     assert!(top.out.starts_with("0 runs under way") && top.out.contains("✗ failed"), "{top:?}");
-    let well = room.dagmar(&["doctor"]);
+    let well = project.dagmar(&["doctor"]);
     assert_eq!(well.code, Some(0), "{well:?}");
     assert!(well.out.contains("runs         1 run\n"), "{}", well.out);
-    assert_eq!(room.dagmar(&["man", "pages"]).code, Some(0));
-    assert!(room.read("pages/dagmar-run.1").contains(".TH"), "{:?}", room.names("pages"));
+    assert_eq!(project.dagmar(&["man", "pages"]).code, Some(0));
+    assert!(project.read("pages/dagmar-run.1").contains(".TH"), "{:?}", project.names("pages"));
 }
 
 #[test]
 fn lists_show_the_runs_that_were_asked_for() {
-    let room = Room::with("steps: {one: {command: 'true'}}");
-    room.write("bad.yaml", "steps: {one: {command: 'false'}}");
-    assert_eq!(room.dagmar(&["run", "--run-id", "a", "--tag", "t"]).code, Some(0));
-    assert_eq!(room.dagmar(&["run", "--run-id", "b"]).code, Some(0));
-    assert_eq!(room.dagmar(&["run", "bad.yaml", "--run-id", "c", "--tag", "t"]).code, Some(1));
+    let project = TestProject::with("steps: {one: {command: 'true'}}");
+    project.write("bad.yaml", "steps: {one: {command: 'false'}}");
+    assert_eq!(project.dagmar(&["run", "--run-id", "a", "--tag", "t"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "b"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "bad.yaml", "--run-id", "c", "--tag", "t"]).code, Some(1));
     let listed = |filter: &[&str]| {
-        let said = room.dagmar(&[&["ls", "-q"], filter].concat());
+        let said = project.dagmar(&[&["ls", "-q"], filter].concat());
         assert_eq!(said.code, Some(0), "{filter:?}: {}", said.err);
         said.out.replace('\n', " ")
     };
@@ -170,7 +170,7 @@ fn lists_show_the_runs_that_were_asked_for() {
     assert_eq!(listed(&["--pipeline", "pipeline.yaml", "--tag", "t"]), "a ");
     assert_eq!(listed(&["--since", "1h"]), "c b a ");
     assert_eq!(listed(&["--since", "2199-01-01"]), "");
-    let none = room.dagmar(&["ls", "--tag", "no"]);
+    let none = project.dagmar(&["ls", "--tag", "no"]);
     assert!(none.err.contains("no run here is like that"), "{none:?}");
-    assert_eq!(room.dagmar(&["ls", "--since", "soon"]).code, Some(2));
+    assert_eq!(project.dagmar(&["ls", "--since", "soon"]).code, Some(2));
 }

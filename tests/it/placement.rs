@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
 const FIT: &str = r#"
 steps:
@@ -44,13 +44,13 @@ fn a_step_runs_where_its_large_files_are() {
         let plan = cluster.dagmar(&["plan"]).out;
         (plan == "make  runs  (on second)\nuse   runs  (on any of 2 workers)\n").then_some(())
     });
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the second step runs", || cluster.room.path("began").exists().then_some(()));
+    until("the second step runs", || cluster.project.path("began").exists().then_some(()));
     let why = cluster.dagmar(&["why", "r/use"]);
     assert!(why.out.contains("second had 3.0 MB of its files already"), "{why:?}");
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "3000000\n");
 }
@@ -66,8 +66,8 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
     until("the worker has joined", || {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert!(ran.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"), "{ran:?}");
     let why = cluster.dagmar(&["why", "r/four"]);
@@ -83,7 +83,8 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
         "gpus=2",
     ]);
     let seen = until("three steps have begun", || {
-        let mut seen: Vec<String> = cluster.room.read("seen").lines().map(str::to_owned).collect();
+        let mut seen: Vec<String> =
+            cluster.project.read("seen").lines().map(str::to_owned).collect();
         seen.sort();
         (seen.len() == 3).then_some(seen)
     });
@@ -95,7 +96,7 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
     let queue = cluster.dagmar(&["queue"]);
     let row = "1      0.1 cpus and 1 gpu";
     assert!(queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"), "{queue:?}");
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     let followed = cluster.dagmar(&["logs", "-f", "r"]);
     assert_eq!(followed.code, Some(0), "{followed:?}");
 }
@@ -107,7 +108,7 @@ fn a_step_runs_where_its_secrets_are() {
         ..Settings::default()
     };
     let reads = "steps: {a: {secrets: [API_TOKEN], command: 'echo ${#API_TOKEN}'}}\n";
-    let cluster = Cluster::with_settings(Room::with(reads), settings);
+    let cluster = Cluster::with_settings(TestProject::with(reads), settings);
     until("the worker has joined", || {
         cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
     });
@@ -155,11 +156,11 @@ fn a_worker_is_drained_and_removed() {
 
 #[test]
 fn a_laptop_has_only_the_gpus_that_it_has() {
-    let room = Room::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
-    let run = room.begin("r");
+    let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
+    let run = project.begin("r");
     until("the reason is known", || {
-        room.dagmar(&["why", "r"]).out.contains("local: has no gpus").then_some(())
+        project.dagmar(&["why", "r"]).out.contains("local: has no gpus").then_some(())
     });
-    assert_eq!(room.dagmar(&["cancel", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
     assert!(run.end().err.contains("E0217"));
 }

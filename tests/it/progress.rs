@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
 /// Each attempt adds a line to a file that it keeps.
 const COUNTS: &str = "
@@ -16,26 +16,26 @@ steps:
 
 #[test]
 fn an_attempt_starts_with_what_the_one_before_has_kept() {
-    let room = Room::with(COUNTS);
-    let run = room.dagmar(&["run", "--isolated", "--run-id", "r"]);
+    let project = TestProject::with(COUNTS);
+    let run = project.dagmar(&["run", "--isolated", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
-    assert_eq!(room.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
-    assert!(!room.path("ckpt").exists());
+    assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
+    assert!(!project.path("ckpt").exists());
 }
 
 #[test]
 fn a_retry_starts_with_what_the_run_has_kept() {
-    let room = Room::with(&COUNTS.replace("    retry: 5\n", ""));
-    assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(1));
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
-    assert_eq!(room.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
-    assert_eq!(room.names(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
+    let project = TestProject::with(&COUNTS.replace("    retry: 5\n", ""));
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
+    assert_eq!(project.names(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
 }
 
 #[test]
 fn a_folder_keeps_its_links_and_is_dropped_with_a_file_that_the_step_reads() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   a:
@@ -45,13 +45,13 @@ steps:
       cat ck/latest/s
 ",
     );
-    room.write("data.txt", "old\n");
-    assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
-    room.write("data.txt", "new\n");
-    assert_eq!(room.dagmar(&["amend", "r"]).code, Some(1), "the step begins anew");
-    room.write("unread.txt", "");
-    assert_eq!(room.dagmar(&["amend", "r"]).code, Some(0));
-    assert_eq!(room.dagmar(&["logs", "r/a:3"]).out, "new\n");
+    project.write("data.txt", "old\n");
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    project.write("data.txt", "new\n");
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(1), "the step begins anew");
+    project.write("unread.txt", "");
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\n");
 }
 
 #[test]
@@ -68,20 +68,22 @@ steps:
     keep: [ckpt/]
 ",
     );
-    let here = format!("room={}", cluster.room.path("").display());
+    let here = format!("room={}", cluster.project.path("").display());
     let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
     assert_eq!(begun.code, Some(0), "{begun:?}");
-    until("its folder is stored", || (cluster.room.names("c/progress").len() == 1).then_some(()));
+    until("its folder is stored", || {
+        (cluster.project.names("c/progress").len() == 1).then_some(())
+    });
     let listed = cluster.dagmar(&["worker", "ls", "-o", "json"]).out;
     let workers: serde_json::Value = serde_json::from_str(&listed).expect("stdout is JSON");
     let other = cluster.worker(&["--data", "o", "--name", "other"]);
     let first = workers[0]["name"].as_str().expect("a worker has a name");
     assert_eq!(cluster.dagmar(&["worker", "remove", first]).code, Some(0));
     Cluster::kill(&mut cluster.worker);
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/train"]).out, "x\n");
-    assert_eq!(cluster.room.names("c/progress"), Vec::<String>::new(), "it has succeeded");
+    assert_eq!(cluster.project.names("c/progress"), Vec::<String>::new(), "it has succeeded");
     other.signal(Signal::KILL);
     other.end();
 }

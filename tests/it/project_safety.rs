@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 
 const ONE_STEP: &str = "steps:\n  a: {command: 'echo x > out', catalog: {put: [out]}}\n";
 const FORBIDDEN: Option<i32> = Some(4);
 
-fn git(project: &Room, arguments: &[&str]) {
+fn git(project: &TestProject, arguments: &[&str]) {
     let status = Command::new("git").args(arguments).current_dir(project.path("")).status();
     assert!(status.expect("git is installed").success(), "git {arguments:?}");
 }
@@ -22,20 +22,20 @@ fn write(path: &Path, text: &str) {
 }
 
 #[track_caller]
-fn assert_refused(result: &Said, message: &str) {
+fn assert_refused(result: &CommandOutput, message: &str) {
     assert_eq!(result.code, FORBIDDEN, "{result:?}");
     assert!(result.err.contains(message), "{result:?}");
 }
 
 #[test]
 fn links_in_the_state_directory_are_not_followed() {
-    let source = Room::with(ONE_STEP);
+    let source = TestProject::with(ONE_STEP);
     assert_eq!(source.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(source.dagmar(&["export", "r"]).code, Some(0));
     let export = source.beside("r.tar");
     let links = ["live", "runs", "catalog", "removed", "live/r/logs", "runs/r", "catalog/new-1"];
     for link in links {
-        let (project, neighbour) = (Room::with(ONE_STEP), Room::new());
+        let (project, neighbour) = (TestProject::with(ONE_STEP), TestProject::new());
         write(&neighbour.path("thesis/chapter.tex"), "precious");
         let link = project.path(".dagmar").join(link);
         fs::create_dir_all(link.parent().unwrap()).unwrap();
@@ -49,7 +49,7 @@ fn links_in_the_state_directory_are_not_followed() {
 
 #[test]
 fn an_export_includes_no_file_behind_a_link_in_the_archive() {
-    let project = Room::with(ONE_STEP);
+    let project = TestProject::with(ONE_STEP);
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     symlink(project.path("pipeline.yaml"), project.path(".dagmar/runs/r/0/key")).unwrap();
     assert_refused(&project.dagmar(&["export", "r"]), "runs/r/0/key is a symbolic link");
@@ -57,7 +57,7 @@ fn an_export_includes_no_file_behind_a_link_in_the_archive() {
 
 #[test]
 fn the_state_directory_itself_may_link_to_an_empty_directory() {
-    let (project, disk) = (Room::with(ONE_STEP), Room::new());
+    let (project, disk) = (TestProject::with(ONE_STEP), TestProject::new());
     write(&disk.path("live/thesis/chapter.tex"), "precious");
     symlink(disk.path(""), project.path(".dagmar")).unwrap();
     assert_refused(&project.dagmar(&["run"]), "its target is no state directory");
@@ -71,7 +71,7 @@ fn the_state_directory_itself_may_link_to_an_empty_directory() {
 
 #[test]
 fn a_state_directory_that_git_tracks_is_refused() {
-    let project = Room::new();
+    let project = TestProject::new();
     write(&project.path("sub/pipeline.yaml"), ONE_STEP);
     write(&project.path("sub/.dagmar/index"), "");
     write(&project.path("sub/.dagmar.yaml"), "");
@@ -80,7 +80,7 @@ fn a_state_directory_that_git_tracks_is_refused() {
     let dagmar = |command: &str| {
         let mut command = project.command(&[command]);
         command.current_dir(project.path("sub"));
-        crate::room::Working::start(command).end()
+        crate::project::RunningCommand::start(command).end()
     };
     assert_refused(&dagmar("run"), "git tracks .dagmar");
     assert_refused(&dagmar("ls"), "git tracks .dagmar");
@@ -95,7 +95,7 @@ fn a_state_directory_that_git_tracks_is_refused() {
 #[test]
 fn untracked_credential_files_are_not_uploaded() {
     let cluster = Cluster::with("steps:\n  list: {command: 'find . -type f | LC_ALL=C sort'}\n");
-    let project = &cluster.room;
+    let project = &cluster.project;
     for name in [".env", ".netrc", "keys/id_rsa", ".aws/credentials", "test.env", ".env.example"] {
         write(&project.path(name), "secret");
     }
@@ -128,10 +128,10 @@ steps:
 ",
     );
     let program = env!("CARGO_BIN_EXE_test-dagmar");
-    cluster.room.write("inner.yaml", ONE_STEP);
+    cluster.project.write("inner.yaml", ONE_STEP);
     // The steps of a local run are no cluster steps, wherever that run was started.
     cluster
-        .room
+        .project
         .write("nested.yaml", &format!("steps:\n  a: {{command: {program} run inner.yaml}}"));
     let result = cluster.dagmar(&["run", "--run-id", "r", "-p", &format!("program={program}")]);
     assert_eq!(result.code, Some(1), "{result:?}");

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use crate::clients::{has, interpreter};
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 use crate::trace::skip;
 
 const FUNCTIONS: &str = r#"
@@ -81,7 +81,7 @@ pub fn has_python() -> bool {
 }
 
 #[track_caller]
-pub fn check(said: &Said, expected: &str) {
+pub fn check(said: &CommandOutput, expected: &str) {
     assert_eq!(said.out.trim_end(), expected, "{}", said.err);
 }
 
@@ -90,14 +90,14 @@ fn functions_take_parameters_by_name_and_return_values() {
     if !has_python() {
         return;
     }
-    let room = Room::with(PIPELINE);
-    room.write("steps.py", FUNCTIONS);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let project = TestProject::with(PIPELINE);
+    project.write("steps.py", FUNCTIONS);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/load"]), "loads 1.10 11 3");
+    check(&project.dagmar(&["logs", "r/load"]), "loads 1.10 11 3");
     let rest = "['day', 'info', 'limits', 'many', 'numbers', 'rows', 'text']";
-    check(&room.dagmar(&["logs", "r/tell"]), &format!("[1, 4, 9] 12.5three {rest}"));
-    check(&room.dagmar(&["logs", "r/after"]), r#"14 3 [1, 2.5, "three"]"#);
+    check(&project.dagmar(&["logs", "r/tell"]), &format!("[1, 4, 9] 12.5three {rest}"));
+    check(&project.dagmar(&["logs", "r/after"]), r#"14 3 [1, 2.5, "three"]"#);
 }
 
 #[test]
@@ -119,28 +119,28 @@ fn a_reducer_makes_one_value_of_the_values_of_all_items() {
         map("own", "numbers", "steps.longest"),
         map("none", "nothing", "max"),
     ];
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "parameters: {{numbers: [1, 2, 3, 4], nothing: []}}\nsteps:\n{}  tell:\n    \
          needs: [most, mean, many, own, none]\n    command: 'echo $most $mean $many $own $none'\n",
         maps.concat()
     ));
-    room.write(
+    project.write(
         "steps.py",
         &format!("{FUNCTIONS}\n\ndef longest(*values):\n    return values[-1]\n"),
     );
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/tell"]), "16 7.5 4 16 null");
+    check(&project.dagmar(&["logs", "r/tell"]), "16 7.5 4 16 null");
 
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "parameters: {{numbers: [1, 2]}}\nsteps:\n{}",
         map("most", "numbers", "'lambda *x: x[7]'")
     ));
-    room.write("steps.py", FUNCTIONS);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("steps.py", FUNCTIONS);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     assert!(run.err.contains("the reducer failed"), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/most.all.reducer"]);
+    let logs = project.dagmar(&["logs", "r/most.all.reducer"]);
     assert!(logs.out.contains("IndexError"), "{}{}", logs.out, logs.err);
 }
 
@@ -149,11 +149,11 @@ fn a_traceback_shows_only_the_code_of_the_user() {
     if !has_python() {
         return;
     }
-    let room = Room::with("steps: {a: {command_type: python, command: steps.fail}}\n");
-    room.write("steps.py", FUNCTIONS);
-    let run = room.dagmar(&["run", "--run-id", "r", "-p", "total=7"]);
+    let project = TestProject::with("steps: {a: {command_type: python, command: steps.fail}}\n");
+    project.write("steps.py", FUNCTIONS);
+    let run = project.dagmar(&["run", "--run-id", "r", "-p", "total=7"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/a"]);
+    let logs = project.dagmar(&["logs", "r/a"]);
     let text = format!("{}{}", logs.out, logs.err);
     let files: Vec<&str> = text.lines().filter(|line| line.contains("File \"")).collect();
     assert!(files.len() == 2 && files.iter().all(|line| line.contains("steps.py")), "{text}");
@@ -164,11 +164,11 @@ fn a_traceback_shows_only_the_code_of_the_user() {
 /// Checks the one line that a step leaves which cannot begin.
 #[track_caller]
 fn refused(step: &str, expected: &str) {
-    let room = Room::with(&format!("steps: {{a: {{command_type: python, {step}}}}}\n"));
-    room.write("steps.py", FUNCTIONS);
-    let run = room.dagmar(&["run", "--run-id", "r", "-p", "total=few", "-p", "limits=5"]);
+    let project = TestProject::with(&format!("steps: {{a: {{command_type: python, {step}}}}}\n"));
+    project.write("steps.py", FUNCTIONS);
+    let run = project.dagmar(&["run", "--run-id", "r", "-p", "total=few", "-p", "limits=5"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/a"]);
+    let logs = project.dagmar(&["logs", "r/a"]);
     let text = format!("{}{}", logs.out, logs.err);
     assert!(text.starts_with(&format!("dagmar: {expected}")), "{text}");
     assert_eq!(text.trim_end().lines().count(), 1, "{text}");
@@ -195,7 +195,7 @@ fn a_file_of_magnus_means_python_where_it_says_nothing() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "dag:
   start_at: load
   steps:
@@ -205,12 +205,12 @@ fn a_file_of_magnus_means_python_where_it_says_nothing() {
     fail: {type: fail}
 ",
     );
-    room.write("steps.py", FUNCTIONS);
+    project.write("steps.py", FUNCTIONS);
     let values = ["-p", "day=Monday", "-p", r#"limits={"low": "2"}"#];
-    let run = room.dagmar(&[&["run", "--run-id", "r"], &values[..]].concat());
+    let run = project.dagmar(&[&["run", "--run-id", "r"], &values[..]].concat());
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/load"]), "loads Monday 12 3");
-    check(&room.dagmar(&["logs", "r/shell"]), "hello");
+    check(&project.dagmar(&["logs", "r/load"]), "loads Monday 12 3");
+    check(&project.dagmar(&["logs", "r/shell"]), "hello");
 }
 
 const API: &str = r#"
@@ -230,7 +230,7 @@ fn code_in_a_step_can_import_the_api() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "import_as: magnus
 parameters: {day: 1.10}
 steps:
@@ -240,15 +240,15 @@ steps:
   after: {command: 'echo $total', needs: [script]}
 ",
     );
-    room.write("api.py", API);
-    fs::create_dir_all(room.path("lib")).expect("the room can be written");
-    room.write("lib/two.py", "TWO = 2\n");
+    project.write("api.py", API);
+    fs::create_dir_all(project.path("lib")).expect("the room can be written");
+    project.write("lib/two.py", "TWO = 2\n");
     let script = "import dagmar, two\ndagmar.set_parameter(total=two.TWO * 21)\n";
-    room.write("script.py", script);
-    let run = room.dagmar(&["run", "--run-id", "r", "--tag", "nightly"]);
+    project.write("script.py", script);
+    let run = project.dagmar(&["run", "--run-id", "r", "--tag", "nightly"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/read"]), "[1, '1.10'] '2.20' r");
-    check(&room.dagmar(&["logs", "r/after"]), "42");
+    check(&project.dagmar(&["logs", "r/read"]), "[1, '1.10'] '2.20' r");
+    check(&project.dagmar(&["logs", "r/after"]), "42");
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn metrics_are_in_the_run_log_alone() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 steps:
   fit: {command_type: python, command: fit.fit, returns: [{name: score, kind: metric}]}
@@ -266,18 +266,18 @@ steps:
     let code = "import os, dagmar\ndef fit():\n    for step in range(1000):\n        \
                 dagmar.track_this(step=step, loss=1 / (step + 1))\n    \
                 os.environ['MAGNUS_TRACK_kind'] = 'tree'\n    return 0.5\n";
-    room.write("fit.py", code);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("fit.py", code);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/shell"]), "0.5 none");
-    let record = room.record("r").expect("the run is there");
+    check(&project.dagmar(&["logs", "r/shell"]), "0.5 none");
+    let record = project.record("r").expect("the run is there");
     let metrics = &record["steps"]["fit"]["user_defined_metrics"];
     assert_eq!((&metrics["score"], &metrics["kind"]), (&0.5.into(), &"tree".into()));
     let loss = metrics["loss"].as_object().expect("a series");
     assert!(loss.len() == 200 && loss["999"] == 0.001, "{loss:?}");
     assert_eq!(record["steps"]["shell"]["user_defined_metrics"]["rows"], 42);
     assert_eq!(record["parameters"], serde_json::json!({"score": 0.5}));
-    let show = room.dagmar(&["show", "r"]);
+    let show = project.dagmar(&["show", "r"]);
     assert!(show.out.contains("fit    kind=tree  loss=0.001 (of 200)  score=0.5"), "{}", show.out);
 }
 
@@ -286,15 +286,15 @@ fn one_command_or_one_function_needs_no_file() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("steps.py", FUNCTIONS);
-    let run = room.dagmar(&["run", "--run-id", "r", "steps:square", "-p", "number=7"]);
+    let project = TestProject::new();
+    project.write("steps.py", FUNCTIONS);
+    let run = project.dagmar(&["run", "--run-id", "r", "steps:square", "-p", "number=7"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let said = room.dagmar(&["run", "-p", "x=1", "--", "sh", "-c", "echo \"$x $0\"", "a b"]);
+    let said = project.dagmar(&["run", "-p", "x=1", "--", "sh", "-c", "echo \"$x $0\"", "a b"]);
     assert_eq!(said.code, Some(0), "{}", said.err);
     assert!(said.out.contains("1 a b"), "{}{}", said.out, said.err);
     assert!(!said.err.contains("E0204"), "{}", said.err);
-    assert_eq!(room.dagmar(&["run", "--", "false"]).code, Some(1));
+    assert_eq!(project.dagmar(&["run", "--", "false"]).code, Some(1));
 }
 
 #[test]
@@ -302,36 +302,36 @@ fn a_step_names_its_interpreter() {
     if !has_python() {
         return;
     }
-    let room = Room::with(
+    let project = TestProject::with(
         "python: env
 steps:
   file: {command_type: python, command: steps.which}
   step: {command_type: python, command: steps.which, python: ./mine}
 ",
     );
-    room.write("steps.py", "import os\ndef which(): print(os.environ['WHICH'])\n");
-    fs::create_dir_all(room.path("env/bin")).expect("the room can be written");
+    project.write("steps.py", "import os\ndef which(): print(os.environ['WHICH'])\n");
+    fs::create_dir_all(project.path("env/bin")).expect("the room can be written");
     for (name, text) in [("env/bin/python3", "environment"), ("mine", "mine")] {
-        room.write(name, &format!("#!/bin/sh\nWHICH={text} exec python3 \"$@\"\n"));
-        let made = Command::new("chmod").arg("+x").arg(room.path(name)).status();
+        project.write(name, &format!("#!/bin/sh\nWHICH={text} exec python3 \"$@\"\n"));
+        let made = Command::new("chmod").arg("+x").arg(project.path(name)).status();
         assert!(made.expect("chmod runs").success());
     }
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/file"]), "environment");
-    check(&room.dagmar(&["logs", "r/step"]), "mine");
+    check(&project.dagmar(&["logs", "r/file"]), "environment");
+    check(&project.dagmar(&["logs", "r/step"]), "mine");
 
-    room.write("env/pyvenv.cfg", "");
-    let plan = || room.dagmar(&["plan", "--use-cached", "r"]);
+    project.write("env/pyvenv.cfg", "");
+    let plan = || project.dagmar(&["plan", "--use-cached", "r"]);
     check(&plan(), "file  keeps its result\nstep  keeps its result");
-    fs::create_dir_all(room.path("env/lib/python3/site-packages")).expect("it can be written");
-    room.write("env/lib/python3/site-packages/module.py", "V = 1");
+    fs::create_dir_all(project.path("env/lib/python3/site-packages")).expect("it can be written");
+    project.write("env/lib/python3/site-packages/module.py", "V = 1");
     check(&plan(), "file  runs: package module of env\nstep  keeps its result");
 }
 
 #[test]
 fn a_script_returns_the_variables_that_it_declares() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 parameters: {kept: same}
 steps:
@@ -343,10 +343,10 @@ steps:
   b: {needs: [a], command: 'echo $rows $name $kept ${gone-none} ${other-none}'}
 "#,
     );
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/b"]), r#"42 {"x": 1.50} same none none"#);
-    let record = room.record("r").expect("the run is there");
+    check(&project.dagmar(&["logs", "r/b"]), r#"42 {"x": 1.50} same none none"#);
+    let record = project.record("r").expect("the run is there");
     assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
 }
 
@@ -377,13 +377,13 @@ steps:
   a: {command_type: python, command: m.a, returns: [{name: loss, kind: metric}, counts], next: b}
   b: {command_type: python, command: m.b}
 ";
-    let room = Room::with(&format!("python: '{}'{steps}", interpreter()));
-    if !has(&room, "numpy", "numpy") {
+    let project = TestProject::with(&format!("python: '{}'{steps}", interpreter()));
+    if !has(&project, "numpy", "numpy") {
         return;
     }
-    room.write("m.py", CASTS);
-    let run = room.dagmar(&["run", "--isolated", "--run-id", "r"]);
+    project.write("m.py", CASTS);
+    let run = project.dagmar(&["run", "--isolated", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room.dagmar(&["logs", "r/a"]), "[1 2] float32 Row(n=3, text=None) 2024 None True");
-    check(&room.dagmar(&["logs", "r/b"]), "nan {'1': 2}");
+    check(&project.dagmar(&["logs", "r/a"]), "[1 2] float32 Row(n=3, text=None) 2024 None True");
+    check(&project.dagmar(&["logs", "r/b"]), "nan {'1': 2}");
 }

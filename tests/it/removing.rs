@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 use crate::secrets::search;
 use crate::three::Three;
 
@@ -20,21 +20,21 @@ steps:
 
 #[test]
 fn a_removed_run_leaves_nothing_and_takes_nothing_from_others() {
-    let room = Room::with(FILES);
+    let project = TestProject::with(FILES);
     for (run, text) in [("one", "first canary"), ("two", "second canary")] {
-        let ran = room.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
+        let ran = project.dagmar(&["run", "--run-id", run, "-p", &format!("text={text}")]);
         assert_eq!(ran.code, Some(0), "{ran:?}");
     }
-    assert_eq!(room.dagmar(&["rm", "--keep", "1", "--dry-run"]).out, "one\n");
-    let removed = room.dagmar(&["rm", "one"]);
+    assert_eq!(project.dagmar(&["rm", "--keep", "1", "--dry-run"]).out, "one\n");
+    let removed = project.dagmar(&["rm", "one"]);
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
-    search(&room.path(".dagmar"), &["first canary"]);
-    assert_eq!(room.dagmar(&["ls", "-q"]).out, "two\n");
-    assert_eq!(room.names(".dagmar/catalog").len(), 2, "the files of the other run stay");
-    let removed = room.dagmar(&["rm", "--pipeline", "pipeline"]);
+    search(&project.path(".dagmar"), &["first canary"]);
+    assert_eq!(project.dagmar(&["ls", "-q"]).out, "two\n");
+    assert_eq!(project.names(".dagmar/catalog").len(), 2, "the files of the other run stay");
+    let removed = project.dagmar(&["rm", "--pipeline", "pipeline"]);
     assert_eq!(removed.out, "removed 1 run and 2 files\n", "{}", removed.err);
-    assert_eq!(room.names(".dagmar/catalog"), Vec::<String>::new());
-    let refused = room.dagmar(&["rm"]);
+    assert_eq!(project.names(".dagmar/catalog"), Vec::<String>::new());
+    let refused = project.dagmar(&["rm"]);
     assert!(refused.code == Some(2) && refused.err.contains("--before 30d"), "{refused:?}");
 }
 
@@ -55,28 +55,28 @@ steps:
 
 #[test]
 fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
-    let room = Room::with(PERSON);
-    room.write("note", "note of PERSON-BERTA");
-    let ran = room.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"]);
+    let project = TestProject::with(PERSON);
+    project.write("note", "note of PERSON-BERTA");
+    let ran = project.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
-    room.write("note", "another note");
-    assert_eq!(room.dagmar(&["retry", "one"]).code, Some(1));
-    room.write("good", "");
-    let amended = room.dagmar(&["amend", "one", "-p", "who=nobody"]);
+    project.write("note", "another note");
+    assert_eq!(project.dagmar(&["retry", "one"]).code, Some(1));
+    project.write("good", "");
+    let amended = project.dagmar(&["amend", "one", "-p", "who=nobody"]);
     assert_eq!(amended.code, Some(0), "{amended:?}");
-    let other = room.dagmar(&["run", "--run-id", "two"]);
+    let other = project.dagmar(&["run", "--run-id", "two"]);
     assert_eq!(other.code, Some(0), "{other:?}");
-    let removed = room.dagmar(&["rm", "one"]);
+    let removed = project.dagmar(&["rm", "one"]);
     assert_eq!((removed.code, removed.err.as_str()), (Some(0), ""), "{removed:?}");
-    search(&room.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
-    let reproduced = room.dagmar(&["reproduce", "two"]);
+    search(&project.path(".dagmar"), &["PERSON", "ANNA", "BERTA"]);
+    let reproduced = project.dagmar(&["reproduce", "two"]);
     assert_eq!(reproduced.code, Some(0), "the other run has all that it needs: {reproduced:?}");
 }
 
 #[test]
 fn the_newest_runs_that_fit_in_a_size_are_kept() {
     let steps = "steps: {a: {command: 'head -c 100000 /dev/urandom > big', catalog: {put: [big]}}}";
-    let check = |dagmar: &dyn Fn(&[&str]) -> Said| {
+    let check = |dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
         for run in ["one", "two", "three"] {
             assert_eq!(dagmar(&["run", "--run-id", run]).code, Some(0));
         }
@@ -86,49 +86,49 @@ fn the_newest_runs_that_fit_in_a_size_are_kept() {
         assert_eq!(dagmar(&["rm", "--keep-size", "250kB"]).out, "removed 1 run and 1 file\n");
         assert_eq!(dagmar(&["ls", "-q"]).out, "three\ntwo\n");
     };
-    let room = Room::with(steps);
-    check(&|arguments| room.dagmar(arguments));
-    assert_eq!(room.names(".dagmar/catalog").len(), 2);
+    let project = TestProject::with(steps);
+    check(&|arguments| project.dagmar(arguments));
+    assert_eq!(project.names(".dagmar/catalog").len(), 2);
     let cluster = Cluster::with(steps);
     check(&|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn files_that_no_run_names_go_after_a_grace_period() {
-    let room = Room::with(FILES);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(0));
-    let left = room.path(".dagmar/catalog").join("a".repeat(64));
+    let project = TestProject::with(FILES);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let left = project.path(".dagmar/catalog").join("a".repeat(64));
     fs::write(&left, "of an import that was killed").expect("the room is ours");
-    let gc = |arguments: &[&str]| room.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
+    let gc = |arguments: &[&str]| project.dagmar(&[&["catalog", "gc"], arguments].concat()).out;
     assert_eq!(gc(&[]), "removed 0 files, 0 bytes\n");
-    let days = room.dagmar(&["catalog", "gc", "--older-than", "8"]);
+    let days = project.dagmar(&["catalog", "gc", "--older-than", "8"]);
     assert!(days.code == Some(2) && days.err.contains("2h or 8d"), "{days:?}");
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 28 bytes\n");
     make_old(&left);
     assert_eq!(gc(&[]), "removed 1 file, 28 bytes\n");
-    assert_eq!(room.names(".dagmar/catalog").len(), 2, "the run names them");
+    assert_eq!(project.names(".dagmar/catalog").len(), 2, "the run names them");
 }
 
 #[test]
 fn folders_for_the_next_attempt_are_no_files_without_a_run() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   a: {command: 'mkdir -p ckpt; echo x >> ckpt/n; [ $(wc -l < ckpt/n) = 2 ]', keep: [ckpt/]}
 ",
     );
     for run in ["r", "other"] {
-        assert_eq!(room.dagmar(&["run", "--isolated", "--run-id", run]).code, Some(1));
+        assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", run]).code, Some(1));
     }
-    assert_eq!(room.dagmar(&["rm", "other"]).code, Some(0));
-    let gone = room.dagmar(&["catalog", "gc", "--older-than", "0s"]);
+    assert_eq!(project.dagmar(&["rm", "other"]).code, Some(0));
+    let gone = project.dagmar(&["catalog", "gc", "--older-than", "0s"]);
     assert_eq!(gone.code, Some(0), "{gone:?}");
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0), "the folder is there");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0), "the folder is there");
 }
 
 #[test]
 fn a_run_that_goes_on_is_not_removed_and_keeps_its_files() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   write: {command: 'echo same > same', catalog: {put: [same]}}
@@ -136,16 +136,16 @@ steps:
   read: {needs: [wait], command: 'cat same', catalog: {get: [same]}}
 ",
     );
-    room.write("go", "");
-    assert_eq!(room.dagmar(&["run", "--run-id", "done"]).code, Some(0));
-    room.remove("go");
-    room.remove("ran");
-    let owner = room.start(&["run", "--run-id", "live"]);
-    until("the second step runs", || room.path("ran").exists().then_some(()));
-    let refused = room.dagmar(&["rm", "live"]);
+    project.write("go", "");
+    assert_eq!(project.dagmar(&["run", "--run-id", "done"]).code, Some(0));
+    project.remove("go");
+    project.remove("ran");
+    let owner = project.start(&["run", "--run-id", "live"]);
+    until("the second step runs", || project.path("ran").exists().then_some(()));
+    let refused = project.dagmar(&["rm", "live"]);
     assert!(refused.err.contains("dagmar cancel live"), "{refused:?}");
-    assert_eq!(room.dagmar(&["rm", "done"]).out, "removed 1 run and 0 files\n");
-    room.write("go", "");
+    assert_eq!(project.dagmar(&["rm", "done"]).out, "removed 1 run and 0 files\n");
+    project.write("go", "");
     assert_eq!(owner.end().code, Some(0));
 }
 
@@ -164,12 +164,13 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
     assert_eq!((removed.code, removed.out.as_str()), (Some(0), "removed 1 run and 1 file\n"));
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "two\n");
     until("its entries have left the log", || {
-        let log = fs::read(cluster.room.path("c/log/log.redb")).expect("a coordinator has a log");
+        let log =
+            fs::read(cluster.project.path("c/log/log.redb")).expect("a coordinator has a log");
         let canary = b"first canary";
         (!log.windows(canary.len()).any(|part| part == canary)).then_some(())
     });
-    search(&cluster.room.path("c"), &["first canary"]);
-    let worker_has = |text: &str| holds(&cluster.room.path("w"), text.as_bytes());
+    search(&cluster.project.path("c"), &["first canary"]);
+    let worker_has = |text: &str| holds(&cluster.project.path("w"), text.as_bytes());
     assert!(worker_has("second canary"), "output and files of the other run");
     until("the worker has followed", || (!worker_has("first canary")).then_some(()));
     Cluster::kill(&mut cluster.coordinator);
@@ -179,11 +180,11 @@ fn a_run_removed_from_a_cluster_leaves_nothing_on_its_hosts() {
     assert_eq!(gone.code, Some(7), "{gone:?}");
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["rm", "two"]).code, Some(0));
-    let worker_has = |room: &Room, text: &str| holds(&room.path("w"), text.as_bytes());
-    assert!(worker_has(&cluster.room, "second canary"), "it was away");
+    let worker_has = |project: &TestProject, text: &str| holds(&project.path("w"), text.as_bytes());
+    assert!(worker_has(&cluster.project, "second canary"), "it was away");
     cluster.start_worker();
     until("it follows when it is back", || {
-        (!worker_has(&cluster.room, "second canary")).then_some(())
+        (!worker_has(&cluster.project, "second canary")).then_some(())
     });
 }
 
@@ -204,11 +205,11 @@ steps:
     let ran = three.dagmar(&["run", "--run-id", "one", "-p", "who=PERSON-ANNA"], &on);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert_eq!(three.dagmar(&["logs", "one/a"], &on).out, "said PERSON-ANNA\n");
-    let stored = three.room.path("d/store/output");
+    let stored = three.project.path("d/store/output");
     until("the store has the output", || {
         (stored.exists() && holds(&stored, b"PERSON-ANNA")).then_some(())
     });
-    let unnamed = three.room.path("d/store/blobs/aa");
+    let unnamed = three.project.path("d/store/blobs/aa");
     fs::create_dir_all(&unnamed).expect("the room is ours");
     let upload = File::create(unnamed.join("a".repeat(64))).expect("the room is ours");
     upload.set_modified(SystemTime::now() - Duration::from_secs(7200)).expect("it is our file");
@@ -216,11 +217,11 @@ steps:
     assert_eq!(gc("1h"), "removed 0 files, 0 bytes\n", "a client may just have asked for it");
     assert_eq!(gc("0s"), "removed 1 file, 0 bytes\n");
     // A real backup has this short run only by chance.
-    fs::create_dir_all(three.room.path("d/store/backups")).expect("the room is ours");
-    three.room.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
+    fs::create_dir_all(three.project.path("d/store/backups")).expect("the room is ours");
+    three.project.write("d/store/backups/00000000000000000001-1-1", "PERSON-ANNA");
     let removed = three.dagmar(&["rm", "one"], &on);
     assert_eq!(removed.code, Some(0), "{removed:?}");
-    let all = three.room.path("d");
+    let all = three.project.path("d");
     until("no coordinator, no worker and no store has it", || {
         (!holds(&all, b"PERSON-ANNA")).then_some(())
     });
@@ -236,7 +237,7 @@ steps: {a: {command: 'mkdir -p ckpt; echo kept by $DAGMAR_RUN > ckpt/n; exit 1',
     for run in ["one", "two"] {
         assert_eq!(cluster.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
-    let has = |host: &str, text: &str| holds(&cluster.room.path(host), text.as_bytes());
+    let has = |host: &str, text: &str| holds(&cluster.project.path(host), text.as_bytes());
     assert!(has("c", "kept by one") && has("w", "kept by one"));
     let removed = cluster.dagmar(&["rm", "one"]);
     assert_eq!(removed.code, Some(0), "{removed:?}");
@@ -252,11 +253,11 @@ fn neither_a_later_use_nor_a_refused_put_leaves_files_behind() {
     for (run, files, code) in [("one", "n=1", 0), ("two", "n=1", 0), ("many", "n=700", 1)] {
         assert_eq!(cluster.dagmar(&["run", "--run-id", run, "-p", files]).code, Some(code));
     }
-    assert!(!holds(&cluster.room.path("w/blobs"), b"PERSON700"));
+    assert!(!holds(&cluster.project.path("w/blobs"), b"PERSON700"));
     for run in ["many", "two", "one"] {
         assert_eq!(cluster.dagmar(&["rm", run]).code, Some(0));
     }
-    assert_eq!(cluster.room.names("c/blobs"), Vec::<String>::new());
+    assert_eq!(cluster.project.names("c/blobs"), Vec::<String>::new());
 }
 
 #[test]
@@ -264,8 +265,8 @@ fn a_coordinator_removes_old_files_that_no_run_names() {
     let mut cluster = Cluster::with(FILES);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
-    let blobs = cluster.room.path("c/blobs");
-    let before = cluster.room.names("c/blobs");
+    let blobs = cluster.project.path("c/blobs");
+    let before = cluster.project.names("c/blobs");
     assert!(before.len() >= 2, "files and project of the run: {before:?}");
     let [old, young] = ["a", "b"].map(|digit| blobs.join(digit.repeat(64)));
     for path in [&old, &young] {
@@ -281,9 +282,9 @@ fn a_coordinator_removes_old_files_that_no_run_names() {
     assert_eq!(gc(&["--older-than", "1h"]), "removed 0 files, 0 bytes\n");
     assert_eq!(gc(&["--older-than", "0s", "--dry-run"]), "would remove 1 file, 25 bytes\n");
     assert_eq!(gc(&["--older-than", "0s"]), "removed 1 file, 25 bytes\n");
-    assert_eq!(cluster.room.names("c/blobs"), before);
+    assert_eq!(cluster.project.names("c/blobs"), before);
 
-    cluster.room.write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
+    cluster.project.write("pipeline.yaml", "steps: {a: {command: 'sleep 600'}}");
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "live"]).code, Some(0));
     let upload = File::create(&young).expect("the room is ours");
     upload.set_modified(SystemTime::now()).expect("it is our file");
@@ -297,12 +298,12 @@ fn output_of_runs_that_are_too_old_leaves_their_workers() {
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/write"]).code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
-    let segments = cluster.room.names("w/logs");
+    let segments = cluster.project.names("w/logs");
     assert_eq!(segments.len(), 1);
-    make_old(&cluster.room.path("w/logs").join(&segments[0]));
+    make_old(&cluster.project.path("w/logs").join(&segments[0]));
     cluster.settings.keep_runs = Some("0s".to_owned());
     cluster.start_coordinator();
-    until("the output is gone", || cluster.room.names("w/logs").is_empty().then_some(()));
+    until("the output is gone", || cluster.project.names("w/logs").is_empty().then_some(()));
     assert_eq!(cluster.dagmar(&["ls", "-q"]).out, "");
 }
 

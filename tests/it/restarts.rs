@@ -3,9 +3,9 @@
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
-/// The first step leaves a mark in the directory `room` whenever it begins, and waits there for a
+/// The first step leaves a mark in the directory `project` whenever it begins, and waits there for a
 /// file `go`.
 const LONG: &str = r#"
 steps:
@@ -24,10 +24,10 @@ steps:
 "#;
 
 fn begin(cluster: &Cluster) {
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the step runs", || (cluster.room.read("marks") == "began\n").then_some(()));
+    until("the step runs", || (cluster.project.read("marks") == "began\n").then_some(()));
 }
 
 #[track_caller]
@@ -36,7 +36,7 @@ fn ends_well(cluster: &Cluster) {
     assert_eq!(followed.code, Some(0), "{followed:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/long"]).out, "before\nafter\n");
     assert_eq!(cluster.dagmar(&["logs", "r/next"]).out, "7 8 9\n");
-    assert_eq!(cluster.room.read("marks"), "began\n", "the step ran once");
+    assert_eq!(cluster.project.read("marks"), "began\n", "the step ran once");
 }
 
 #[test]
@@ -45,9 +45,9 @@ fn a_killed_worker_goes_on_with_its_steps() {
     begin(&cluster);
     Cluster::kill(&mut cluster.worker);
     cluster.start_worker();
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     ends_well(&cluster);
-    let left = || cluster.room.names("w/workspaces");
+    let left = || cluster.project.names("w/workspaces");
     until("no workspace is left", || left().is_empty().then_some(()));
 }
 
@@ -58,8 +58,8 @@ fn a_step_may_end_while_its_worker_is_restarted() {
     let worker = cluster.worker.take().expect("it runs");
     worker.signal(Signal::TERM);
     assert_eq!(worker.end().code, Some(0));
-    cluster.room.write("go", "");
-    until("the step is over", || cluster.room.path("over").exists().then_some(()));
+    cluster.project.write("go", "");
+    until("the step is over", || cluster.project.path("over").exists().then_some(()));
     cluster.start_worker();
     ends_well(&cluster);
 }
@@ -71,8 +71,8 @@ fn a_step_that_must_not_run_twice_outlives_a_worker_that_had_not_begun_it() {
     // Without its first answer, a worker has no steps to forget.
     assert_eq!(cluster.dagmar(&["run", "--run-id", "first", "-p", "room=."]).code, Some(0));
     cluster.worker.as_ref().expect("it runs").signal(Signal::STOP);
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
     until("the frozen worker has the step", || {
         let workers = cluster.dagmar(&["worker", "ls", "-o", "json"]);
@@ -82,7 +82,7 @@ fn a_step_that_must_not_run_twice_outlives_a_worker_that_had_not_begun_it() {
     cluster.start_worker();
     let said = cluster.dagmar(&["wait", "r"]);
     assert_eq!(said.code, Some(0), "{said:?} {:?}", cluster.dagmar(&["why", "r"]));
-    assert_eq!(cluster.room.read("marks"), "began\n");
+    assert_eq!(cluster.project.read("marks"), "began\n");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn a_step_on_a_silent_worker_is_shown_as_running_by_a_new_coordinator() {
     let why = cluster.dagmar(&["why", "r/long"]);
     assert!(why.out.contains("attempt 1 runs on worker"), "{why:?}");
     cluster.worker.as_ref().expect("it is there").signal(Signal::CONT);
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     ends_well(&cluster);
 }
 
@@ -108,14 +108,14 @@ fn a_worker_that_is_interrupted_ends_its_steps() {
     worker.signal(Signal::INT);
     assert_eq!(worker.end().code, Some(0));
     Cluster::kill(&mut cluster.coordinator);
-    cluster.room.until_nothing_runs();
+    cluster.project.until_nothing_runs();
 }
 
 #[test]
 fn dev_stop_ends_the_steps_of_a_killed_worker_too() {
-    let room = Room::with(LONG);
+    let project = TestProject::with(LONG);
     let dev = |arguments: &[&str]| {
-        let said = room.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        let said = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         said.out
     };
@@ -123,12 +123,12 @@ fn dev_stop_ends_the_steps_of_a_killed_worker_too() {
     let environment = dev(&["env"]);
     let address = environment.lines().next().and_then(|line| line.split_once('='));
     let (_, address) = address.expect("the first line is the address");
-    let here = format!("room={}", room.path("").display());
+    let here = format!("room={}", project.path("").display());
     let token = ["--on", address, "--token-file", "d/coordinator-1/token"];
-    let ran = room.dagmar(&[&["run", "--detach", "-p", &here], &token[..]].concat());
+    let ran = project.dagmar(&[&["run", "--detach", "-p", &here], &token[..]].concat());
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the step runs", || (room.read("marks") == "began\n").then_some(()));
+    until("the step runs", || (project.read("marks") == "began\n").then_some(()));
     dev(&["kill", "worker-1"]);
     dev(&["stop"]);
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::room::{signal, until};
+use crate::project::{signal, until};
 use crate::three::Three;
 
 /// Each step leaves a mark with the name of its run. The second one waits.
@@ -25,11 +25,11 @@ steps:
 #[test]
 fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
     let three = Three::with(PAYS);
-    let room = format!("room={}", three.room.path("").display());
+    let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
     let dagmar = |arguments: &[&str]| three.dagmar(arguments, &first);
     let done = |line: &[&str]| until(line[0], || (dagmar(line).code == Some(0)).then_some(()));
-    let run = |id| ["run", "--run-id", id, "-p", &room, "--detach"];
+    let run = |id| ["run", "--run-id", id, "-p", &project, "--detach"];
     done(&run("ends"));
     done(&run("stays"));
     done(&["worker", "drain", "worker-1"]);
@@ -42,10 +42,10 @@ fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
     for step in ["stays/before", "ends/before", "ends/after"] {
         done(&["approve", step]);
     }
-    let ended = |run| three.room.names("d/store/ended").into_iter().find(|it| it.ends_with(run));
+    let ended = |run| three.project.names("d/store/ended").into_iter().find(|it| it.ends_with(run));
     until("two runs are in the store", || ended("-ends").and(ended("-later")));
     ["coordinator-1", "coordinator-2", "coordinator-3"].iter().for_each(|it| three.destroy(it));
-    let restore = |data| three.room.dagmar(&["coordinator", "restore", "file", "--data", data]);
+    let restore = |data| three.project.dagmar(&["coordinator", "restore", "file", "--data", data]);
     let refused = restore("d/new");
     assert!(refused.err.contains("copy your authority.pem"), "{refused:?}");
     let said = restore("d/coordinator-1");
@@ -69,45 +69,45 @@ fn a_backup_in_a_file_begins_a_cluster_with_the_same_authority() {
 #[test]
 fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
     let three = Three::with(MARKS);
-    let room = format!("room={}", three.room.path("").display());
+    let project = format!("room={}", three.project.path("").display());
     let (first, _) = three.coordinator("coordinator-1");
     let run = |id: &str| {
         let name = format!("name={id}");
         let said =
-            three.dagmar(&["run", "--run-id", id, "-p", &room, "-p", &name, "--detach"], &first);
+            three.dagmar(&["run", "--run-id", id, "-p", &project, "-p", &name, "--detach"], &first);
         assert_eq!(said.code, Some(0), "{said:?}");
     };
-    let ran = || three.room.read("ran");
+    let ran = || three.project.read("ran");
     let is_done = |run| three.dagmar(&["show", run], &first).out.contains("✓ done").then_some(());
-    three.room.write("go", "");
+    three.project.write("go", "");
     run("a");
     until("the first run has ended", || is_done("a"));
-    three.room.remove("go");
+    three.project.remove("go");
     run("b");
     until("its second step runs", || ran().contains("b two").then_some(()));
     // A name with `#` is that of a file that is not whole yet.
     let is_whole = |name: &String| !name.contains('#');
-    let backups = || three.room.names("d/store/backups").into_iter().filter(is_whole).max();
+    let backups = || three.project.names("d/store/backups").into_iter().filter(is_whole).max();
     let before = backups();
     // Something happens, so there is another backup.
     run("c");
     until("there is a backup", || (backups() > before).then_some(()));
     let all = ["coordinator-1", "coordinator-2", "coordinator-3"];
     all.iter().for_each(|name| three.destroy(name));
-    three.room.write("ran", "");
+    three.project.write("ran", "");
     // Started by mistake, they begin no empty cluster, which would write over the backups.
     all.iter().for_each(|name| _ = three.dev(&["start", name]));
-    let log = || three.room.read("d/coordinator-1.log");
+    let log = || three.project.read("d/coordinator-1.log");
     until("they are warned", || log().contains("has a backup of another cluster").then_some(()));
     all.iter().for_each(|name| three.destroy(name));
-    let store = format!("file://{}", three.room.path("d/store").display());
+    let store = format!("file://{}", three.project.path("d/store").display());
     let restore = ["coordinator", "restore", &store, "--data", "d/coordinator-1"];
-    let said = three.room.dagmar(&restore);
+    let said = three.project.dagmar(&restore);
     assert_eq!(said.code, Some(0), "{said:?}");
     assert!(said.out.contains("lost is only what happened after 20"), "{said:?}");
     all.iter().for_each(|name| _ = three.dev(&["start", name]));
     until("the second step runs again", || ran().contains("b two").then_some(()));
-    three.room.write("go", "");
+    three.project.write("go", "");
     until("the run has ended", || is_done("b"));
     assert!(!ran().contains("b one"), "a finished step ran again");
     is_done("a").expect("what had ended is still there");
@@ -117,11 +117,11 @@ fn all_disks_are_gone_and_the_store_gives_the_runs_back() {
 #[test]
 fn a_survivor_goes_on_without_the_majority_when_it_is_told_to() {
     let three = Three::with(MARKS);
-    let room = format!("room={}", three.room.path("").display());
+    let project = format!("room={}", three.project.path("").display());
     let (third, pid) = three.coordinator("coordinator-3");
-    let run = ["run", "--run-id", "a", "-p", &room, "-p", "name=a", "--detach"];
+    let run = ["run", "--run-id", "a", "-p", &project, "-p", "name=a", "--detach"];
     assert_eq!(three.dagmar(&run, &third).code, Some(0));
-    until("its second step runs", || three.room.read("ran").contains("a two").then_some(()));
+    until("its second step runs", || three.project.read("ran").contains("a two").then_some(()));
     three.until_whole(&third);
     let lost = ["coordinator-1", "coordinator-2"];
     assert_eq!(three.dagmar(&["cluster", "transfer", &third], &third).code, Some(0));
@@ -132,16 +132,16 @@ fn a_survivor_goes_on_without_the_majority_when_it_is_told_to() {
     signal(pid, Signal::KILL);
     until("it is gone", || std::net::TcpStream::connect(&third).is_err().then_some(()));
     let recover = ["coordinator", "recover", "--data", "d/coordinator-3"];
-    let said = three.room.dagmar(&recover);
+    let said = three.project.dagmar(&recover);
     assert!(said.err.contains("had acknowledged"), "{said:?}");
     assert_ne!(said.code, Some(0));
-    let said = three.room.dagmar(&[&recover[..], &["--force"]].concat());
+    let said = three.project.dagmar(&[&recover[..], &["--force"]].concat());
     assert!(said.out.contains("with 1 live run\n"), "{said:?}");
-    three.room.write("go", "");
+    three.project.write("go", "");
     three.dev(&["start", "coordinator-3"]);
     let is_done = || three.dagmar(&["show", "a"], &third).out.contains("✓ done").then_some(());
     until("the run has ended", is_done);
-    assert_eq!(three.room.read("ran").matches("a one").count(), 1, "a finished step ran again");
+    assert_eq!(three.project.read("ran").matches("a one").count(), 1, "a finished step ran again");
     lost.iter().for_each(|name| _ = three.dev(&["start", name]));
     three.until_whole(&third);
 }

@@ -3,7 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 
 /// Each step writes its name to `ran`, says it, and succeeds if a file of that name exists.
 const CITIES: &str = "
@@ -28,10 +28,10 @@ steps:
 ";
 
 /// Runs a command, and returns its exit code with the steps that ran.
-fn ran(room: &Room, arguments: &[&str]) -> (Option<i32>, String) {
-    room.write("ran", "");
-    let said = room.dagmar(arguments);
-    let ran = room.read("ran");
+fn ran(project: &TestProject, arguments: &[&str]) -> (Option<i32>, String) {
+    project.write("ran", "");
+    let said = project.dagmar(arguments);
+    let ran = project.read("ran");
     let mut ran: Vec<&str> = ran.lines().collect();
     ran.sort_unstable();
     (said.code, ran.join(", "))
@@ -39,39 +39,39 @@ fn ran(room: &Room, arguments: &[&str]) -> (Option<i32>, String) {
 
 #[test]
 fn a_run_is_retried_until_it_succeeds() {
-    let room = Room::with(CITIES);
+    let project = TestProject::with(CITIES);
     let check = |arguments: &[&str], code, expected: &str| {
-        assert_eq!(ran(&room, arguments), (Some(code), expected.to_owned()), "{arguments:?}");
+        assert_eq!(ran(&project, arguments), (Some(code), expected.to_owned()), "{arguments:?}");
     };
     for name in ["load", "Oslo"] {
-        room.write(name, "");
+        project.write(name, "");
     }
     check(&["run", "--run-id", "r"], 1, "Bergen, Bodo, Oslo, load");
     check(&["retry", "r"], 1, "Bergen, Bodo");
-    room.write("Bergen", "");
+    project.write("Bergen", "");
     check(&["retry", "r", "--item", "1"], 1, "Bergen");
-    room.write("Bodo", "");
+    project.write("Bodo", "");
     check(&["retry", "r"], 1, "Bodo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
-    let failed = room.dagmar(&["retry", "r"]);
+    let failed = project.dagmar(&["retry", "r"]);
     assert!(failed.err.contains("dagmar retry r"), "{}", failed.err);
-    room.write("tell", "");
+    project.write("tell", "");
     check(&["retry", "r"], 0, "tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
 
-    let record = room.record("r").expect("a run log");
+    let record = project.record("r").expect("a run log");
     let attempts = record["steps"]["tell"]["attempts"].as_array().map(Vec::len);
     assert_eq!(attempts, Some(3), "earlier attempts stay visible: {record:#}");
-    let shown = room.dagmar(&["show", "r/tell"]).out;
+    let shown = project.dagmar(&["show", "r/tell"]).out;
     let attempts = shown.split("ATTEMPT  ENDED").nth(1).map(|rows| {
         rows.lines().skip(1).filter_map(|row| row.split_whitespace().next()).collect::<String>()
     });
     assert!(attempts.as_deref().is_some_and(|all| all.starts_with("123")), "{shown}");
-    let logs = room.dagmar(&["logs", "r"]).out;
+    let logs = project.dagmar(&["logs", "r"]).out;
     let said = logs.lines().filter(|line| line.ends_with("asked in Bodo")).count();
     assert_eq!(said, 3, "output of earlier attempts stays readable: {logs}");
-    assert_eq!(room.live(), Vec::<String>::new());
+    assert_eq!(project.live(), Vec::<String>::new());
 
     let refused = |arguments: &[&str], code: &str| {
-        let said = room.dagmar(arguments);
+        let said = project.dagmar(arguments);
         assert_eq!(said.code, Some(1), "{arguments:?}: {}", said.err);
         assert!(said.err.contains(code), "{arguments:?}: {}", said.err);
     };
@@ -81,7 +81,7 @@ fn a_run_is_retried_until_it_succeeds() {
         0,
         "Oslo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]",
     );
-    room.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
+    project.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
     refused(&["retry", "r", "--step", "load"], "E0308");
 }
 
@@ -96,27 +96,27 @@ steps:
 
 #[test]
 fn a_killed_retry_is_resumed() {
-    let room = Room::with(WAITS);
-    room.write("go", "");
-    room.write("fail", "");
-    assert_eq!(ran(&room, &["run", "--run-id", "r"]), (Some(1), "one, two".to_owned()));
-    room.remove("fail");
-    room.remove("go");
-    room.remove("ran");
-    let owner = room.start(&["retry", "r"]);
-    until("the second step runs again", || (room.read("ran") == "two\n").then_some(()));
-    let refused = room.dagmar(&["retry", "r"]);
+    let project = TestProject::with(WAITS);
+    project.write("go", "");
+    project.write("fail", "");
+    assert_eq!(ran(&project, &["run", "--run-id", "r"]), (Some(1), "one, two".to_owned()));
+    project.remove("fail");
+    project.remove("go");
+    project.remove("ran");
+    let owner = project.start(&["retry", "r"]);
+    until("the second step runs again", || (project.read("ran") == "two\n").then_some(()));
+    let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("E0304"), "{}", refused.err);
-    let list = room.dagmar(&["ls"]).out;
+    let list = project.dagmar(&["ls"]).out;
     assert!(list.contains("running"), "{list}");
     owner.signal(Signal::KILL);
     owner.end();
-    room.until_nothing_runs();
-    let refused = room.dagmar(&["retry", "r"]);
+    project.until_nothing_runs();
+    let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar resume r"), "{}", refused.err);
-    room.write("go", "");
-    assert_eq!(ran(&room, &["resume", "r"]), (Some(0), "two".to_owned()));
-    assert_eq!(room.names(".dagmar/runs/r"), ["0", "1"], "each generation has an archive");
+    project.write("go", "");
+    assert_eq!(ran(&project, &["resume", "r"]), (Some(0), "two".to_owned()));
+    assert_eq!(project.names(".dagmar/runs/r"), ["0", "1"], "each generation has an archive");
 }
 
 /// Item 1 fails without a file `ok`; item 2 waits for a file `go`.
@@ -139,28 +139,28 @@ steps:
 ";
 
 /// Retries an item of a run that goes on. Then the run ends as if nothing had failed.
-fn retry_beside(room: &Room, files: &str, dagmar: &dyn Fn(&[&str]) -> Said) {
+fn retry_beside(project: &TestProject, files: &str, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
     let failed = || dagmar(&["show", "r/each[1].work"]).out.contains("✗ failed").then_some(());
     until("an item has failed", failed);
-    until("another one runs", || room.read("ran").contains("work c").then_some(()));
+    until("another one runs", || project.read("ran").contains("work c").then_some(()));
     let refused = dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar retry r --step NAME"), "{refused:?}");
     let refused = dagmar(&["retry", "r", "--item", "2"]);
     assert!(refused.err.contains("it has not ended"), "{refused:?}");
-    room.write("ok", "");
+    project.write("ok", "");
     let retried = dagmar(&["retry", "r", "--item", "1"]);
     let expected = format!("r/each[1] runs again{files}\n");
     assert_eq!((retried.code, retried.out), (Some(0), expected), "{}", retried.err);
     let done = || dagmar(&["show", "r/each[1].work"]).out.contains("✓ done").then_some(());
     until("the item has succeeded", done);
-    room.write("go", "");
+    project.write("go", "");
 }
 
 /// The steps that have run, each as often as it ran.
 const BESIDE_RAN: &str = r#"tell ["a","b","c"], work a, work b, work b, work c"#;
 
-fn all_ran(room: &Room) -> String {
-    let ran = room.read("ran").replace(", ", ",");
+fn all_ran(project: &TestProject) -> String {
+    let ran = project.read("ran").replace(", ", ",");
     let mut ran: Vec<&str> = ran.lines().collect();
     ran.sort_unstable();
     ran.join(", ")
@@ -168,27 +168,27 @@ fn all_ran(room: &Room) -> String {
 
 #[test]
 fn an_item_runs_again_while_others_still_run() {
-    let room = Room::with(BESIDE);
-    let run = room.start(&["run", "--run-id", "r"]);
-    retry_beside(&room, "", &|arguments| room.dagmar(arguments));
+    let project = TestProject::with(BESIDE);
+    let run = project.start(&["run", "--run-id", "r"]);
+    retry_beside(&project, "", &|arguments| project.dagmar(arguments));
     let ended = run.end();
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert_eq!(all_ran(&room), BESIDE_RAN);
-    let logs = room.dagmar(&["show", "r/each[1].work"]).out;
+    assert_eq!(all_ran(&project), BESIDE_RAN);
+    let logs = project.dagmar(&["show", "r/each[1].work"]).out;
     assert!(logs.contains("ATTEMPT"), "both attempts are there: {logs}");
 }
 
 #[test]
 fn an_item_on_a_cluster_runs_again_while_others_still_run() {
     let cluster = Cluster::with(BESIDE);
-    let here = format!("room={}", cluster.room.path("").display());
+    let here = format!("room={}", cluster.project.path("").display());
     let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
     assert_eq!(begun.code, Some(0), "{begun:?}");
-    retry_beside(&cluster.room, " with the files that r began with", &|arguments| {
+    retry_beside(&cluster.project, " with the files that r began with", &|arguments| {
         cluster.dagmar(arguments)
     });
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-    assert_eq!(all_ran(&cluster.room), BESIDE_RAN);
+    assert_eq!(all_ran(&cluster.project), BESIDE_RAN);
 }
 
 /// The last step fails without a file `ok`.
@@ -200,19 +200,19 @@ steps:
 
 #[test]
 fn a_retry_replaces_no_file_that_was_edited_since() {
-    let room = Room::with(HANDED);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(1));
-    room.write("ok", "");
-    room.write("data.txt", "by hand\n");
-    let refused = room.dagmar(&["retry", "r"]);
+    let project = TestProject::with(HANDED);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
+    project.write("ok", "");
+    project.write("data.txt", "by hand\n");
+    let refused = project.dagmar(&["retry", "r"]);
     assert_eq!(refused.code, Some(2), "{refused:?}");
     assert!(refused.err.contains("data.txt was edited"), "{}", refused.err);
-    assert_eq!(room.read("data.txt"), "by hand\n");
-    let moved = std::fs::rename(room.path("data.txt"), room.path("data.txt.mine"));
+    assert_eq!(project.read("data.txt"), "by hand\n");
+    let moved = std::fs::rename(project.path("data.txt"), project.path("data.txt.mine"));
     moved.expect("the file is there");
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
-    assert_eq!(room.read("data.txt"), "made\n");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.read("data.txt"), "made\n");
 }
 
 /// The first step fails; the closing step waits for a file `go`.
@@ -229,33 +229,33 @@ steps:
 
 #[test]
 fn an_item_keeps_attempts_of_a_generation_before_the_last() {
-    let room = Room::with(LISTED);
-    room.write("list", r#"["a","b"]"#);
-    let first = room.dagmar(&["run", "--run-id", "r"]).err;
+    let project = TestProject::with(LISTED);
+    project.write("list", r#"["a","b"]"#);
+    let first = project.dagmar(&["run", "--run-id", "r"]).err;
     assert!(first.contains("work:1 FAILED exit=1") && first.contains(" item=b "), "{first}");
-    room.write("list", r#"["a"]"#);
-    assert_eq!(ran(&room, &["retry", "r", "--step", "plan"]).0, Some(0));
-    room.write("list", r#"["a","b"]"#);
-    assert_eq!(ran(&room, &["retry", "r", "--step", "plan"]).0, Some(1));
-    let logs = room.dagmar(&["logs", "r/each[1].work:1"]);
+    project.write("list", r#"["a"]"#);
+    assert_eq!(ran(&project, &["retry", "r", "--step", "plan"]).0, Some(0));
+    project.write("list", r#"["a","b"]"#);
+    assert_eq!(ran(&project, &["retry", "r", "--step", "plan"]).0, Some(1));
+    let logs = project.dagmar(&["logs", "r/each[1].work:1"]);
     assert_eq!(logs.out, "b of [\"a\",\"b\"]\n", "{logs:?}");
-    let item = room.dagmar(&["show", "r/each[1].work"]).out;
+    let item = project.dagmar(&["show", "r/each[1].work"]).out;
     assert!(item.contains("✗ failed  2 "), "{item}");
 }
 
 #[test]
 fn a_step_that_a_retry_skips_shows_no_earlier_attempt() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   one: {command: 'test -e right', on_failure: handler}
   handler: {command: 'true'}
 ",
     );
-    assert_eq!(ran(&room, &["run", "--run-id", "r"]).0, Some(0));
-    room.write("right", "");
-    assert_eq!(ran(&room, &["retry", "r", "--step", "one"]).0, Some(0));
-    let shown = room.dagmar(&["show", "r"]).out;
+    assert_eq!(ran(&project, &["run", "--run-id", "r"]).0, Some(0));
+    project.write("right", "");
+    assert_eq!(ran(&project, &["retry", "r", "--step", "one"]).0, Some(0));
+    let shown = project.dagmar(&["show", "r"]).out;
     assert!(shown.contains("– skipped  -        -     not reached"), "{shown}");
 }
 
@@ -270,35 +270,35 @@ steps:
 /// run.
 #[test]
 fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
-    let room = Room::with("steps: {one: {command: 'echo hello; [ -e fixed ]'}}");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let project = TestProject::with("steps: {one: {command: 'echo hello; [ -e fixed ]'}}");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let expected = [("show", "✗ failed"), ("logs", "hello\n"), ("why", "exit 1")];
     for (generation, has_log) in [("1", false), ("2", true)] {
         let leave = || {
-            let _ = std::fs::remove_dir_all(room.path(".dagmar/live/r"));
-            std::fs::create_dir_all(room.path(".dagmar/live/r/log")).expect("the room is ours");
-            room.write(".dagmar/live/r/generation", generation);
+            let _ = std::fs::remove_dir_all(project.path(".dagmar/live/r"));
+            std::fs::create_dir_all(project.path(".dagmar/live/r/log")).expect("the room is ours");
+            project.write(".dagmar/live/r/generation", generation);
             if has_log {
-                let log = room.path(".dagmar/live/r/log");
+                let log = project.path(".dagmar/live/r/log");
                 dagmar_coordinator::store::time_commits(&log, 0, 0).expect("it can be written");
             }
         };
         for (verb, part) in expected {
             leave();
-            let said = room.dagmar(&[verb, "r"]);
+            let said = project.dagmar(&[verb, "r"]);
             assert_eq!(said.code, Some(0), "{verb}, {has_log}: {}", said.err);
             assert!(said.out.contains(part), "{verb}, {has_log}: no {part:?} in {}", said.out);
         }
         leave();
-        let said = room.dagmar(&["resume", "r"]);
+        let said = project.dagmar(&["resume", "r"]);
         assert_ne!(said.code, Some(0));
         assert_eq!(said.err.contains("try: dagmar retry r"), has_log, "{}", said.err);
         leave();
-        assert_eq!(room.dagmar(&["retry", "r"]).code, Some(1), "{has_log}");
+        assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "{has_log}");
     }
-    room.write("fixed", "");
-    room.remove("pipeline.yaml");
-    let said = room.dagmar(&["retry", "r"]);
+    project.write("fixed", "");
+    project.remove("pipeline.yaml");
+    let said = project.dagmar(&["retry", "r"]);
     assert_eq!(said.code, Some(0), "{}", said.err);
     let expected = "pipeline.yaml is gone; r continues with the submitted version";
     assert!(said.err.contains(expected), "{}", said.err);
@@ -306,48 +306,49 @@ fn a_retry_that_was_never_accepted_leaves_the_run_as_it_was() {
 
 #[test]
 fn a_run_that_was_killed_in_its_closing_step_runs_that_step_again() {
-    let room = Room::with(CLOSES);
-    let owner = room.begin("r");
-    until("the closing step runs", || (room.read("ran") == "one\nclean\n").then_some(()));
+    let project = TestProject::with(CLOSES);
+    let owner = project.begin("r");
+    until("the closing step runs", || (project.read("ran") == "one\nclean\n").then_some(()));
     owner.signal(Signal::KILL);
     owner.end();
-    room.until_nothing_runs();
-    room.write("pipeline.yaml", "steps: {other: {command: 'echo other >> ran'}}");
-    room.write("go", "");
-    room.write("ran", "");
-    let resumed = room.dagmar(&["resume", "r"]);
-    assert_eq!((resumed.code, &*room.read("ran")), (Some(1), "clean\n"), "{}", resumed.err);
+    project.until_nothing_runs();
+    project.write("pipeline.yaml", "steps: {other: {command: 'echo other >> ran'}}");
+    project.write("go", "");
+    project.write("ran", "");
+    let resumed = project.dagmar(&["resume", "r"]);
+    assert_eq!((resumed.code, &*project.read("ran")), (Some(1), "clean\n"), "{}", resumed.err);
     assert!(resumed.err.contains("pipeline.yaml has changed"), "{}", resumed.err);
 }
 
 #[test]
 fn a_retry_is_refused_if_a_nested_file_has_changed() {
-    let room = Room::with("steps: {d: {type: dag, dag_definition: inner.yaml}}\n");
-    room.write("inner.yaml", "steps: {s: {command: 'test -e ok'}}\n");
-    assert_eq!(ran(&room, &["run", "--run-id", "r"]).0, Some(1));
-    room.write("inner.yaml", "steps: {s: {command: 'true'}}\n");
-    let said = room.dagmar(&["retry", "r"]);
+    let project = TestProject::with("steps: {d: {type: dag, dag_definition: inner.yaml}}\n");
+    project.write("inner.yaml", "steps: {s: {command: 'test -e ok'}}\n");
+    assert_eq!(ran(&project, &["run", "--run-id", "r"]).0, Some(1));
+    project.write("inner.yaml", "steps: {s: {command: 'true'}}\n");
+    let said = project.dagmar(&["retry", "r"]);
     assert!(said.code != Some(0) && said.err.contains("inner.yaml has changed"), "{said:?}");
 }
 
 #[test]
 fn a_retry_keeps_the_number_of_jobs() {
     let step = "command: 'echo in >> t; sleep 0.2; echo out >> t; test -e ok'";
-    let room = Room::with(&format!("steps: {{a: {{{step}}}, b: {{{step}}}}}\n"));
-    assert_eq!(ran(&room, &["run", "--run-id", "r", "-j", "1"]).0, Some(1));
-    room.write("ok", "");
-    assert_eq!(ran(&room, &["retry", "r"]).0, Some(0));
-    assert_eq!(room.read("t"), "in\nout\n".repeat(4));
+    let project = TestProject::with(&format!("steps: {{a: {{{step}}}, b: {{{step}}}}}\n"));
+    assert_eq!(ran(&project, &["run", "--run-id", "r", "-j", "1"]).0, Some(1));
+    project.write("ok", "");
+    assert_eq!(ran(&project, &["retry", "r"]).0, Some(0));
+    assert_eq!(project.read("t"), "in\nout\n".repeat(4));
 }
 
 #[test]
 fn the_hint_after_an_unsure_step_names_that_step() {
-    let room = Room::with("steps: {a: {idempotent: false, command: 'touch ran; sleep 60'}}\n");
-    let run = room.begin("r");
-    until("the step runs", || room.path("ran").exists().then_some(()));
+    let project =
+        TestProject::with("steps: {a: {idempotent: false, command: 'touch ran; sleep 60'}}\n");
+    let run = project.begin("r");
+    until("the step runs", || project.path("ran").exists().then_some(()));
     run.signal(Signal::KILL);
     run.end();
-    let said = room.dagmar(&["resume", "r"]);
+    let said = project.dagmar(&["resume", "r"]);
     assert!(said.err.contains("dagmar retry r --step a "), "{said:?}");
 }
 
@@ -362,36 +363,36 @@ steps:
   three: {needs: [two], command: 'echo three >> $room/ran'}
 ",
     );
-    let room = format!("room={}", cluster.room.path("").display());
-    let run = cluster.dagmar(&["run", "-p", &room, "--run-id", "r"]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let run = cluster.dagmar(&["run", "-p", &project, "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     assert!(run.err.contains("dagmar retry r"), "{run:?}");
     let again = cluster.dagmar(&["retry", "r"]);
     assert_eq!(again.code, Some(1), "it fails for the same reason: {again:?}");
     assert!(again.err.contains("1 step keeps its result"), "{again:?}");
-    cluster.room.write("ok", "");
+    cluster.project.write("ok", "");
     let again = cluster.dagmar(&["retry", "r"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     assert!(!again.err.contains("r one:1") && again.err.contains("r three:1"), "{again:?}");
-    assert_eq!(cluster.room.read("ran"), "one\ntwo 7\ntwo 7\ntwo 7\nthree\n");
+    assert_eq!(cluster.project.read("ran"), "one\ntwo 7\ntwo 7\ntwo 7\nthree\n");
     let logs = cluster.dagmar(&["logs", "r/one"]);
     assert_eq!((logs.code, logs.out.as_str()), (Some(0), "said by one\n"), "{logs:?}");
     let nothing = cluster.dagmar(&["retry", "r"]);
     assert!(nothing.err.contains("has succeeded"), "{nothing:?}");
     let step = cluster.dagmar(&["retry", "r", "--step", "three"]);
     assert_eq!(step.code, Some(0), "{step:?}");
-    assert!(cluster.room.read("ran").ends_with("three\nthree\n"));
+    assert!(cluster.project.read("ran").ends_with("three\nthree\n"));
     let ls = cluster.dagmar(&["ls", "-q"]);
     assert_eq!(ls.out, "r\n", "one run with several generations");
 }
 
 #[test]
 fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
-    let room = Room::with("steps:\n  one: {command: exit 1}\n");
+    let project = TestProject::with("steps:\n  one: {command: exit 1}\n");
     for run in ["a", "b", "c", "d"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
-        room.dagmar(&["watch", run]);
-        let again = room.dagmar(&["retry", run]);
+        assert_eq!(project.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
+        project.dagmar(&["watch", run]);
+        let again = project.dagmar(&["retry", run]);
         assert_eq!(again.code, Some(1), "{again:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Results of an earlier run for a changed pipeline: `--use-cached`, `plan` and `amend`.
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 
 const STEPS: &str = "
 steps:
@@ -18,8 +18,8 @@ parameters: {cities: [Oslo, Bergen]}
 ";
 
 /// The steps that `plan` names, with the first word of what it says about them.
-fn plan(room: &Room, more: &[&str]) -> String {
-    let said = room.dagmar(&[&["plan", "--use-cached", "r1"][..], more].concat());
+fn plan(project: &TestProject, more: &[&str]) -> String {
+    let said = project.dagmar(&[&["plan", "--use-cached", "r1"][..], more].concat());
     assert_eq!(said.code, Some(0), "{}", said.err);
     let lines = said.out.lines().map(|line| {
         let (step, fate) = line.split_once("  ").expect("a step and its fate");
@@ -30,67 +30,67 @@ fn plan(room: &Room, more: &[&str]) -> String {
 
 #[test]
 fn only_what_has_changed_runs_again() {
-    let room = Room::with(STEPS);
-    room.write("raw.txt", "b\na\n");
-    std::fs::create_dir(room.path("Oslo")).expect("it is new");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
-    std::fs::create_dir(room.path("Bergen")).expect("it is new");
+    let project = TestProject::with(STEPS);
+    project.write("raw.txt", "b\na\n");
+    std::fs::create_dir(project.path("Oslo")).expect("it is new");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
+    std::fs::create_dir(project.path("Bergen")).expect("it is new");
     let same = "load: keeps its result; each[*].ask: keeps 1 result, runs 1 time: it failed; \
                 tell: keeps its result";
-    assert_eq!(plan(&room, &[]), same);
+    assert_eq!(plan(&project, &[]), same);
 
-    room.remove("sorted.txt");
-    let second = room.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
+    project.remove("sorted.txt");
+    let second = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(second.code, Some(0), "{}", second.err);
     assert!(second.err.contains("r2  takes 3 results of r1"), "{}", second.err);
-    assert_eq!(room.read("sorted.txt"), "a\nb\n", "its file is there again");
-    assert_eq!(room.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
-    let why = room.dagmar(&["why", "--cache", "r2/load"]).out;
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
+    assert_eq!(project.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
+    let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
     assert_eq!(why, "r2/load  took the result of r1/load\n");
-    assert_eq!(room.record("r2").expect("a run log")["original_run_id"], "r1");
-    assert_eq!(room.record("r2").expect("a run log")["use_cached"], true);
+    assert_eq!(project.record("r2").expect("a run log")["original_run_id"], "r1");
+    assert_eq!(project.record("r2").expect("a run log")["use_cached"], true);
 
-    room.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
-    assert!(plan(&room, &[]).ends_with("tell: runs: command"));
-    let third = room.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
+    project.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
+    assert!(plan(&project, &[]).ends_with("tell: runs: command"));
+    let third = project.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
     assert_eq!(third.code, Some(0), "{}", third.err);
-    assert_eq!(room.dagmar(&["logs", "r3"]).out, "tell | there are 2\n");
+    assert_eq!(project.dagmar(&["logs", "r3"]).out, "tell | there are 2\n");
 
-    room.remove("sorted.txt");
+    project.remove("sorted.txt");
     let detached = ["run", "--run-id", "r4", "--use-cached", "r3", "--detach"];
-    let fourth = room.dagmar(&detached);
+    let fourth = project.dagmar(&detached);
     assert_eq!((fourth.code, &*fourth.out), (Some(0), "r4\n"), "{}", fourth.err);
     assert!(fourth.err.contains("r4  takes 4 results of r3"), "{}", fourth.err);
-    assert_eq!(room.dagmar(&["wait", "r4"]).code, Some(0));
-    assert_eq!(room.dagmar(&["logs", "r4"]).out, "");
-    assert_eq!(room.read("sorted.txt"), "a\nb\n", "its file is there again");
+    assert_eq!(project.dagmar(&["wait", "r4"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r4"]).out, "");
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
 
-    room.write("raw.txt", "c\n");
-    let said = plan(&room, &["-p", "cities=[\"Oslo\"]"]);
+    project.write("raw.txt", "c\n");
+    let said = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
     assert!(said.starts_with("load: runs: parameter cities, file raw.txt; "), "{said}");
     assert!(said.contains("tell: runs: command, parameter cities"), "{said}");
 }
 
 #[test]
 fn a_file_that_was_edited_during_the_run_counts_as_changed() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   one: {command: 'cat script > out; touch began; until [ -e go ]; do sleep 0.01; done'}
 ",
     );
-    room.write("script", "as it was");
-    let run = room.start(&["run", "--run-id", "r1"]);
-    crate::room::until("the step has read the script", || {
-        room.path("began").exists().then_some(())
+    project.write("script", "as it was");
+    let run = project.start(&["run", "--run-id", "r1"]);
+    crate::project::until("the step has read the script", || {
+        project.path("began").exists().then_some(())
     });
-    crate::room::until("the files are noted", || {
-        room.path(".dagmar/live/r1/sources").exists().then_some(())
+    crate::project::until("the files are noted", || {
+        project.path(".dagmar/live/r1/sources").exists().then_some(())
     });
-    room.write("script", "as it is now");
-    room.write("go", "");
+    project.write("script", "as it is now");
+    project.write("go", "");
     assert_eq!(run.end().code, Some(0));
-    let said = plan(&room, &[]);
+    let said = plan(&project, &[]);
     assert!(said.contains("file script, which was written while that run went on"), "{said}");
 }
 
@@ -119,17 +119,17 @@ steps:
 
 #[test]
 fn whatever_a_step_reads_counts() {
-    let room = Room::with(READERS);
-    room.write("main.sh", "#!/bin/sh\n. ./lib.sh\n");
-    room.write("main.py", "print(open('a' + '.csv').read())");
-    room.write("Makefile", "x:\n\t@cat a.csv\n");
-    room.write("lib.sh", "echo 1");
-    room.write("a.csv", "1");
-    room.write(".env", "TOKEN=aaaa");
+    let project = TestProject::with(READERS);
+    project.write("main.sh", "#!/bin/sh\n. ./lib.sh\n");
+    project.write("main.py", "print(open('a' + '.csv').read())");
+    project.write("Makefile", "x:\n\t@cat a.csv\n");
+    project.write("lib.sh", "echo 1");
+    project.write("a.csv", "1");
+    project.write(".env", "TOKEN=aaaa");
     let dagmar = |arguments: &[&str], stage: &str| {
-        let mut command = room.command(arguments);
+        let mut command = project.command(arguments);
         command.env("STAGE", stage);
-        Working::start(command).end()
+        RunningCommand::start(command).end()
     };
     let run = dagmar(&["run", "--run-id", "r1"], "test");
     assert_eq!(run.code, Some(0), "{}", run.err);
@@ -140,13 +140,13 @@ fn whatever_a_step_reads_counts() {
     };
     assert_eq!(plan("test"), Vec::<String>::new());
     assert_eq!(plan("prod"), ["inherited runs: variable STAGE"]);
-    room.write(".env", "TOKEN=bbbb");
+    project.write(".env", "TOKEN=bbbb");
     assert_eq!(plan("test"), ["secret runs: secret TOKEN"]);
-    room.write(".env", "TOKEN=aaaa");
-    room.write("lib.sh", "echo 2");
+    project.write(".env", "TOKEN=aaaa");
+    project.write("lib.sh", "echo 2");
     assert_eq!(plan("test"), ["script runs: file lib.sh", "make runs: file lib.sh"]);
-    room.write("lib.sh", "echo 1");
-    room.write("a.csv", "2");
+    project.write("lib.sh", "echo 1");
+    project.write("a.csv", "2");
     let readers =
         ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute", "make"];
     assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv")));
@@ -170,18 +170,18 @@ steps:
 
 #[test]
 fn a_changed_file_is_noticed_whatever_its_name_and_place() {
-    let other = Room::new();
+    let other = TestProject::new();
     let outside = other.beside("out.txt");
     let steps = SPELLED.replace("OUTSIDE", &outside);
-    let room = Room::with(&steps);
-    std::fs::create_dir(room.path("sub")).expect("it is new");
-    let files = [(&room, "my file.txt"), (&room, "a(1).txt"), (&other, "out.txt")];
-    files.iter().for_each(|(room, name)| room.write(name, "old"));
-    assert_eq!(room.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
+    let project = TestProject::with(&steps);
+    std::fs::create_dir(project.path("sub")).expect("it is new");
+    let files = [(&project, "my file.txt"), (&project, "a(1).txt"), (&other, "out.txt")];
+    files.iter().for_each(|(project, name)| project.write(name, "old"));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
     let same = "quoted: keeps its result; escaped: keeps its result;";
-    assert!(plan(&room, &[]).starts_with(same), "{}", plan(&room, &[]));
-    files.iter().for_each(|(room, name)| room.write(name, "new"));
-    let said = plan(&room, &[]);
+    assert!(plan(&project, &[]).starts_with(same), "{}", plan(&project, &[]));
+    files.iter().for_each(|(project, name)| project.write(name, "new"));
+    let said = plan(&project, &[]);
     let readers = ["quoted", "escaped", "parameter", "words", "variable"];
     let mut expected = readers.map(|step| format!("{step}: runs: file my file.txt")).to_vec();
     expected.extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt")));
@@ -189,18 +189,18 @@ fn a_changed_file_is_noticed_whatever_its_name_and_place() {
     for line in expected {
         assert!(said.contains(&line), "{line}, not: {said}");
     }
-    let refused = room.dagmar(&["reproduce", "r1"]);
+    let refused = project.dagmar(&["reproduce", "r1"]);
     assert!(refused.err.contains("is not as r1 found it"), "{refused:?}");
 
-    room.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
-    let amended = room.dagmar(&["amend", "r1"]);
+    project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
+    let amended = project.dagmar(&["amend", "r1"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
-    assert_eq!(room.dagmar(&["logs", "r1/last:2"]).out, "x is new\n");
+    assert_eq!(project.dagmar(&["logs", "r1/last:2"]).out, "x is new\n");
 }
 
 #[test]
 fn a_step_makes_files_again_that_a_later_one_misses() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   early: {command: 'sleep 0.1'}
@@ -209,21 +209,21 @@ steps:
   read: {needs: [late], command: 'cat gen.txt'}
 ",
     );
-    assert_eq!(room.dagmar(&["run", "--run-id", "r1"]).code, Some(0));
-    room.remove("gen.txt");
-    let next = room.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(0));
+    project.remove("gen.txt");
+    let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("takes 1 result of r1"), "{next:?}");
     assert!(next.err.contains("make  runs: file gen.txt, which it has left"), "{next:?}");
-    assert_eq!(room.dagmar(&["logs", "r2/read"]).out, "made\n");
+    assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
 }
 
 #[test]
 fn only_ended_runs_have_results() {
-    let room = Room::with("steps: {one: {command: 'true'}}");
-    let said = room.dagmar(&["run", "--use-cached", "@latest"]);
+    let project = TestProject::with("steps: {one: {command: 'true'}}");
+    let said = project.dagmar(&["run", "--use-cached", "@latest"]);
     assert_eq!(said.code, Some(7), "{}", said.err);
-    assert_eq!(room.live(), Vec::<String>::new());
+    assert_eq!(project.live(), Vec::<String>::new());
 }
 
 const TYPO: &str = "
@@ -235,69 +235,70 @@ steps:
 
 #[test]
 fn a_file_to_which_all_runs_append_changes_no_step() {
-    let room = Room::with(&TYPO.replace("load >> ran;", "load >> ran; echo load >> log;"));
+    let project =
+        TestProject::with(&TYPO.replace("load >> ran;", "load >> ran; echo load >> log;"));
     for run in ["r", "other"] {
-        assert_eq!(room.dagmar(&["run", "--run-id", run]).code, Some(1));
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
-    room.write("pipeline.yaml", &room.read("pipeline.yaml").replace("ehco", "cat log; echo"));
-    let amended = room.dagmar(&["amend", "r"]);
+    project.write("pipeline.yaml", &project.read("pipeline.yaml").replace("ehco", "cat log; echo"));
+    let amended = project.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
     assert!(amended.err.contains("1 step keeps its result"), "{}", amended.err);
-    assert_eq!(room.read("ran"), "load\ntell\nload\ntell\ntell\n");
+    assert_eq!(project.read("ran"), "load\ntell\nload\ntell\ntell\n");
 }
 
 #[test]
 fn a_result_is_compared_with_the_files_that_made_it() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   a: {command: 'echo x=$(cat s.txt) >> $DAGMAR_OUTPUT'}
   b: {needs: [a], command: sh f.sh}
 ",
     );
-    room.write("s.txt", "1");
-    room.write("f.sh", "false");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "--isolated"]).code, Some(1));
-    room.write("s.txt", "2");
-    room.write("f.sh", "true");
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
+    project.write("s.txt", "1");
+    project.write("f.sh", "false");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--isolated"]).code, Some(1));
+    project.write("s.txt", "2");
+    project.write("f.sh", "true");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     // The retry has kept a result that was made of the first file.
-    let amended = room.dagmar(&["amend", "r"]);
+    let amended = project.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
     assert!(amended.err.contains("a  runs: file s.txt"), "{}", amended.err);
-    assert_eq!(room.record("r").expect("it is there")["parameters"]["x"], 2);
+    assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], 2);
 }
 
 #[test]
 fn a_mistake_in_the_pipeline_costs_one_step() {
-    let room = Room::with(TYPO);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
-    room.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
-    let refused = room.dagmar(&["retry", "r"]);
+    let project = TestProject::with(TYPO);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
+    project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
+    let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("dagmar amend r"), "{}", refused.err);
-    let amended = room.dagmar(&["amend", "r"]);
+    let amended = project.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
     assert!(amended.err.contains("r  goes on: 1 step keeps its result"), "{}", amended.err);
     assert!(amended.err.contains("tell  runs: command"), "{}", amended.err);
-    assert_eq!(room.read("ran"), "load\ntell\ntell\n");
-    assert_eq!(room.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
-    let record = room.record("r").expect("a run log");
+    assert_eq!(project.read("ran"), "load\ntell\ntell\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
+    let record = project.record("r").expect("a run log");
     assert_eq!(record["steps"]["tell"]["attempts"].as_array().map(Vec::len), Some(2));
 
-    let refused = room.dagmar(&["amend", "r"]);
+    let refused = project.dagmar(&["amend", "r"]);
     assert!(refused.err.contains("nothing has changed since"), "{}", refused.err);
     // A default that has changed, and a value that was given at first.
-    room.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
-    let amended = room.dagmar(&["amend", "r"]);
+    project.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
+    let amended = project.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
-    assert_eq!(room.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
-    assert_eq!(room.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
+    assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
+    assert_eq!(project.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
     // A step that was deleted is no step of the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
-    room.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
-    let amended = room.dagmar(&["amend", "r"]);
+    project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
+    let amended = project.dagmar(&["amend", "r"]);
     assert_eq!(amended.code, Some(0), "{}", amended.err);
-    let steps = room.record("r").expect("a run log")["steps"].clone();
+    let steps = project.record("r").expect("a run log")["steps"].clone();
     assert!(steps["load"].is_object() && steps["tell"].is_null(), "{steps}");
 }
 
@@ -307,13 +308,13 @@ fn a_value_that_was_given_stays_when_the_default_changes() {
 parameters: {n: 1}
 steps: {one: {command: 'echo n=$n; false'}}
 ";
-    let room = Room::with(steps);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code, Some(1));
+    let project = TestProject::with(steps);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code, Some(1));
     let mended = steps.replace("n: 1", "n: 9");
     for (attempt, steps) in [(2, mended.clone()), (3, mended.replace("false", "true"))] {
-        room.write("pipeline.yaml", &steps);
-        room.dagmar(&["amend", "r"]);
-        assert_eq!(room.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
+        project.write("pipeline.yaml", &steps);
+        project.dagmar(&["amend", "r"]);
+        assert_eq!(project.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
     }
 }
 
@@ -325,19 +326,19 @@ steps:
   pay: {needs: [order], command: 'echo paid >> paid', idempotent: false}
   tell: {needs: [pay], command: 'false'}
 ";
-    let room = Room::with(steps);
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    room.write("pipeline.yaml", &steps.replace("echo 1", "echo 2"));
-    let refused = room.dagmar(&["amend", "r"]);
+    let project = TestProject::with(steps);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("pipeline.yaml", &steps.replace("echo 1", "echo 2"));
+    let refused = project.dagmar(&["amend", "r"]);
     assert!(refused.err.contains("would run pay again"), "{}", refused.err);
-    room.write("pipeline.yaml", &steps.replace("false'", "true'"));
-    assert_eq!(room.dagmar(&["amend", "r"]).code, Some(0));
-    assert_eq!(room.read("paid"), "paid\n");
+    project.write("pipeline.yaml", &steps.replace("false'", "true'"));
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(project.read("paid"), "paid\n");
 }
 
 #[test]
 fn copies_of_a_project_do_not_hide_a_new_secret() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   ask: {secrets: [TOKEN], command: 'echo $TOKEN | wc -c'}
@@ -345,7 +346,7 @@ steps:
 ",
     );
     let run = |name: &str, [token, stage]: [&str; 2], more: &[&str]| {
-        let mut run = room.command(&[&["run", "--isolated", "--run-id", name], more].concat());
+        let mut run = project.command(&[&["run", "--isolated", "--run-id", name], more].concat());
         let run = run.env("TOKEN", token).env("STAGE", stage).output().expect("it runs");
         String::from_utf8_lossy(&run.stderr).into_owned()
     };
@@ -358,7 +359,7 @@ steps:
 }
 
 /// The lines of a plan without the workers, whose names differ from host to host.
-fn fates(plan: &Said) -> Vec<&str> {
+fn fates(plan: &CommandOutput) -> Vec<&str> {
     let fate = |line| str::split_once(line, "  (on ").map_or(line, |(fate, _)| fate);
     plan.out.lines().map(fate).collect()
 }
@@ -372,12 +373,12 @@ steps:
   tell: {needs: [load], command: 'cat out.txt; false', catalog: {get: [out.txt]}}
 ";
     let cluster = Cluster::with(steps);
-    let room = &cluster.room;
-    room.write("load.sh", "echo one > out.txt");
-    let given = format!("room={}", room.path("").display());
+    let project = &cluster.project;
+    project.write("load.sh", "echo one > out.txt");
+    let given = format!("room={}", project.path("").display());
     assert_eq!(cluster.dagmar(&["run", "-p", &given, "--run-id", "r"]).code, Some(1));
     let steps = steps.replace("; false", "");
-    room.write("pipeline.yaml", &steps);
+    project.write("pipeline.yaml", &steps);
     let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "r"]);
     assert_eq!(fates(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
     let amended = cluster.dagmar(&["amend", "r"]);
@@ -387,7 +388,7 @@ steps:
     let refused = cluster.dagmar(&["amend", "r"]);
     assert!(refused.err.contains("nothing has changed since"), "{refused:?}");
 
-    room.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
+    project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
     let run = ["run", "-p", &given, "--run-id", "s", "--use-cached", "r"];
     let next = cluster.dagmar(&run);
     assert_eq!(next.code, Some(0), "{next:?}");
@@ -395,12 +396,12 @@ steps:
     let detached = ["run", "-p", &given, "--run-id", "t", "--use-cached", "s", "--detach"];
     assert_eq!(cluster.dagmar(&detached).out, "t\n");
     assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
-    assert_eq!(room.read("ran"), "load\n");
-    room.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
+    assert_eq!(project.read("ran"), "load\n");
+    project.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
     let again = cluster.dagmar(&["run", "-p", &given, "--use-cached", "s"]);
     assert!(again.err.contains("runs: its result out.txt is not in the catalog"), "{again:?}");
-    assert_eq!((again.code, &*room.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
-    room.write("load.sh", "echo two > out.txt");
+    assert_eq!((again.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
+    project.write("load.sh", "echo two > out.txt");
     let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "s"]);
     let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];
     assert_eq!(fates(&plan), expected, "{plan:?}");

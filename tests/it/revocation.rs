@@ -6,12 +6,12 @@ use serde_json::Value as Json;
 use tonic::Code;
 
 use crate::cluster::Cluster;
-use crate::room::{Said, Working, until};
+use crate::project::{CommandOutput, RunningCommand, until};
 use crate::streams::{Grpc, IDLE, address_of, succeeds, viewer, with_token};
 use crate::three::Three;
 
 #[track_caller]
-fn refused(said: Said, reason: &str) {
+fn refused(said: CommandOutput, reason: &str) {
     assert!(said.code != Some(0) && said.err.contains(reason), "{said:?}");
 }
 
@@ -27,12 +27,12 @@ fn coordinators_cannot_be_revoked() {
 #[test]
 fn the_names_of_coordinators_and_workers_are_reserved() {
     let cluster = Cluster::with(IDLE);
-    cluster.room.write("join", &cluster.dagmar(&["token", "create", "viewer", "--quiet"]).out);
+    cluster.project.write("join", &cluster.dagmar(&["token", "create", "viewer", "--quiet"]).out);
     let join = |name: &str| {
         let add = ["context", "add", "c", &cluster.address, "--token-file", "join", "--as", name];
-        let mut command = cluster.room.command(&add);
-        command.env("XDG_CONFIG_HOME", cluster.room.path("home"));
-        Working::start(command).end()
+        let mut command = cluster.project.command(&add);
+        command.env("XDG_CONFIG_HOME", cluster.project.path("home"));
+        RunningCommand::start(command).end()
     };
     for name in ["coordinator", "Coordinator", "authority", &"c0ffee00".repeat(4)] {
         refused(join(name), "reserved");

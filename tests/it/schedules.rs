@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 use crate::trace::skip;
 
 const NIGHTLY: &str = "
@@ -23,25 +23,25 @@ esac
 "#;
 
 /// A room whose programs come before those of the machine.
-fn room(pipeline: &str, programs: &[(&str, &str)]) -> Room {
-    let room = Room::with(pipeline);
-    fs::create_dir(room.path("bin")).expect("the room can be written");
+fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
+    let project = TestProject::with(pipeline);
+    fs::create_dir(project.path("bin")).expect("the room can be written");
     for (name, text) in programs {
         let path = format!("bin/{name}");
-        room.write(&path, text);
+        project.write(&path, text);
         let mode = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(room.path(&path), mode).expect("it is ours");
+        fs::set_permissions(project.path(&path), mode).expect("it is ours");
     }
-    room
+    project
 }
 
 /// Runs a command of a user whose home is the room.
-fn dagmar(room: &Room, arguments: &[&str]) -> Said {
+fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
     let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = room.command(arguments);
-    command.env("PATH", format!("{}:{path}", room.path("bin").display()));
-    command.env("HOME", room.path("")).env_remove("XDG_CONFIG_HOME");
-    Working::start(command).end()
+    let mut command = project.command(arguments);
+    command.env("PATH", format!("{}:{path}", project.path("bin").display()));
+    command.env("HOME", project.path("")).env_remove("XDG_CONFIG_HOME");
+    RunningCommand::start(command).end()
 }
 
 #[test]
@@ -49,38 +49,41 @@ fn cron_runs_a_pipeline_where_no_systemd_answers() {
     let helper = ("helper", "#!/bin/sh\necho helped\n");
     let none = ("systemctl", "#!/bin/sh\nexit 1\n");
     let pipeline = NIGHTLY.replace(", time_zone: Europe/Oslo", "");
-    let room = room(&pipeline, &[("crontab", CRONTAB), none, helper]);
-    let missing = dagmar(&room, &["schedule", "install"]);
+    let project = project(&pipeline, &[("crontab", CRONTAB), none, helper]);
+    let missing = dagmar(&project, &["schedule", "install"]);
     assert!(missing.code == Some(2) && missing.err.contains("city"), "{}", missing.err);
-    room.write("tab", "5 5 * * * other\n");
+    project.write("tab", "5 5 * * * other\n");
     for city in ["city=Rome", "city=Oslo"] {
-        let said = dagmar(&room, &["schedule", "install", "pipeline.yaml", "-p", city]);
+        let said = dagmar(&project, &["schedule", "install", "pipeline.yaml", "-p", city]);
         assert_eq!(said.code, Some(0), "{}", said.err);
         assert!(said.out.contains("next on ") && said.out.contains(" 06:00 "), "{}", said.out);
     }
-    let table = room.read("tab");
+    let table = project.read("tab");
     let [other, line] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
     assert_eq!(other, "5 5 * * * other");
     let command = line.strip_prefix("0 6 * * 1-5 ").expect("these are the times");
-    cron_runs(&room, command);
-    assert_eq!(room.read("told"), "Oslo\nhelped\n");
-    let ls = dagmar(&room, &["schedule", "ls"]);
+    cron_runs(&project, command);
+    assert_eq!(project.read("told"), "Oslo\nhelped\n");
+    let ls = dagmar(&project, &["schedule", "ls"]);
     assert!(ls.out.contains("pipeline-") && ls.out.contains("✓ done"), "{}{}", ls.out, ls.err);
 
-    let removed = dagmar(&room, &["schedule", "remove", "pipeline.yaml"]);
+    let removed = dagmar(&project, &["schedule", "remove", "pipeline.yaml"]);
     assert_eq!(removed.code, Some(0), "{}", removed.err);
-    assert_eq!(room.read("tab"), "5 5 * * * other\n");
-    assert_eq!(dagmar(&room, &["schedule", "ls"]).out, "");
-    assert_eq!(dagmar(&room, &["schedule", "remove", "pipeline.yaml"]).code, Some(7));
+    assert_eq!(project.read("tab"), "5 5 * * * other\n");
+    assert_eq!(dagmar(&project, &["schedule", "ls"]).out, "");
+    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(7));
 }
 
 /// Runs a command as cron does: with a shell, at home, and almost without variables.
 #[track_caller]
-fn cron_runs(room: &Room, command: &str) {
+fn cron_runs(project: &TestProject, command: &str) {
     let mut cron = Command::new("/bin/sh");
-    cron.args(["-c", command]).env_clear().env("HOME", room.path("")).env("PATH", "/usr/bin:/bin");
+    cron.args(["-c", command])
+        .env_clear()
+        .env("HOME", project.path(""))
+        .env("PATH", "/usr/bin:/bin");
     cron.current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let run = Working::start(cron).end();
+    let run = RunningCommand::start(cron).end();
     assert_eq!(run.code, Some(0), "{}", run.err);
 }
 
@@ -90,36 +93,36 @@ fn with_a_time_zone_the_command_itself_decides_when_it_is_time() {
     let pipeline = "schedule: {cron: '* * * * *', time_zone: Europe/Oslo}\n\
                     steps: {tell: {command: 'echo ran >> told'}}\n";
     let none = ("systemctl", "#!/bin/sh\nexit 1\n");
-    let room = room(pipeline, &[("crontab", CRONTAB), none]);
-    let said = dagmar(&room, &["schedule", "install"]);
+    let project = project(pipeline, &[("crontab", CRONTAB), none]);
+    let said = dagmar(&project, &["schedule", "install"]);
     assert_eq!(said.code, Some(0), "{}", said.err);
-    let table = room.read("tab");
+    let table = project.read("tab");
     let command = table.trim_end().strip_prefix("* * * * * ").expect("cron asks in each minute");
     assert!(command.ends_with(" --if-due"), "{command}");
-    cron_runs(&room, command);
-    assert_eq!(room.read("told"), "ran\n");
+    cron_runs(&project, command);
+    assert_eq!(project.read("told"), "ran\n");
 }
 
 #[test]
 fn systemd_gets_a_timer_that_it_understands() {
     let systemctl = ("systemctl", "#!/bin/sh\necho \"$*\" >> \"$HOME/asked\"\n");
-    let room = room(NIGHTLY, &[systemctl]);
-    let said = dagmar(&room, &["schedule", "install", "-p", "city=Oslo"]);
+    let project = project(NIGHTLY, &[systemctl]);
+    let said = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
     assert_eq!(said.code, Some(0), "{}", said.err);
-    let units = room.names(".config/systemd/user");
+    let units = project.names(".config/systemd/user");
     let [service, timer] = &units[..] else { panic!("{units:?}") };
-    let text = room.read(&format!(".config/systemd/user/{timer}"));
+    let text = project.read(&format!(".config/systemd/user/{timer}"));
     assert!(text.contains("\nOnCalendar=Mon..Fri *-*-* 06:00:00 Europe/Oslo\n"), "{text}");
-    assert!(room.read("asked").contains(&format!("--user enable {timer}\n")));
+    assert!(project.read("asked").contains(&format!("--user enable {timer}\n")));
 
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
         skip("units of schedules: there is no systemd-analyze");
     } else {
         let analyze = |arguments: &[&str]| {
             let mut command = Command::new("systemd-analyze");
-            command.args(arguments).current_dir(room.path(".config/systemd/user"));
+            command.args(arguments).current_dir(project.path(".config/systemd/user"));
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-            let said = Working::start(command).end();
+            let said = RunningCommand::start(command).end();
             assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
             assert!(!said.err.contains(timer) && !said.err.contains(service), "{}", said.err);
         };
@@ -127,18 +130,18 @@ fn systemd_gets_a_timer_that_it_understands() {
         calendars.for_each(|calendar| analyze(&["calendar", calendar]));
         analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
     }
-    assert_eq!(dagmar(&room, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
-    assert_eq!(room.names(".config/systemd/user"), [""; 0]);
-    assert!(room.read("asked").contains(&format!("--user disable --now {timer}\n")));
+    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(project.names(".config/systemd/user"), [""; 0]);
+    assert!(project.read("asked").contains(&format!("--user disable --now {timer}\n")));
 }
 
 #[test]
 fn a_schedule_that_cannot_be_read_is_a_mistake_of_the_file() {
-    let room = room("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
-    let lint = room.dagmar(&["lint"]);
+    let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
+    let lint = project.dagmar(&["lint"]);
     assert!(lint.err.contains("E0154") && lint.err.contains("`MO` is no weekday"), "{}", lint.err);
-    room.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
-    let said = dagmar(&room, &["schedule", "install"]);
+    project.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
+    let said = dagmar(&project, &["schedule", "install"]);
     assert!(said.code == Some(2) && said.err.contains("schedule: 0 6 * * MON-FRI"), "{}", said.err);
 }
 
@@ -162,7 +165,7 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     let run = run.unwrap_or_else(|| panic!("no run: {listed}"));
     assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
     // The past outlives the removal of the run, a new text and the coordinator.
-    crate::room::until("the run is removed", || {
+    crate::project::until("the run is removed", || {
         (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
     });
     assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaces"));
@@ -175,12 +178,14 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar rerun"));
     assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
     assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaces"));
-    let other = Room::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
-    let mut add = cluster.room.command(&["schedule", "add", "--on", &cluster.address]);
+    let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    let mut add = cluster.project.command(&["schedule", "add", "--on", &cluster.address]);
     add.current_dir(other.path(""));
-    let refused = crate::room::Working::start(add).end();
+    let refused = crate::project::RunningCommand::start(add).end();
     assert!(refused.err.contains("another pipeline: pipeline.yaml of "), "{refused:?}");
-    cluster.room.write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    cluster
+        .project
+        .write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
     assert!(cluster.dagmar(&["schedule", "add"]).err.contains("runs another pipeline"));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["schedule", "add", "--name", "often.eu"]).code, Some(0));
@@ -188,23 +193,23 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(7));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(7));
-    let wrong = cluster.room.dagmar(&["schedule", "add"]);
+    let wrong = cluster.project.dagmar(&["schedule", "add"]);
     assert!(wrong.err.contains("--on"), "{wrong:?}");
 }
 
 #[test]
 fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
     let pipeline = "name: nightly\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}";
-    let (cluster, clone) = (Cluster::with(pipeline), Room::with(pipeline));
+    let (cluster, clone) = (Cluster::with(pipeline), TestProject::with(pipeline));
     for folder in [".git/objects", ".git/refs"] {
         std::fs::create_dir_all(clone.path(folder)).expect("the room can be written");
     }
     clone.write(".git/HEAD", "ref: refs/heads/main\n");
     let check = |url: &str, words: &[&str], expected: &str| {
         clone.write(".git/config", &format!("[remote \"origin\"]\nurl = {url}\n"));
-        let mut command = cluster.room.command(&["schedule"]);
+        let mut command = cluster.project.command(&["schedule"]);
         command.args(words).args(["--on", &cluster.address]).current_dir(clone.path(""));
-        let said = crate::room::Working::start(command).end();
+        let said = crate::project::RunningCommand::start(command).end();
         assert!(said.out.contains(expected) || said.err.contains(expected), "{said:?}");
     };
     let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");

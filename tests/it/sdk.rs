@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 use crate::python::has_python;
-use crate::room::{Room, Said, Working};
 
 /// The functions stand in the program itself, which runs its pipeline when it is imported.
 const PROGRAM: &str = r#"
@@ -30,19 +30,19 @@ pub fn repository() -> PathBuf {
 }
 
 /// Runs a program of the user in the room.
-pub fn python(room: &Room, arguments: &[&str]) -> Said {
-    let of_room = room.command(&[]);
+pub fn python(project: &TestProject, arguments: &[&str]) -> CommandOutput {
+    let of_room = project.command(&[]);
     let mut command = Command::new("python3");
     command
         .args(arguments)
-        .current_dir(room.path(""))
+        .current_dir(project.path(""))
         .env("DAGMAR_BIN", of_room.get_program())
         .env("PYTHONPATH", repository().join("sdk/python"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
-    Working::start(command).end()
+    RunningCommand::start(command).end()
 }
 
 #[test]
@@ -50,16 +50,16 @@ fn a_program_runs_its_pipeline_and_gets_the_results() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    std::fs::create_dir(room.path("jobs")).expect("the room can be written");
-    room.write("jobs/my-report.py", PROGRAM);
-    room.write("jobs/beside.py", "def total(rows):\n    return sum(rows)\n");
-    let said = python(&room, &["jobs/my-report.py"]);
+    let project = TestProject::new();
+    std::fs::create_dir(project.path("jobs")).expect("the room can be written");
+    project.write("jobs/my-report.py", PROGRAM);
+    project.write("jobs/beside.py", "def total(rows):\n    return sum(rows)\n");
+    let said = python(&project, &["jobs/my-report.py"]);
     let parameters = "{'day': '1.10', 'rows': [1, 2, 3], 'sum': 6}";
     assert_eq!(said.out, format!("r SUCCESS {parameters}\n"), "{}", said.err);
     assert!(said.err.contains("tell:1 SUCCEEDED"), "{}", said.err);
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "1.10 6\n");
-    let record = room.record("r").expect("the run is there");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "1.10 6\n");
+    let record = project.record("r").expect("the run is there");
     assert_eq!(record["run_config"]["pipeline_file"], "jobs/my-report.py");
 }
 
@@ -68,12 +68,12 @@ fn mistakes_are_told_with_the_line_of_the_program() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let program = "from dagmar import Pipeline, ShellTask\n\nPipeline([\n    \
                    ShellTask('a', 'ls'),\n    ShellTask('b',\n        'ls', \
                    timeout='5 moons'),\n]).run()\n";
-    room.write("p.py", program);
-    let said = python(&room, &["p.py"]);
+    project.write("p.py", program);
+    let said = python(&project, &["p.py"]);
     let expected = "dagmar.PipelineError: p.py:5: error[E0120]: `timeout` wants a length of time, \
                     found \"5 moons\"\n";
     assert!(said.err.contains(expected), "{}", said.err);
@@ -81,8 +81,8 @@ fn mistakes_are_told_with_the_line_of_the_program() {
     // A mistake in the pipeline itself has the line of the pipeline.
     let program = "from dagmar import *\n\n\nPipeline(\n    [ShellTask('a', 'ls')],\n\n    \
                    time_limit='banana',\n).run()\n";
-    room.write("p.py", program);
-    let said = python(&room, &["p.py"]);
+    project.write("p.py", program);
+    let said = python(&project, &["p.py"]);
     assert!(said.err.contains("p.py:4: error[E0120]: `time_limit` wants"), "{}", said.err);
 }
 
@@ -102,9 +102,9 @@ fn a_program_gets_large_values_whole() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("p.py", LARGE);
-    let said = python(&room, &["p.py"]);
+    let project = TestProject::new();
+    project.write("p.py", LARGE);
+    let said = python(&project, &["p.py"]);
     assert_eq!(said.out, "4999 5000\n", "{}", said.err);
 }
 
@@ -148,9 +148,9 @@ fn a_program_gets_events_while_the_run_goes_on_and_objects_when_it_has_ended() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("talking.py", RESULTS);
-    let said = python(&room, &["talking.py"]);
+    let project = TestProject::new();
+    project.write("talking.py", RESULTS);
+    let said = python(&project, &["talking.py"]);
     let events = "chunk 0 0\nchunk 1 0\ndone None 100000\n";
     let results = "<Run 'r' SUCCESS> {100000} {'length': 100000} kept\n \u{1e}\n2\n";
     assert_eq!(said.out, format!("{events}{results}"), "{}", said.err);
@@ -181,9 +181,9 @@ fn options_of_an_inner_pipeline_count_or_are_refused() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("parts.py", PARTS);
-    let said = python(&room, &["parts.py"]);
+    let project = TestProject::new();
+    project.write("parts.py", PARTS);
+    let said = python(&project, &["parts.py"]);
     let limit = "`time_limit` has no effect; give each of its steps a `timeout`";
     let parameters = "`parameters` has no effect; declare them in the whole pipeline, or use \
                       `Section(…, parameters={…})`";
@@ -223,9 +223,9 @@ fn events_come_with_the_steps_that_sent_them() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("sources.py", SOURCES);
-    let said = python(&room, &["sources.py"]);
+    let project = TestProject::new();
+    project.write("sources.py", SOURCES);
+    let said = python(&project, &["sources.py"]);
     let expected = "('each[0].say', 'a', 50000) ('each[1].say', 'b', 50000)\n";
     assert_eq!(said.out, expected, "{}", said.err);
 }
@@ -256,9 +256,9 @@ fn the_event_that_ends_a_stream_holds_the_returns() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("stream.py", STREAM);
-    let said = python(&room, &["stream.py"]);
+    let project = TestProject::new();
+    project.write("stream.py", STREAM);
+    let said = python(&project, &["stream.py"]);
     assert!(said.out.starts_with("7\n8\n"), "{said:?}");
     let refusal = "dagmar: no event of the type `end` has the returned values: r\n";
     assert!(said.out.contains(refusal), "{said:?}");
@@ -293,10 +293,10 @@ fn parameters_of_a_program_keep_their_types_and_are_hidden() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("values.yaml", "x: from the file\nn: 0\n");
-    room.write("values.py", VALUES);
-    let said = python(&room, &["values.py"]);
+    let project = TestProject::new();
+    project.write("values.yaml", "x: from the file\nn: 0\n");
+    project.write("values.py", VALUES);
+    let said = python(&project, &["values.py"]);
     let expected = [
         "from the file 2 100000 0",
         "1.5 3 0 0",
@@ -312,17 +312,17 @@ fn a_pipeline_for_another_engine_is_written() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    std::fs::create_dir(room.path(".store")).expect("the room can be written");
-    let store = room.path(".store").display().to_string();
+    let project = TestProject::new();
+    std::fs::create_dir(project.path(".store")).expect("the room can be written");
+    let store = project.path(".store").display().to_string();
     let executor = format!("executor: {{type: argo, image: x, store: 'file://{store}'}}");
-    room.write("argo.yaml", &executor);
+    project.write("argo.yaml", &executor);
     let program = "from dagmar import *\nPIPELINE = Pipeline([ShellTask('a', 'true')])\n\
                    print(PIPELINE.run(config='argo.yaml'), PIPELINE.execute('argo.yaml'))\n\
                    written = PIPELINE.submit(config='argo.yaml')\n\
                    print('Workflow' in written.file.read_text())\nwritten.status\n";
-    room.write("p.py", program);
-    let said = python(&room, &["p.py"]);
+    project.write("p.py", program);
+    let said = python(&project, &["p.py"]);
     let written = "<Written 'argo-pipeline.yaml'>";
     assert_eq!(said.out, format!("{written} {written}\nTrue\n"), "{}", said.err);
     assert!(said.err.contains("argo-pipeline.yaml: 1 step\n"), "{}", said.err);
@@ -335,13 +335,13 @@ fn functions_that_no_other_process_can_import_are_refused() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let check = |function: &str, expected: &str| {
         let program = format!(
             "from dagmar import *\ndef outer():\n    def inner(): pass\n    return inner\n\
              PythonTask('a', {function})\n"
         );
-        let said = python(&room, &["-c", &program]);
+        let said = python(&project, &["-c", &program]);
         assert!(said.err.contains(expected), "{}", said.err);
     };
     check("lambda: 1", "a lambda has no name");
@@ -379,9 +379,9 @@ fn all_mistakes_in_a_pipeline_are_errors_of_one_type() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("wrong.py", MISTAKES);
-    let said = python(&room, &["wrong.py"]);
+    let project = TestProject::new();
+    project.write("wrong.py", MISTAKES);
+    let said = python(&project, &["wrong.py"]);
     let expected = [
         "two steps are named `a`: at wrong.py:13 and at wrong.py:13",
         "`b` at wrong.py:14 can never run, since `a` at wrong.py:14 ends the pipeline",
@@ -400,14 +400,14 @@ fn a_program_elsewhere_runs_here_and_is_refused_where_only_this_directory_travel
     if !has_python() {
         return;
     }
-    let (room, other) = (Room::new(), Room::new());
+    let (project, other) = (TestProject::new(), TestProject::new());
     let program = "import sys\nfrom dagmar import *\ndef here(): print('here')\n\
                    if __name__ == '__main__':\n    \
                    print(Pipeline([here]).run(isolated=len(sys.argv) > 1).output('here'))\n";
     other.write("job.py", program);
     let path = other.path("job.py").display().to_string();
-    assert_eq!(python(&room, &[&path]).out, "here\n\n");
-    let refused = python(&room, &[&path, "isolated"]).err;
+    assert_eq!(python(&project, &[&path]).out, "here\n\n");
+    let refused = python(&project, &[&path, "isolated"]).err;
     let folder = other.path("").display().to_string();
     let folder = folder.trim_end_matches('/');
     let expected = format!(
@@ -424,11 +424,11 @@ fn progress_reaches_a_replaced_stderr() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let program = "import io, sys\nfrom dagmar import *\nsys.stderr = io.StringIO()\n\
                    Pipeline([ShellTask('a', 'true')]).run()\n\
                    print('a:1 SUCCEEDED' in sys.stderr.getvalue())\n";
-    let said = python(&room, &["-c", program]);
+    let said = python(&project, &["-c", program]);
     assert_eq!((&*said.out, &*said.err), ("True\n", ""));
 }
 
@@ -464,8 +464,8 @@ fn runs_and_sessions_tell_their_latest_state() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("p.py", LATEST);
-    let said = python(&room, &["p.py"]);
+    let project = TestProject::new();
+    project.write("p.py", LATEST);
+    let said = python(&project, &["p.py"]);
     assert_eq!(said.out, "SUCCESS Derived new\n{} {1}\n{} {1}\n", "{}", said.err);
 }

@@ -1,8 +1,8 @@
 //! Python programs whose pipelines run on a cluster.
 
 use crate::cluster::Cluster;
+use crate::project::TestProject;
 use crate::python::has_python;
-use crate::room::Room;
 use crate::sdk::python;
 
 const PROGRAM: &str = r#"
@@ -32,13 +32,13 @@ fn results_of_a_cluster_come_to_the_program() {
     if !has_python() {
         return;
     }
-    let cluster = Cluster::within(Room::new());
-    std::fs::create_dir(cluster.room.path("project")).expect("it can be made");
-    cluster.room.write("project/p.py", PROGRAM);
-    let said = python(&cluster.room, &["project/p.py", &cluster.address]);
+    let cluster = Cluster::within(TestProject::new());
+    std::fs::create_dir(cluster.project.path("project")).expect("it can be made");
+    cluster.project.write("project/p.py", PROGRAM);
+    let said = python(&cluster.project, &["project/p.py", &cluster.address]);
     assert_eq!(said.out, "{'\\x7f'} 100000 ['made.txt']\ntext\nTrue\n", "{}", said.err);
     let path = cluster.dagmar(&["catalog", "path", "r:made.txt"]);
-    assert_eq!(cluster.room.read(path.out.trim_end()), "text", "{path:?}");
+    assert_eq!(cluster.project.read(path.out.trim_end()), "text", "{path:?}");
     let unknown = cluster.dagmar(&["catalog", "path", &"0".repeat(64)]);
     assert!(unknown.code != Some(0) && unknown.out.is_empty(), "{unknown:?}");
 }

@@ -1,7 +1,7 @@
 //! Habits of people who write Python programs: each works, or the program is told why not.
 
+use crate::project::TestProject;
 use crate::python::has_python;
-use crate::room::Room;
 use crate::sdk::python;
 
 /// Runs the lines `main` below the `functions`, and compares what they print.
@@ -10,11 +10,11 @@ fn check(functions: &str, main: &str, expected: &str) {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let main = main.replace('\n', "\n    ");
     let head = "import os, sys\nfrom dagmar import *";
-    room.write("p.py", &format!("{head}\n{functions}\nif __name__ == '__main__':{main}"));
-    let said = python(&room, &["p.py"]);
+    project.write("p.py", &format!("{head}\n{functions}\nif __name__ == '__main__':{main}"));
+    let said = python(&project, &["p.py"]);
     assert_eq!(said.out, expected, "{}", said.err);
 }
 

@@ -1,7 +1,7 @@
 //! Python programs whose functions lie in the usual places of projects.
 
+use crate::project::TestProject;
 use crate::python::has_python;
-use crate::room::Room;
 use crate::sdk::python;
 
 const STEPS: &str = "
@@ -39,7 +39,7 @@ fn steps_import_modules_under_the_names_that_the_program_uses() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let files = [
         ("src/pkg/__init__.py", ""),
         ("src/pkg/model.py", "class Model: pass"),
@@ -48,11 +48,11 @@ fn steps_import_modules_under_the_names_that_the_program_uses() {
         (".venv/lib/python3/site-packages/company/__init__.py", "def hello(): pass"),
     ];
     for (file, text) in files {
-        std::fs::create_dir_all(room.path(file).parent().expect("it is inside")).expect("ours");
-        room.write(file, text);
+        std::fs::create_dir_all(project.path(file).parent().expect("it is inside")).expect("ours");
+        project.write(file, text);
     }
-    room.write("p.py", PROGRAM);
-    let said = python(&room, &["p.py"]);
+    project.write("p.py", PROGRAM);
+    let said = python(&project, &["p.py"]);
     let names = "['company:hello', 'pkg.steps:train', 'p:check']\n{'DAGMAR_PYTHONPATH': 'src'}\n";
     assert_eq!(said.out, names.to_owned() + &"True out\n".repeat(4), "{}", said.err);
 }
@@ -62,9 +62,9 @@ fn a_file_whose_name_no_import_can_have_is_refused() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("train.v2.py", "from dagmar import *\ndef f(): pass\nPipeline([f])");
-    let said = python(&room, &["train.v2.py"]);
+    let project = TestProject::new();
+    project.write("train.v2.py", "from dagmar import *\ndef f(): pass\nPipeline([f])");
+    let said = python(&project, &["train.v2.py"]);
     assert!(said.err.contains("since the path train.v2.py has a dot"), "{}", said.err);
 }
 
@@ -81,11 +81,11 @@ fn a_folder_at_the_end_of_the_search_path_hides_no_installed_module() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    std::fs::create_dir(room.path("helpers")).expect("the room is ours");
-    room.write("helpers/statistics.py", "");
-    room.write("helpers/near.py", "import statistics\ndef f(): return statistics.mean([1, 3])");
-    room.write("p.py", APPENDING);
-    let said = python(&room, &["p.py"]);
+    let project = TestProject::new();
+    std::fs::create_dir(project.path("helpers")).expect("the room is ours");
+    project.write("helpers/statistics.py", "");
+    project.write("helpers/near.py", "import statistics\ndef f(): return statistics.mean([1, 3])");
+    project.write("p.py", APPENDING);
+    let said = python(&project, &["p.py"]);
     assert_eq!(said.out, "2\n", "{}", said.err);
 }

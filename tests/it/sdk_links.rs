@@ -1,7 +1,7 @@
 //! The links between the steps of Python programs: lists, arrows, handlers and ends.
 
+use crate::project::TestProject;
 use crate::python::has_python;
-use crate::room::Room;
 use crate::sdk::python;
 
 /// Prints how each pipeline links its steps.
@@ -47,9 +47,9 @@ fn steps_are_linked_by_lists_arrows_and_handlers() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("links.py", LINKS);
-    let said = python(&room, &["links.py"]);
+    let project = TestProject::new();
+    project.write("links.py", LINKS);
+    let said = python(&project, &["links.py"]);
     let expected = [
         "{'a': {'next': 'b'}, 'b': {}, 'end': {}}",
         "{'a': {}, 'b': {'needs': ['a']}, 'c': {'needs': ['a']}, 'd': {'needs': ['b', 'c']}}",
@@ -108,9 +108,9 @@ fn a_pipeline_has_all_steps_that_are_connected_with_those_in_its_list() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("connected.py", CONNECTED);
-    let said = python(&room, &["connected.py"]);
+    let project = TestProject::new();
+    project.write("connected.py", CONNECTED);
+    let said = python(&project, &["connected.py"]);
     let expected = [
         "{'a': {'next': 'b'}, 'b': {}}",
         "{'b': {}, 'a': {'next': 'b'}}",
@@ -162,9 +162,9 @@ fn the_end_in_a_list_is_that_of_the_pipeline() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("ends.py", ENDS);
-    let said = python(&room, &["ends.py"]);
+    let project = TestProject::new();
+    project.write("ends.py", ENDS);
+    let said = python(&project, &["ends.py"]);
     let never = |later: &str, end: &str| {
         format!(
             "`{later}` at ends.py:14 can never run, since `{end}` at ends.py:14 ends the \

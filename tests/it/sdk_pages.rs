@@ -1,7 +1,7 @@
 //! The Python package and what is written about it: reference, examples, keys of pipeline files.
 
+use crate::project::TestProject;
 use crate::python::has_python;
-use crate::room::Room;
 use crate::sdk::{python, repository};
 
 /// Keys of a pipeline file that programs say in other words.
@@ -38,9 +38,9 @@ fn a_program_can_say_all_that_a_file_can() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
-    room.write("keys.py", KEYS);
-    let said = python(&room, &["keys.py"]);
+    let project = TestProject::new();
+    project.write("keys.py", KEYS);
+    let said = python(&project, &["keys.py"]);
     let parts =
         ["task", "pipeline", "map", "parallel", "conditional", "loop", "use", "file", "approval"];
     let expected: String = parts.iter().map(|part| format!("{part} []\n")).collect();
@@ -53,9 +53,9 @@ fn the_page_of_the_package_is_that_of_its_source() {
     if !has_python() {
         return;
     }
-    let room = Room::new();
+    let project = TestProject::new();
     let script = repository().join("docs/site/python-reference");
-    let said = python(&room, &[script.to_str().expect("it is text")]);
+    let said = python(&project, &[script.to_str().expect("it is text")]);
     let file = repository().join("docs/python-reference.md");
     if std::env::var_os("DAGMAR_WRITE_PAGES").is_some() {
         std::fs::write(&file, &said.out).expect("the repository can be written");
@@ -74,10 +74,10 @@ fn programs_in_the_documentation_run() {
     let programs = page.split("```python\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut outputs = Vec::new();
     for (number, program) in programs.enumerate() {
-        let room = Room::new();
+        let project = TestProject::new();
         let name = format!("program{number}.py");
-        room.write(&name, program);
-        let said = python(&room, &[&name]);
+        project.write(&name, program);
+        let said = python(&project, &[&name]);
         assert_eq!(said.code, Some(0), "{program}\n{}", said.err);
         outputs.push(said.out);
     }
@@ -92,9 +92,9 @@ fn the_examples_run_as_their_first_lines_say() {
     }
     let words = "You\nasked:\nWhat\nis\na\ngraph?\n(end)\n";
     for (name, expected) in [("report.py", "Bergen\n"), ("streaming.py", words)] {
-        let room = Room::new();
+        let project = TestProject::new();
         let example = repository().join("examples/python").join(name);
-        let said = python(&room, &[example.to_str().expect("it is text")]);
+        let said = python(&project, &[example.to_str().expect("it is text")]);
         assert_eq!(said.out, expected, "{}", said.err);
     }
 }

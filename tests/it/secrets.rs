@@ -6,7 +6,7 @@ use std::path::Path;
 
 use crate::clients::{has, python};
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said, Working, until};
+use crate::project::{CommandOutput, RunningCommand, TestProject, until};
 use crate::servers::Server;
 
 /// Values that must stand in no file and in no output.
@@ -32,28 +32,28 @@ steps:
 
 #[test]
 fn a_secret_reaches_its_step_and_nothing_else() {
-    let room = Room::with(PIPELINE);
-    room.write(".env", &format!("API_TOKEN={TOKEN}\nKEY={KEY}\n"));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let project = TestProject::with(PIPELINE);
+    project.write(".env", &format!("API_TOKEN={TOKEN}\nKEY={KEY}\n"));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/use"]);
+    let logs = project.dagmar(&["logs", "r/use"]);
     assert!(logs.out.starts_with("token ***\n***"), "{}", logs.out);
-    assert_eq!(room.dagmar(&["logs", "r/other"]).out, "API_TOKEN=***\nKEY=***\n*** unset\n");
-    let show = room.dagmar(&["show", "r", "-o", "json"]);
+    assert_eq!(project.dagmar(&["logs", "r/other"]).out, "API_TOKEN=***\nKEY=***\n*** unset\n");
+    let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("bad ***"), "{}", show.out);
     let forms = [TOKEN, KEY, "YW5hcnkt", "c2Vjb25k"];
-    for Said { out, err, .. } in [run, logs, show, room.dagmar(&["show", "r"])] {
+    for CommandOutput { out, err, .. } in [run, logs, show, project.dagmar(&["show", "r"])] {
         for form in forms {
             assert!(!out.contains(form) && !err.contains(form), "{form}: {out}{err}");
         }
     }
-    search(&room.path(".dagmar"), &forms);
+    search(&project.path(".dagmar"), &forms);
 }
 
 /// Another file of the pipeline has another source, and the environment has a third value.
 #[test]
 fn a_section_that_a_step_writes_has_the_secrets_of_its_file() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 secrets: {type: dotenv, location: prod.env}
 steps:
@@ -68,22 +68,22 @@ steps:
     );
     let other =
         "secrets: {type: dotenv, location: o.env}\nsteps: {z: {secrets: [K], command: ls}}\n";
-    room.write("other.yaml", other);
-    room.write("o.env", "K=canary of another\n");
-    room.write("prod.env", "K=canary of production\n");
-    let mut run = room.command(&["run", "--run-id", "r"]);
+    project.write("other.yaml", other);
+    project.write("o.env", "K=canary of another\n");
+    project.write("prod.env", "K=canary of production\n");
+    let mut run = project.command(&["run", "--run-id", "r"]);
     run.env("K", "canary of this shell");
-    let run = Working::start(run).end();
+    let run = RunningCommand::start(run).end();
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/made.dag.a"]).out, "prod.env:K=***\n");
-    assert_eq!(room.dagmar(&["logs", "r/after"]).out, "K=***\nK=***\n");
-    search(&room.path(".dagmar"), &["canary"]);
+    assert_eq!(project.dagmar(&["logs", "r/made.dag.a"]).out, "prod.env:K=***\n");
+    assert_eq!(project.dagmar(&["logs", "r/after"]).out, "K=***\nK=***\n");
+    search(&project.path(".dagmar"), &["canary"]);
 }
 
 /// Names stand in the run log as values do.
 #[test]
 fn a_secret_is_masked_in_names_and_in_what_shells_print() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 secrets: {type: dotenv}
 steps:
@@ -102,16 +102,16 @@ steps:
   b: {needs: [a], command: 'echo of-* && rm of-*'}
 "#,
     );
-    room.write(".env", "K=\"canary_o'clock\"\n");
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write(".env", "K=\"canary_o'clock\"\n");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    let logs = room.dagmar(&["logs", "r/a"]);
+    let logs = project.dagmar(&["logs", "r/a"]);
     assert_eq!(logs.out, "declare -x K=\"***\"\n+ : '***'\n+ set +x\n");
-    assert_eq!(room.dagmar(&["logs", "r/b"]).out, "of-***\n");
-    let show = room.dagmar(&["show", "r", "-o", "json"]);
+    assert_eq!(project.dagmar(&["logs", "r/b"]).out, "of-***\n");
+    let show = project.dagmar(&["show", "r", "-o", "json"]);
     assert!(show.out.contains("of-***"), "{}", show.out);
     assert!(!show.out.contains("canary_o'"), "{}", show.out);
-    search(&room.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
+    search(&project.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
 }
 
 pub fn search(folder: &Path, forms: &[&str]) {
@@ -143,12 +143,12 @@ steps:
       touch $room/began; until [ -e $room/go ]; do sleep 0.01; done
       echo \"leak=$API_TOKEN\" >> $DAGMAR_OUTPUT
 ";
-    let mut cluster = Cluster::with_settings(Room::with(waits), settings);
+    let mut cluster = Cluster::with_settings(TestProject::with(waits), settings);
     let start = ["--data", "v", "--name", "second", "--secret", "API_TOKEN"];
     let mut second = Some(cluster.worker(&start));
-    let room = format!("room={}", cluster.room.path("").display());
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]).code, Some(0));
-    until("the step runs", || cluster.room.path("began").exists().then_some(()));
+    let project = format!("room={}", cluster.project.path("").display());
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]).code, Some(0));
+    until("the step runs", || cluster.project.path("began").exists().then_some(()));
     let is_ready = |cluster: &Cluster| {
         let listed = cluster.dagmar(&["worker", "ls"]).out;
         listed.lines().any(|line| line.contains("second") && line.contains("ready"))
@@ -158,7 +158,7 @@ steps:
     cluster.settings.variables[0].1 = "another value".to_owned();
     let _second = cluster.worker(&start);
     until("the worker is back", || is_ready(&cluster).then_some(()));
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     let show = cluster.dagmar(&["show", "r", "-o", "json"]).out;
     assert!(show.contains("***") && !show.contains(KEY), "{show}");
@@ -171,19 +171,20 @@ fn steps_do_not_see_the_variables_of_their_worker() {
         ..Settings::default()
     };
     let looks = "steps: {a: {command: \"tr '\\\\0' '\\\\n' < /proc/$PPID/environ; echo seen\"}}\n";
-    let cluster = Cluster::with_settings(Room::with(looks), settings);
+    let cluster = Cluster::with_settings(TestProject::with(looks), settings);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
     assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "seen\n");
 }
 
 #[test]
 fn a_step_without_its_secret_does_not_start() {
-    let room = Room::with("steps: {a: {secrets: [NO_SUCH_TOKEN], command: 'echo > ran'}}\n");
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let project =
+        TestProject::with("steps: {a: {secrets: [NO_SUCH_TOKEN], command: 'echo > ran'}}\n");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     let expected = "its secret `NO_SUCH_TOKEN` is missing: set `NO_SUCH_TOKEN` in the environment";
     assert!(run.err.contains(expected), "{}", run.err);
-    assert!(!room.path("ran").exists());
+    assert!(!project.path("ran").exists());
 }
 
 /// A step that succeeds if its secret is `a canary`. The text itself must not stand in the file.
@@ -193,38 +194,39 @@ fn wants(source: &str, secret: &str) -> String {
 }
 
 #[track_caller]
-fn check_given(room: &Room, variables: &[(&str, &str)]) {
-    let mut run = room.command(&["run", "--run-id", "r"]);
+fn check_given(project: &TestProject, variables: &[(&str, &str)]) {
+    let mut run = project.command(&["run", "--run-id", "r"]);
     run.envs(variables.iter().copied());
-    let run = Working::start(run).end();
+    let run = RunningCommand::start(run).end();
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/a"]).out, "got ***\n");
-    search(&room.path(".dagmar"), &["canary"]);
+    assert_eq!(project.dagmar(&["logs", "r/a"]).out, "got ***\n");
+    search(&project.path(".dagmar"), &["canary"]);
 }
 
 #[test]
 fn a_program_is_asked_for_secrets() {
     let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
-    let room = Room::with(&wants(command, "KEY"));
-    room.write("of-KEY", "a canary\n");
-    check_given(&room, &[]);
-    let room = Room::with(&wants("{type: 'exec:test'}", "KEY"));
+    let project = TestProject::with(&wants(command, "KEY"));
+    project.write("of-KEY", "a canary\n");
+    check_given(&project, &[]);
+    let project = TestProject::with(&wants("{type: 'exec:test'}", "KEY"));
     let answer = r#"echo '{"name": "KEY", "value": "a canary"}'"#;
-    room.write("dagmar-test", &format!("#!/bin/sh\nread question\n{answer}\n"));
-    fs::set_permissions(room.path("dagmar-test"), fs::Permissions::from_mode(0o755))
+    project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{answer}\n"));
+    fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
         .expect("it is ours");
-    let path = format!("{}:{}", room.path("").display(), std::env::var("PATH").expect("it is set"));
-    check_given(&room, &[("PATH", &path)]);
+    let path =
+        format!("{}:{}", project.path("").display(), std::env::var("PATH").expect("it is set"));
+    check_given(&project, &[("PATH", &path)]);
 }
 
 #[test]
 fn aws_secrets_manager_has_secrets() {
     let source = "{type: aws-secrets-manager, prefix: app/, region: eu-west-1}";
-    let room = Room::with(&wants(source, "KEY"));
-    if !has(&room, "moto, boto3, flask", "moto[server]") {
+    let project = TestProject::with(&wants(source, "KEY"));
+    if !has(&project, "moto, boto3, flask", "moto[server]") {
         return;
     }
-    let server = Server::start(|port| python(&room, &["-m", "moto.server", "-p", port]));
+    let server = Server::start(|port| python(&project, &["-m", "moto.server", "-p", port]));
     let url = format!("http://{}", server.as_ref().expect("Python was there before").address);
     let variables = [
         ("AWS_ENDPOINT_URL", url.as_str()),
@@ -236,14 +238,14 @@ fn aws_secrets_manager_has_secrets() {
                   client.create_secret(Name='app/KEY', SecretString='a canary')\n\
                   all = json.dumps({'KEY': 'a canary'})\n\
                   client.create_secret(Name='all', SecretString=all)\n";
-    let created = python(&room, &["-c", create]).envs(variables).output().expect("Python runs");
+    let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
     assert!(created.status.success(), "{created:?}");
-    check_given(&room, &variables);
+    check_given(&project, &variables);
     let one = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
-    check_given(&Room::with(&wants(one, "KEY")), &variables);
-    let room = Room::with(&wants(source, "GONE"));
-    let mut run = room.command(&["run"]);
-    let run = Working::start({
+    check_given(&TestProject::with(&wants(one, "KEY")), &variables);
+    let project = TestProject::with(&wants(source, "GONE"));
+    let mut run = project.command(&["run"]);
+    let run = RunningCommand::start({
         run.envs(variables);
         run
     });
@@ -265,7 +267,7 @@ OPEN="never closed
 
 #[test]
 fn quoted_secrets_arrive_whole_and_leave_no_parts() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 secrets: {type: dotenv}
 steps:
@@ -277,12 +279,12 @@ steps:
   b: {needs: [a], secrets: [OPEN], command: ls}
 "#,
     );
-    room.write(".env", QUOTED);
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write(".env", QUOTED);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert!(run.err.contains("the value in `.env` begins with a quote"), "{}", run.err);
     let got = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
-    assert_eq!(room.read("got"), got);
-    let logs = room.dagmar(&["logs", "r/a"]);
+    assert_eq!(project.read("got"), got);
+    let logs = project.dagmar(&["logs", "r/a"]);
     assert!(logs.out.contains("dagmar: `url` holds a secret"), "{logs:?}");
-    search(&room.path(".dagmar"), &["canary/81x", "Kp77"]);
+    search(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
 }

@@ -9,7 +9,7 @@ use dagmar_coordinator::authority::{Authority, Grant};
 use dagmar_proto::client::{Certificate, now};
 
 use crate::hosts::{FIRST, Hosts};
-use crate::room::{Room, Said, Working, until};
+use crate::project::{CommandOutput, RunningCommand, TestProject, until};
 use crate::trace::skip;
 
 const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
@@ -17,7 +17,7 @@ const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
 /// A coordinator on the first of two machines, in the directory `c` of the room.
 struct Cluster {
     // Ends before its network.
-    room: Room,
+    project: TestProject,
     hosts: Hosts,
 }
 
@@ -28,14 +28,14 @@ impl Cluster {
             skip("clusters between machines: no network namespaces; needs root and iproute2");
             return None;
         };
-        let cluster = Cluster { room: Room::with(PIPELINE), hosts };
+        let cluster = Cluster { project: TestProject::with(PIPELINE), hosts };
         cluster.start_coordinator();
         Some(cluster)
     }
 
-    fn start_coordinator(&self) -> Working {
+    fn start_coordinator(&self) -> RunningCommand {
         let line = "dagmar coordinator --data c --listen 0.0.0.0:7420";
-        let coordinator = self.hosts.start(&self.room, 0, line);
+        let coordinator = self.hosts.start(&self.project, 0, line);
         until("the coordinator answers", || {
             let said = self.here("dagmar ls --on 127.0.0.1 --token-file c/token");
             (said.code == Some(0)).then_some(())
@@ -44,13 +44,13 @@ impl Cluster {
     }
 
     /// Runs a line on the coordinator's machine.
-    fn here(&self, line: &str) -> Said {
-        self.hosts.run(&self.room, 0, line)
+    fn here(&self, line: &str) -> CommandOutput {
+        self.hosts.run(&self.project, 0, line)
     }
 
     /// Runs a line on the other machine.
-    fn there(&self, line: &str) -> Said {
-        self.hosts.run(&self.room, 1, line)
+    fn there(&self, line: &str) -> CommandOutput {
+        self.hosts.run(&self.project, 1, line)
     }
 
     /// The line that lets somebody with this role in.
@@ -62,15 +62,15 @@ impl Cluster {
     }
 
     /// Starts a worker on the other machine, with the directory `w`.
-    fn start_worker(&self) -> Working {
+    fn start_worker(&self) -> RunningCommand {
         let line = self.invitation("worker");
-        self.hosts.start(&self.room, 1, &format!("{line} --data w"))
+        self.hosts.start(&self.project, 1, &format!("{line} --data w"))
     }
 }
 
 /// The sentence for people comes within five seconds.
 #[track_caller]
-pub fn told(ask: impl FnOnce() -> Said, sentence: &str, next: &str) {
+pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
     let asked = Instant::now();
     let said = ask();
     assert_eq!(said.code.map(|code| code != 0), Some(true), "{said:?}");
@@ -116,8 +116,8 @@ fn nobody_gets_in_without_a_certificate() {
 
 /// Gives the person on the other machine a certificate as it would have been signed at `then`.
 fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
-    let path = cluster.room.path("home-1/dagmar/contexts/cluster.pem");
-    let authority = Authority::open(&cluster.room.path("c")).expect("the cluster has one");
+    let path = cluster.project.path("home-1/dagmar/contexts/cluster.pem");
+    let authority = Authority::open(&cluster.project.path("c")).expect("the cluster has one");
     let current = Certificate::read(&path).expect("the person has joined");
     let member = current.facts.member.clone().expect("a member");
     let request = current.signing_request().expect("the key is there");
@@ -154,7 +154,7 @@ fn a_removed_member_is_cut_off_and_can_come_back() {
     // Without a worker the run waits for ever.
     let ran = cluster.there("dagmar run --on cluster --run-id r --detach");
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    let mut follower = cluster.hosts.start(&cluster.room, 1, "dagmar logs -f r --on cluster");
+    let mut follower = cluster.hosts.start(&cluster.project, 1, "dagmar logs -f r --on cluster");
     std::thread::sleep(Duration::from_millis(500));
     assert!(!follower.has_ended(), "{:?}", follower.end());
     let removed = cluster.here("dagmar token revoke anna --token-file c/token");
@@ -202,7 +202,7 @@ fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
     told(|| cluster.there(&nobody), "no coordinator answers at 10.77.0.99:7420", "serves");
     let wrong = line.replace(":7420", ":7421");
     told(|| cluster.there(&wrong), "no coordinator answers at 10.77.0.1:7421", "serves");
-    let other = Authority::open(&cluster.room.path("")).expect("another cluster");
+    let other = Authority::open(&cluster.project.path("")).expect("another cluster");
     let until = WallTime(now().0 + 60_000_000);
     let token = other.token(Grant { role: Role::Viewer, until, uses: 1 }).expect("a token");
     let foreign = format!("echo {token} | dagmar context add other {FIRST} --token-file -");
@@ -221,7 +221,7 @@ for one in flood:
     except OSError: pass
 print('there', flush=True)
 time.sleep(60)\"";
-    let _flood = cluster.hosts.start(&cluster.room, 1, flood);
+    let _flood = cluster.hosts.start(&cluster.project, 1, flood);
     for _ in 0..20 {
         let said = cluster.here("dagmar ls --on 127.0.0.1 --token-file c/token");
         assert_eq!(said.code, Some(0), "{said:?}");

@@ -1,7 +1,7 @@
 //! Runs that begin on a laptop, go on on a cluster, and come back.
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 use crate::shells::typed;
 
 /// The second step needs a file, a value and a long value of the first one.
@@ -28,14 +28,14 @@ steps:
 
 #[test]
 fn a_run_that_failed_here_goes_on_on_a_cluster() {
-    let (room, cluster) = (Room::with(STEPS), Cluster::within(Room::new()));
+    let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
     let on = &*cluster.address;
     // No file of the project has what the first step wrote.
-    room.write(".gitignore", "out.txt\n");
-    room.write("Oslo", "");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    room.write("Bergen", "");
-    let sent = room.dagmar(&["send", "r", on]);
+    project.write(".gitignore", "out.txt\n");
+    project.write("Oslo", "");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("Bergen", "");
+    let sent = project.dagmar(&["send", "r", on]);
     assert_eq!(sent.code, Some(1), "{sent:?}");
     assert!(sent.err.contains(&format!("r  goes on on {on}: 2 steps keep their results")));
     assert!(sent.err.contains("stays in this directory: dagmar logs r"), "{}", sent.err);
@@ -45,21 +45,21 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
     let shown = cluster.dagmar(&["show", "r/each[1].ask"]).out;
     assert!(shown.contains("exit 1"), "the attempt on the laptop is told, too: {shown}");
 
-    let again = room.dagmar(&["send", "r", on]);
+    let again = project.dagmar(&["send", "r", on]);
     assert_eq!(again.code, Some(1));
     assert!(again.err.contains("that is not this one"), "{again:?}");
 
     for times in ["once", "twice is once"] {
-        let back = room.dagmar(&["fetch", "r", "--on", on]);
+        let back = project.dagmar(&["fetch", "r", "--on", on]);
         assert_eq!((back.code, &*back.out, &*back.err), (Some(0), "r\n", ""), "{times}");
     }
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
-    assert_eq!(room.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
-    room.write("done", "");
-    let ended = room.dagmar(&["retry", "r"]);
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
+    assert_eq!(project.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
+    project.write("done", "");
+    let ended = project.dagmar(&["retry", "r"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("3 steps keep their results"), "{ended:?}");
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\nraw 7 20000\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\nraw 7 20000\n");
     let older = cluster.dagmar(&["show", "r"]).out;
     assert!(older.contains("✗ r failed") || older.contains("✗ failed"), "{older}");
 }
@@ -68,34 +68,34 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
 fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
     let cluster = Cluster::with(STEPS);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    let room = Room::with(STEPS);
-    let back = room.dagmar(&["fetch", "r", "--on", &cluster.address]);
+    let project = TestProject::with(STEPS);
+    let back = project.dagmar(&["fetch", "r", "--on", &cluster.address]);
     assert_eq!((back.code, &*back.err), (Some(0), ""));
     let file = cluster.dagmar(&["export", "r"]);
     assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
-    let file = cluster.room.path("r.tar").display().to_string();
-    assert_eq!(room.dagmar(&["import", &file]).out, "r\n", "the same run");
+    let file = cluster.project.path("r.tar").display().to_string();
+    assert_eq!(project.dagmar(&["import", &file]).out, "r\n", "the same run");
     drop(cluster);
-    assert_eq!(room.dagmar(&["logs", "r/each[0]"]).out, "each[0].ask | Oslo\n");
+    assert_eq!(project.dagmar(&["logs", "r/each[0]"]).out, "each[0].ask | Oslo\n");
     for file in ["Oslo", "Bergen", "done"] {
-        room.write(file, "");
+        project.write(file, "");
     }
-    assert_eq!(room.dagmar(&["retry", "r"]).code, Some(0));
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
 }
 
 #[test]
 fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
     let steps =
         "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
-    let (room, cluster) = (Room::with(steps), Cluster::within(Room::new()));
-    room.write("a.txt", "old");
-    room.write("b.txt", "same");
-    assert_eq!(room.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    room.write("a.txt", "new");
-    room.write("c.txt", "there");
-    assert_eq!(room.dagmar(&["send", "r", &cluster.address]).code, Some(0));
-    let plan = room.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
+    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    project.write("a.txt", "old");
+    project.write("b.txt", "same");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("a.txt", "new");
+    project.write("c.txt", "there");
+    assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
+    let plan = project.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
     for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
         assert!(plan.contains(fate), "{plan}");
     }
@@ -105,13 +105,13 @@ fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
 fn the_folder_that_a_step_keeps_travels_with_its_run() {
     let steps =
         "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
-    let (room, cluster) = (Room::with(steps), Cluster::within(Room::new()));
-    room.write(".gitignore", "ck\n");
+    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    project.write(".gitignore", "ck\n");
     for (run, more) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
-        let failed = room.dagmar(&[&["run", "--run-id", run], more].concat());
+        let failed = project.dagmar(&[&["run", "--run-id", run], more].concat());
         assert!(!failed.err.contains("not kept"), "{failed:?}");
-        let sent = room.dagmar(&["send", run, &cluster.address]);
-        room.dagmar(&["retry", run, "--on", &cluster.address]);
+        let sent = project.dagmar(&["send", run, &cluster.address]);
+        project.dagmar(&["retry", run, "--on", &cluster.address]);
         assert_eq!(cluster.dagmar(&["logs", &format!("{run}/t")]).out, "2\n3\n", "{sent:?}");
     }
 }
@@ -120,28 +120,28 @@ fn the_folder_that_a_step_keeps_travels_with_its_run() {
 fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
     let steps = "steps: {a: {command: sh w.sh a}, b: {needs: [a], command: sh w.sh b}}";
     let mended = "echo v=two >>$DAGMAR_OUTPUT";
-    let mend = |room: &Room, dagmar: &dyn Fn(&[&str]) -> Said| {
-        room.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
+    let mend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
+        project.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
         assert_eq!(dagmar(&["run", "--run-id", "r"]).code, Some(1));
-        room.write("w.sh", mended);
+        project.write("w.sh", mended);
         assert_eq!(dagmar(&["retry", "r"]).code, Some(0));
         assert_eq!(dagmar(&["run", "--run-id", "fresh"]).code, Some(0));
         let diff = dagmar(&["diff", "r", "fresh"]);
         assert!(diff.out.contains("file w.sh"), "{diff:?}");
     };
-    let (laptop, cluster) = (Room::with(steps), Cluster::with(steps));
+    let (laptop, cluster) = (TestProject::with(steps), Cluster::with(steps));
     mend(&laptop, &|arguments| laptop.dagmar(arguments));
-    mend(&cluster.room, &|arguments| cluster.dagmar(arguments));
+    mend(&cluster.project, &|arguments| cluster.dagmar(arguments));
 
-    let room = Room::with(steps);
-    room.write("w.sh", mended);
-    assert_eq!(room.dagmar(&["fetch", "r", "--on", &cluster.address]).code, Some(0));
-    let plan = room.dagmar(&["plan", "--use-cached", "r"]);
+    let project = TestProject::with(steps);
+    project.write("w.sh", mended);
+    assert_eq!(project.dagmar(&["fetch", "r", "--on", &cluster.address]).code, Some(0));
+    let plan = project.dagmar(&["plan", "--use-cached", "r"]);
     assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
-    let again = room.dagmar(&["reproduce", "r"]);
+    let again = project.dagmar(&["reproduce", "r"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {
-        let shell = typed(room.command(&["shell", step]), "cat w.sh\n");
+        let shell = typed(project.command(&["shell", step]), "cat w.sh\n");
         assert!(shell.out.contains(script), "{step}: {shell:?}");
     }
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use crate::room::until;
+use crate::project::until;
 
 /// A running server, with all of its processes.
 pub struct Server {

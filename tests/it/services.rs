@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::{Cluster, WAITS};
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 use crate::trace::skip;
 
 /// The program as the unit files name it.
@@ -26,28 +26,28 @@ fn heard(manager: &UnixDatagram, wanted: &str) -> String {
 
 #[test]
 fn systemd_is_told_when_a_daemon_is_ready_and_when_it_stops() {
-    let room = Room::new();
+    let project = TestProject::new();
     let socket = |name: &str| {
-        let socket = UnixDatagram::bind(room.path(name)).expect("the room takes sockets");
+        let socket = UnixDatagram::bind(project.path(name)).expect("the room takes sockets");
         socket.set_nonblocking(true).expect("any socket can do that");
         socket
     };
     let start = |name: &str, arguments: &[&str]| {
-        let mut command = room.command(arguments);
-        command.env("NOTIFY_SOCKET", room.path(name));
+        let mut command = project.command(arguments);
+        command.env("NOTIFY_SOCKET", project.path(name));
         command.spawn().expect("the program starts")
     };
     let (over, under) = (socket("over"), socket("under"));
     let mut coordinator = start("over", &["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
     heard(&over, "READY=1");
-    let address = room.read("c/address");
+    let address = project.read("c/address");
     assert!(std::net::TcpStream::connect(address.trim()).is_ok(), "ready means that it listens");
     let token = ["--token-file", "c/token"];
     let join = ["worker", "--data", "w", "--join", address.trim()];
     let mut worker = start("under", &[&join[..], &token].concat());
     heard(&under, &format!("STATUS=works for {}", address.trim()));
     for (daemon, manager) in [(&mut worker, &under), (&mut coordinator, &over)] {
-        crate::room::signal(daemon.id(), rustix::process::Signal::TERM);
+        crate::project::signal(daemon.id(), rustix::process::Signal::TERM);
         heard(manager, "STOPPING=1");
         assert!(daemon.wait().is_ok_and(|status| status.success()));
     }
@@ -56,16 +56,16 @@ fn systemd_is_told_when_a_daemon_is_ready_and_when_it_stops() {
 /// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is a fault.
 #[test]
 fn unit_files_have_no_fault() {
-    let room = Room::new();
+    let project = TestProject::new();
     let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
     for name in ["dagmar-coordinator.service", "dagmar-worker.service"] {
         let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
         let start = format!("ExecStart={PROGRAM} ");
         assert!(text.contains(&start), "{name} starts {PROGRAM}");
         let here = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
-        room.write(name, &text.replace(&start, &here));
+        project.write(name, &text.replace(&start, &here));
         let mut check = Command::new("systemd-analyze");
-        let Ok(said) = check.arg("verify").arg(room.path(name)).output() else {
+        let Ok(said) = check.arg("verify").arg(project.path(name)).output() else {
             return skip("a test of unit files: no systemd-analyze; install systemd");
         };
         let said = [said.stdout, said.stderr].concat();
@@ -101,7 +101,7 @@ fn get(address: &str, path: &str, token: &str) -> (String, String) {
 #[test]
 fn a_monitoring_system_sees_what_the_cluster_does() {
     let cluster = Cluster::with("steps:\n  one: {command: exit 0}\n  two: {command: exit 1}\n");
-    let token = cluster.room.read("c/token");
+    let token = cluster.project.read("c/token");
     let get = |path, token| get(&cluster.address, path, token);
     for path in ["/livez", "/readyz"] {
         let (status, body) = get(path, "none");
@@ -146,23 +146,23 @@ impl Drop for SmallDisk {
 
 #[test]
 fn a_coordinator_with_a_full_disk_refuses_new_runs_and_takes_results() {
-    let room = Room::with(WAITS);
-    let Some(disk) = SmallDisk::on(room.path("c"), 64) else {
+    let project = TestProject::with(WAITS);
+    let Some(disk) = SmallDisk::on(project.path("c"), 64) else {
         return skip("a test of full disks, since no disk can be mounted; run it as root");
     };
-    let cluster = Cluster::within(room);
-    let room = &cluster.room;
-    let place = format!("room={}", room.path("").display());
+    let cluster = Cluster::within(project);
+    let project = &cluster.project;
+    let place = format!("room={}", project.path("").display());
     let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &place]);
     assert_eq!(submit("r").code, Some(0));
-    until("the second step runs", || (room.read("ran") == "two\n").then_some(()));
-    std::fs::write(room.path("c/filler"), vec![1; 58 << 20]).expect("there is room");
+    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("there is room");
     let refused = submit("s");
     assert!(refused.code != Some(0) && refused.err.contains("disk is nearly full"), "{refused:?}");
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
     assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
-    room.remove("c/filler");
+    project.remove("c/filler");
     assert_eq!(submit("s").code, Some(0));
     drop(disk);
 }

@@ -37,8 +37,8 @@ impl Drop for Narrow {
 fn a_step_that_ran_out_of_memory_runs_again_with_more() {
     let Some(narrow) = Narrow::make() else { return };
     let eat = "python3 -c 'b\"x\" * (200 << 20)'";
-    let room = with_program();
-    room.write(
+    let project = with_program();
+    project.write(
         "pipeline.yaml",
         &format!(
             "
@@ -56,15 +56,15 @@ steps:
             narrow.0.display()
         ),
     );
-    let run = room.dagmar(&["run", "--run-id", "night-3"]);
+    let run = project.dagmar(&["run", "--run-id", "night-3"]);
     assert_eq!(run.code, Some(1), "{run:?}");
-    let eaten = room.dagmar(&["show", "night-3/train"]).out;
+    let eaten = project.dagmar(&["show", "night-3/train"]).out;
     assert!(eaten.contains("✓ done  2") && eaten.contains("killed: out of memory"), "{eaten}");
     assert!(run.err.contains("train:1 FAILED reason=OUT_OF_MEMORY"), "{}", run.err);
-    let killed = room.dagmar(&["show", "night-3/killed"]).out;
+    let killed = project.dagmar(&["show", "night-3/killed"]).out;
     assert!(killed.contains("killed by SIGKILL"), "{killed}");
-    talk(&room, &block("docs/tour.md", "Too little memory", 1));
+    talk(&project, &block("docs/tour.md", "Too little memory", 1));
     let on_cluster = block("docs/pipelines.md", "Out of memory", 1);
-    talk(&room, &on_cluster.replace("worker-1", "local").replace("worker-3", "local"));
+    talk(&project, &on_cluster.replace("worker-1", "local").replace("worker-3", "local"));
     drop(narrow);
 }

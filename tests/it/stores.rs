@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::cluster::{Cluster, Settings};
 use crate::files::{PIPELINE, check_sum};
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 use crate::servers::Server;
 use crate::trace::skip;
 
@@ -208,7 +208,7 @@ fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<
 #[test]
 fn files_of_steps_lie_in_a_bucket_whose_faults_are_survived() {
     let Some(bucket) = Bucket::open() else { return };
-    let cluster = Cluster::with_settings(Room::with(PIPELINE), bucket.settings());
+    let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
     until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
     let before = bucket.passed();
     let storm = [Fault::Busy, Fault::Missing, Fault::Cut, Fault::Busy, Fault::Busy, Fault::Cut];
@@ -221,10 +221,10 @@ fn files_of_steps_lie_in_a_bucket_whose_faults_are_survived() {
 #[test]
 fn many_small_files_take_one_request_each_and_half_a_file_is_noticed() {
     let Some(bucket) = Bucket::open() else { return };
-    let room = Room::with(
+    let project = TestProject::with(
         "steps: {a: {command: 'seq 1000 1399 | split -l 1 - part', catalog: {put: ['part*']}}}",
     );
-    let cluster = Cluster::with_settings(room, bucket.settings());
+    let cluster = Cluster::with_settings(project, bucket.settings());
     until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
     let before = bucket.passed();
     bucket.proxy.halves_after.store(before + 300, Ordering::Relaxed);
@@ -250,14 +250,14 @@ steps:
 #[test]
 fn the_work_of_a_step_outlives_credentials_that_expire() {
     let Some(bucket) = Bucket::open() else { return };
-    let mut cluster = Cluster::with_settings(Room::with(HANDS_ON), bucket.settings());
-    let room = format!("room={}", cluster.room.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &room]);
+    let mut cluster = Cluster::with_settings(TestProject::with(HANDS_ON), bucket.settings());
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the first step runs", || cluster.room.path("ran").exists().then_some(()));
+    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
     let expires = |has_expired| bucket.proxy.has_expired.store(has_expired, Ordering::Relaxed);
     expires(true);
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     let tries = || bucket.proxy.expired.load(Ordering::Relaxed);
     until("its file was refused", || (tries() > 10).then_some(()));
     let told = "cannot store files of steps";
@@ -276,7 +276,7 @@ fn the_work_of_a_step_outlives_credentials_that_expire() {
 #[test]
 fn a_store_that_stops_answering_is_named_at_a_submission() {
     let Some(bucket) = Bucket::open() else { return };
-    let cluster = Cluster::with_settings(Room::with(HANDS_ON), bucket.settings());
+    let cluster = Cluster::with_settings(TestProject::with(HANDS_ON), bucket.settings());
     until("the coordinator serves", || (cluster.dagmar(&["ls"]).code == Some(0)).then_some(()));
     bucket.will(&[Fault::Silent; 100]);
     let ran = cluster.dagmar(&["run", "--detach", "-p", "room=/"]);
@@ -290,21 +290,21 @@ fn a_store_that_stops_answering_is_named_at_a_submission() {
 fn a_store_that_denies_is_named_at_the_start() {
     let Some(bucket) = Bucket::open() else { return };
     bucket.will(&[Fault::Denied; 4]);
-    let (room, settings) = (Room::new(), bucket.settings());
-    let mut command = room.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
+    let (project, settings) = (TestProject::new(), bucket.settings());
+    let mut command = project.command(&["coordinator", "--data", "c", "--listen", "127.0.0.1:0"]);
     command.args(["--store", "s3://files/team"]).envs(settings.variables);
-    let said = Working::start(command).end();
+    let said = RunningCommand::start(command).end();
     assert_eq!(said.code, Some(4), "{said:?}");
     assert!(said.err.contains("s3://files/team denies writing to this host"), "{said:?}");
 }
 
 #[test]
 fn files_of_steps_lie_in_a_shared_directory() {
-    let shared = Room::new();
+    let shared = TestProject::new();
     std::fs::create_dir(shared.path("mounted")).expect("there is room");
     let store = format!("file://{}", shared.path("mounted").display());
     let settings = Settings { store: Some(store.clone()), ..Settings::default() };
-    let mut cluster = Cluster::with_settings(Room::with(PIPELINE), settings);
+    let mut cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
     check_sum(&|arguments| cluster.dagmar(arguments));
     let files = shared.names("mounted/blobs");
     assert!(files.len() >= 2, "{files:?}");
@@ -313,7 +313,7 @@ fn files_of_steps_lie_in_a_shared_directory() {
     std::fs::rename(shared.path("mounted"), shared.path("away")).expect("it is there");
     std::fs::create_dir(shared.path("mounted")).expect("there is room");
     let start = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", &store];
-    let said = cluster.room.dagmar(&start);
+    let said = cluster.project.dagmar(&start);
     assert!(said.err.contains("is not the store that was there before"), "{said:?}");
     assert!(shared.names("mounted").iter().all(|name| name == "dagmar-probe"), "{said:?}");
 }
@@ -321,14 +321,14 @@ fn files_of_steps_lie_in_a_shared_directory() {
 #[test]
 fn files_of_steps_lie_in_the_memory_of_the_coordinator() {
     let settings = Settings { store: Some("memory:".to_owned()), ..Settings::default() };
-    let cluster = Cluster::with_settings(Room::with(PIPELINE), settings);
+    let cluster = Cluster::with_settings(TestProject::with(PIPELINE), settings);
     check_sum(&|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn a_configuration_copies_runs_into_buckets() {
     let Some(bucket) = Bucket::open() else { return };
-    let room = Room::with("steps: {a: {command: 'echo hi > x', catalog: {put: [x]}}}\n");
+    let project = TestProject::with("steps: {a: {command: 'echo hi > x', catalog: {put: [x]}}}\n");
     let service = |prefix: &str, endpoint: &str| {
         format!("{{type: minio, bucket: files, prefix: {prefix}, endpoint_url: '{endpoint}'}}")
     };
@@ -338,10 +338,10 @@ fn a_configuration_copies_runs_into_buckets() {
         format!("run_log_store: {logs}\ncatalog: {files}\n")
     };
     let run = |name: &str, endpoint: &str| {
-        room.write("c.yaml", &both(endpoint));
-        let mut command = room.command(&["run", "--run-id", name, "-c", "c.yaml"]);
+        project.write("c.yaml", &both(endpoint));
+        let mut command = project.command(&["run", "--run-id", name, "-c", "c.yaml"]);
         command.envs(bucket.settings().variables).env_remove("AWS_ENDPOINT_URL");
-        Working::start(command).end()
+        RunningCommand::start(command).end()
     };
     let done = run("r", &endpoint);
     assert_eq!(done.code, Some(0), "{}", done.err);
@@ -356,5 +356,5 @@ fn a_configuration_copies_runs_into_buckets() {
     assert!(read("logs/r.json").contains(r#""run_id": "r""#), "{}", read("logs/r.json"));
     let gone = run("away", "http://127.0.0.1:1");
     assert!(gone.err.contains("127.0.0.1:1"), "{}", gone.err);
-    assert_eq!(room.dagmar(&["run", "--run-id", "next"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "next"]).code, Some(0));
 }

@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Said, until};
+use crate::project::{CommandOutput, TestProject, until};
 use crate::three::Three;
 
 /// A run without events until it is approved or cancelled.
@@ -87,7 +87,7 @@ pub fn with_token(channel: &Channel, token: &str) -> Connection {
     authorized(channel.clone(), Token::new(token))
 }
 
-pub fn viewer(dagmar: impl Fn(&[&str]) -> Said, name: &str) -> String {
+pub fn viewer(dagmar: impl Fn(&[&str]) -> CommandOutput, name: &str) -> String {
     let made = dagmar(&["token", "create", "viewer", "--for", name, "--quiet"]);
     assert_eq!(made.code, Some(0), "{made:?}");
     made.out.trim().to_owned()
@@ -127,18 +127,18 @@ async fn stalled_upload(connection: Connection) -> Result<(), Status> {
 }
 
 /// The entries of a directory of the coordinator's process in `/proc`.
-fn of_coordinator(room: &Room, directory: &str) -> Vec<std::path::PathBuf> {
+fn of_coordinator(project: &TestProject, directory: &str) -> Vec<std::path::PathBuf> {
     let entries =
-        fs::read_dir(format!("/proc/{}/{directory}", room.processes_of("coordinator")[0]));
+        fs::read_dir(format!("/proc/{}/{directory}", project.processes_of("coordinator")[0]));
     entries.expect("it runs").flatten().map(|entry| entry.path()).collect()
 }
 
-fn uploads(room: &Room) -> usize {
-    room.names("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
+fn uploads(project: &TestProject) -> usize {
+    project.names("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
 }
 
 #[track_caller]
-pub fn succeeds(said: Said) {
+pub fn succeeds(said: CommandOutput) {
     assert_eq!(said.code, Some(0), "{said:?}");
 }
 
@@ -148,7 +148,7 @@ fn unread_downloads_of_a_viewer_hold_up_nobody_else() {
     let [eve, anna] = ["eve", "anna"].map(|name| viewer(|line| cluster.dagmar(line), name));
     let grpc = Grpc::at(&cluster.address);
     let channels = [(); 4].map(|()| grpc.connect());
-    grpc.put_blob(with_token(&channels[0], &cluster.room.read("c/token")));
+    grpc.put_blob(with_token(&channels[0], &cluster.project.read("c/token")));
     let flood = (0..FLOOD).map(|number| grpc.download(with_token(&channels[number % 4], &eve)));
     let flood: Vec<_> = flood.collect();
     succeeds(cluster.dagmar(&["run"]));
@@ -168,10 +168,10 @@ fn unread_downloads_of_a_viewer_hold_up_nobody_else() {
 fn stalled_uploads_and_idle_followers_take_no_thread_from_others_and_leave_none() {
     let cluster = Cluster::with(IDLE);
     succeeds(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (Grpc::at(&cluster.address), cluster.room.read("c/token"));
+    let (grpc, token) = (Grpc::at(&cluster.address), cluster.project.read("c/token"));
     let connections = [(); 4].map(|()| with_token(&grpc.connect(), &token));
     let threads = |name: &str| {
-        let tasks = of_coordinator(&cluster.room, "task").into_iter();
+        let tasks = of_coordinator(&cluster.project, "task").into_iter();
         let names = tasks.filter_map(|task| fs::read_to_string(task.join("comm")).ok());
         names.filter(|it| it.trim() == name).count()
     };
@@ -183,7 +183,7 @@ fn stalled_uploads_and_idle_followers_take_no_thread_from_others_and_leave_none(
     for number in 0..FLOOD {
         grpc.runtime.spawn(stalled_upload(connections[number % 4].clone()));
     }
-    until("all uploads have begun", || (uploads(&cluster.room) == FLOOD).then_some(()));
+    until("all uploads have begun", || (uploads(&cluster.project) == FLOOD).then_some(()));
     succeeds(cluster.dagmar(&["approve", "r/ask"]));
     succeeds(cluster.dagmar(&["wait", "r"]));
 }
@@ -192,9 +192,9 @@ fn stalled_uploads_and_idle_followers_take_no_thread_from_others_and_leave_none(
 fn stalled_streams_end_and_idle_ones_stay() {
     let variables = vec![("DAGMAR_STALL_TIMEOUT".to_owned(), "3s".to_owned())];
     let settings = Settings { variables, ..Settings::default() };
-    let cluster = Cluster::with_settings(Room::with(IDLE), settings);
+    let cluster = Cluster::with_settings(TestProject::with(IDLE), settings);
     succeeds(cluster.dagmar(&["run", "--detach", "--run-id", "r"]));
-    let (grpc, token) = (Grpc::at(&cluster.address), cluster.room.read("c/token"));
+    let (grpc, token) = (Grpc::at(&cluster.address), cluster.project.read("c/token"));
     let connection = with_token(&grpc.connect(), &token);
     grpc.put_blob(connection.clone());
     let (changes, logs) = (grpc.watch(connection.clone()), grpc.logs(connection.clone()));
@@ -208,7 +208,7 @@ fn stalled_streams_end_and_idle_ones_stay() {
     assert_eq!(&status, b"HTTP/1.1 200");
     let refused = grpc.wait(stalled_upload(connection)).expect_err("the upload is ended");
     assert!(refused.message().contains("neither sent nor read"), "{refused:?}");
-    assert_eq!(uploads(&cluster.room), 0);
+    assert_eq!(uploads(&cluster.project), 0);
     // A write fails once the coordinator has closed the connection.
     until("the unread connection is closed", || over_http.write_all(b"\r\n").err());
     let ended = grpc.drain(download).expect_err("the download is ended");

@@ -1,6 +1,6 @@
 //! The surroundings of steps, with the whole program: `env`, `working_dir`, `shell`.
 
-use crate::room::Room;
+use crate::project::TestProject;
 
 const STEPS: &str = r#"
 env: {LEVEL: 1.10, city: from env}
@@ -22,9 +22,9 @@ steps:
 
 #[test]
 fn a_step_runs_in_the_surroundings_that_it_names() {
-    let room = Room::with(STEPS);
-    std::fs::create_dir_all(room.path("data/in")).expect("the room can be written");
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let project = TestProject::with(STEPS);
+    std::fs::create_dir_all(project.path("data/in")).expect("the room can be written");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     for (step, expected) in [
         ("file", "1.10 from env \"Oslo\"\n"),
@@ -34,16 +34,16 @@ fn a_step_runs_in_the_surroundings_that_it_names() {
         ("after", "two\n"),
         ("other", "42\n"),
     ] {
-        let logs = room.dagmar(&["logs", &format!("r/{step}")]);
+        let logs = project.dagmar(&["logs", &format!("r/{step}")]);
         assert_eq!(logs.out, expected, "{step}: {}", logs.err);
     }
 }
 
 #[test]
 fn bash_fails_with_any_command_of_a_pipe() {
-    let room = Room::with("steps: {a: {shell: bash, command: 'false | true'}}\n");
-    assert_eq!(room.dagmar(&["run"]).code, Some(1));
-    let missing = Room::with("steps: {a: {working_dir: nowhere, command: 'true'}}\n");
+    let project = TestProject::with("steps: {a: {shell: bash, command: 'false | true'}}\n");
+    assert_eq!(project.dagmar(&["run"]).code, Some(1));
+    let missing = TestProject::with("steps: {a: {working_dir: nowhere, command: 'true'}}\n");
     let run = missing.dagmar(&["run"]);
     assert_eq!(run.code, Some(1));
     assert!(run.err.contains("nowhere cannot be entered"), "{}", run.err);

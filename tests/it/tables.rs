@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::clients::python;
 use crate::destinations::configured;
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 use crate::servers::Server;
 use crate::trace::skip;
 
@@ -37,16 +37,16 @@ const ANSWERS: [(&str, &str); 6] = [
 
 #[test]
 fn a_file_of_sqlite_gets_the_tables_of_each_run() {
-    let room = Room::with(STEPS);
-    room.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}\n");
-    let run = room.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
+    let project = TestProject::with(STEPS);
+    project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:runs.db'}\n");
+    let run = project.dagmar(&["run", "-c", "config.yaml", "--run-id", "r"]);
     assert_eq!(run.code, Some(1));
     assert!(!run.err.contains("warning"), "{}", run.err);
     let ask = |question: &str| {
         let script = "
 import sqlite3, sys
 for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')";
-        let said = python(&room, &["-c", script, question]).output().expect("there is Python");
+        let said = python(&project, &["-c", script, question]).output().expect("there is Python");
         String::from_utf8_lossy(&said.stdout).trim_end().to_owned()
     };
     for times in 1..=2 {
@@ -57,7 +57,7 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
                 assert_eq!(ask(question), answer, "{question}");
             }
         }
-        assert_eq!(room.dagmar(&["retry", "r"]).code, Some(1), "it replaces its rows");
+        assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "it replaces its rows");
     }
 }
 
@@ -123,9 +123,9 @@ impl Drop for Postgres {
 fn postgres_gets_the_runs_of_laptops_and_clusters() {
     let Some(postgres) = Postgres::start() else { return };
     until("the server answers", || (postgres.ask("SELECT 1") == "1").then_some(()));
-    let room = Room::with(STEPS);
-    room.write("config.yaml", "run_log_store: {type: database, url_variable: RUNS_URL}\n");
-    let mut run = room.command(&["run", "-c", "config.yaml", "--run-id", "r"]);
+    let project = TestProject::with(STEPS);
+    project.write("config.yaml", "run_log_store: {type: database, url_variable: RUNS_URL}\n");
+    let mut run = project.command(&["run", "-c", "config.yaml", "--run-id", "r"]);
     let run = run.env("RUNS_URL", &postgres.url).output().expect("it runs");
     let said = String::from_utf8_lossy(&run.stderr).into_owned();
     assert!(run.status.code() == Some(1) && !said.contains("warning"), "{said}");
@@ -134,8 +134,8 @@ fn postgres_gets_the_runs_of_laptops_and_clusters() {
         assert_eq!(postgres.ask(question), answer, "{question}");
     }
 
-    room.write("config.yaml", "run_log_store: {type: database, name: runs}\n");
-    let cluster = configured(room, &format!("database.runs = '{}'", postgres.url), &[]);
+    project.write("config.yaml", "run_log_store: {type: database, name: runs}\n");
+    let cluster = configured(project, &format!("database.runs = '{}'", postgres.url), &[]);
     let run = cluster.dagmar(&["run", "-c", "config.yaml", "--run-id", "there"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let both = "SELECT run, count(*) FROM steps GROUP BY run ORDER BY run";
@@ -144,21 +144,21 @@ fn postgres_gets_the_runs_of_laptops_and_clusters() {
 
 #[test]
 fn a_run_that_found_the_database_away_is_added_with_the_next_one() {
-    let room = Room::with("steps: {a: {command: 'true'}}\n");
-    room.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n");
-    let run = |name: &str| room.dagmar(&["run", "-c", "config.yaml", "--run-id", name]);
+    let project = TestProject::with("steps: {a: {command: 'true'}}\n");
+    project.write("config.yaml", "run_log_store: {type: database, url: 'sqlite:away/runs.db'}\n");
+    let run = |name: &str| project.dagmar(&["run", "-c", "config.yaml", "--run-id", name]);
     for name in ["first", "second"] {
         let told = run(name);
         assert_eq!(told.code, Some(0));
         assert!(told.err.contains("the database does not take the run"), "{}", told.err);
     }
-    fs::create_dir(room.path("away")).expect("the room can be written");
+    fs::create_dir(project.path("away")).expect("the room can be written");
     assert!(!run("third").err.contains("warning"));
     let script = "
 import sqlite3
 rows = sqlite3.connect('away/runs.db').execute('SELECT run FROM runs ORDER BY 1')
 print(*[run for run, in rows])";
-    let said = python(&room, &["-c", script]).output().expect("there is Python");
+    let said = python(&project, &["-c", script]).output().expect("there is Python");
     assert_eq!(String::from_utf8_lossy(&said.stdout), "first second third\n");
-    assert_eq!(room.names(".dagmar/untold"), [""; 0]);
+    assert_eq!(project.names(".dagmar/untold"), [""; 0]);
 }

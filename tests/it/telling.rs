@@ -4,7 +4,7 @@ use std::thread::available_parallelism;
 
 use serde_json::Value as Json;
 
-use crate::room::{Room, until};
+use crate::project::{TestProject, until};
 
 /// The end of so many quick items leaves more items granted than can run at once.
 const QUICK: usize = 48;
@@ -41,45 +41,45 @@ fn at_work(record: &Json) -> (usize, usize) {
 
 #[test]
 fn only_started_steps_are_shown_as_running() {
-    let room = Room::with(&many());
+    let project = TestProject::with(&many());
     let cpus = available_parallelism().map_or(1, usize::from).min(QUICK);
-    let owner = room.begin("r");
+    let owner = project.begin("r");
     let record = until("every cpu is at work", || {
-        let record = room.record("r").expect("its owner answers");
+        let record = project.record("r").expect("its owner answers");
         (at_work(&record).0 >= cpus).then_some(record)
     });
     assert_eq!(at_work(&record), (cpus, cpus), "{record:#}");
     assert_eq!(record["counts"]["active"], cpus + 1, "and the map itself: {record:#}");
-    let show = room.dagmar(&["show", "r"]);
+    let show = project.dagmar(&["show", "r"]);
     assert_eq!(show.out.matches("● running").count(), cpus + 2, "with the run: {}", show.out);
     assert!(show.out.contains(&format!("{} running", cpus + 1)), "{}", show.out);
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(owner.end().code, Some(0));
 }
 
 #[test]
 fn a_step_that_no_worker_can_run_is_reported_at_once() {
-    let room = Room::with("steps:\n  fit: {command: 'true', resources: {cpus: 4000}}\n");
-    let lint = room.dagmar(&["lint"]);
+    let project = TestProject::with("steps:\n  fit: {command: 'true', resources: {cpus: 4000}}\n");
+    let lint = project.dagmar(&["lint"]);
     assert_eq!((lint.code, lint.err.as_str()), (Some(0), ""), "nothing is wrong with the file");
-    let run = room.dagmar(&["run", "--detach", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
     for part in ["warning[E0217]: this asks for 4000 cpus", "pipeline.yaml:2:", "ask for "] {
         assert!(run.err.contains(part), "no {part:?} in {}", run.err);
     }
-    let why = room.dagmar(&["why", "r/fit"]);
+    let why = project.dagmar(&["why", "r/fit"]);
     for part in ["r/fit  no worker can run it: it needs 4000 cpus on one (E0217)", "local: has "] {
         assert!(why.out.contains(part), "no {part:?} in {}", why.out);
     }
-    let cancel = room.dagmar(&["cancel", "r"]);
+    let cancel = project.dagmar(&["cancel", "r"]);
     assert_eq!(cancel.code, Some(0), "{}", cancel.err);
 }
 
 #[test]
 fn debug_output_is_printed_on_request() {
-    let room = Room::with("steps:\n  one: {command: 'true'}\n");
+    let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
     let said = |asked: bool, run: &str| {
-        let mut command = room.command(&["run", "-q", "--run-id", run]);
+        let mut command = project.command(&["run", "-q", "--run-id", run]);
         let command = if asked { command.env("DAGMAR_LOG", "debug") } else { &mut command };
         let output = command.output().expect("the program starts");
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).expect("it is text");
@@ -106,8 +106,8 @@ fn debug_output_is_printed_on_request() {
 
 #[test]
 fn a_closed_stderr_does_not_stop_a_run() {
-    let room = Room::with("steps:\n  one: {command: 'true'}\n");
-    let mut command = room.command(&["run", "--run-id", "r"]);
+    let project = TestProject::with("steps:\n  one: {command: 'true'}\n");
+    let mut command = project.command(&["run", "--run-id", "r"]);
     let mut run = command.env("DAGMAR_LOG", "debug").spawn().expect("the program starts");
     drop(run.stderr.take());
     let output = run.wait_with_output().expect("it is our child");
@@ -116,7 +116,7 @@ fn a_closed_stderr_does_not_stop_a_run() {
 
 #[test]
 fn a_failed_item_is_named_by_its_text() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 parameters: {files: [north.csv, south.csv]}
 steps:
@@ -127,10 +127,10 @@ steps:
     branch: {steps: {parse: {command: 'test $file = north.csv'}}}
 ",
     );
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert!(run.err.contains("load[1].parse (south.csv)  exit 1"), "{}", run.err);
-    let show = room.dagmar(&["show", "r"]);
+    let show = project.dagmar(&["show", "r"]);
     assert!(show.out.contains("load[1].parse (south.csv)  ✗ failed"), "{}", show.out);
-    let why = room.dagmar(&["why", "r/load[1].parse"]);
+    let why = project.dagmar(&["why", "r/load[1].parse"]);
     assert!(why.out.contains("item: south.csv"), "{}", why.out);
 }

@@ -7,32 +7,32 @@ use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings, WAITS};
-use crate::room::{Room, Said, Working, signal, until};
+use crate::project::{CommandOutput, RunningCommand, TestProject, signal, until};
 
 /// The files that installers copy to each host.
 const KEYS: [&str; 3] = ["authority.pem", "authority.key", "token"];
 
 /// A cluster in the directory `d`, started with `dagmar dev`. Dropped, it stops.
 pub struct Three {
-    pub room: Room,
+    pub project: TestProject,
 }
 
 impl Three {
     pub fn with(pipeline: &str) -> Three {
-        let three = Three { room: Room::with(pipeline) };
+        let three = Three { project: TestProject::with(pipeline) };
         let ready = three.dev(&["--nodes", "3", "--detach"]);
         assert!(ready.contains("3 coordinators, 1 worker"), "{ready}");
         three
     }
 
     pub fn dev(&self, arguments: &[&str]) -> String {
-        let said = self.room.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        let said = self.project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
         said.out
     }
 
     fn cluster(&self) -> Json {
-        serde_json::from_str(&self.room.read("d/cluster.json")).expect("it is JSON")
+        serde_json::from_str(&self.project.read("d/cluster.json")).expect("it is JSON")
     }
 
     /// Address and process of a coordinator.
@@ -49,12 +49,12 @@ impl Three {
     }
 
     /// Types a command that knows one address only.
-    pub fn dagmar(&self, arguments: &[&str], on: &str) -> Said {
-        self.room.dagmar(&Three::arguments(arguments, on))
+    pub fn dagmar(&self, arguments: &[&str], on: &str) -> CommandOutput {
+        self.project.dagmar(&Three::arguments(arguments, on))
     }
 
-    fn start(&self, arguments: &[&str], on: &str) -> Working {
-        self.room.start(&Three::arguments(arguments, on))
+    fn start(&self, arguments: &[&str], on: &str) -> RunningCommand {
+        self.project.start(&Three::arguments(arguments, on))
     }
 
     /// Kills a coordinator and wipes its disk.
@@ -68,8 +68,8 @@ impl Three {
         let (address, _) = self.coordinator(name);
         until("it is gone", || std::net::TcpStream::connect(&address).is_err().then_some(()));
         let home = format!("d/{name}");
-        for name in self.room.names(&home) {
-            let path = self.room.path(&home).join(&name);
+        for name in self.project.names(&home) {
+            let path = self.project.path(&home).join(&name);
             let removed = match path.is_dir() {
                 true => fs::remove_dir_all(path),
                 false if KEYS.contains(&&*name) => Ok(()),
@@ -81,10 +81,10 @@ impl Three {
 
     /// Makes the directory of another coordinator, with the authority of the others.
     fn set_up(&self, home: &str) {
-        fs::create_dir_all(self.room.path(home)).expect("there is room");
+        fs::create_dir_all(self.project.path(home)).expect("there is room");
         for name in &KEYS[..2] {
-            let from = self.room.path("d/coordinator-1").join(name);
-            fs::copy(from, self.room.path(home).join(name)).expect("it is there");
+            let from = self.project.path("d/coordinator-1").join(name);
+            fs::copy(from, self.project.path(home).join(name)).expect("it is there");
         }
     }
 
@@ -107,33 +107,33 @@ fn free_address() -> String {
 
 impl Drop for Three {
     fn drop(&mut self) {
-        self.room.dagmar(&["dev", "stop", "--data", "d"]);
+        self.project.dagmar(&["dev", "stop", "--data", "d"]);
     }
 }
 
 #[test]
 fn a_run_and_its_follower_outlive_the_leader() {
     let three = Three::with(WAITS);
-    let room = format!("room={}", three.room.path("").display());
+    let project = format!("room={}", three.project.path("").display());
     let (leader, _) = three.coordinator("coordinator-1");
-    let before = three.dagmar(&["run", "--run-id", "before", "-p", &room, "--detach"], &leader);
+    let before = three.dagmar(&["run", "--run-id", "before", "-p", &project, "--detach"], &leader);
     assert_eq!(before.code, Some(0), "{before:?}");
-    let ran = || three.room.read("ran").lines().count();
+    let ran = || three.project.read("ran").lines().count();
     until("the second step runs", || (ran() == 1).then_some(()));
-    three.room.write("go", "");
+    three.project.write("go", "");
     until("the first run has ended", || {
         three.dagmar(&["show", "before"], &leader).out.contains("✓ done").then_some(())
     });
-    three.room.remove("go");
+    three.project.remove("go");
     // The follower knows the leader alone, and finds the others by itself.
-    let terminal = three.start(&["run", "--run-id", "r", "--logs", "-p", &room], &leader);
+    let terminal = three.start(&["run", "--run-id", "r", "--logs", "-p", &project], &leader);
     until("the second step runs", || (ran() == 2).then_some(()));
     assert!(three.dev(&["kill", "leader"]).contains("coordinator-1 got KILL"));
     // A call that arrives before the next election waits for it.
     let (other, _) = three.coordinator("coordinator-2");
     let listed = three.dagmar(&["ls"], &other);
     assert_eq!(listed.code, Some(0), "{listed:?}");
-    three.room.write("go", "");
+    three.project.write("go", "");
     let said = terminal.end();
     assert_eq!(said.code, Some(0), "{said:?}");
     assert_eq!(said.out.matches("said by one").count(), 1, "{said:?}");
@@ -161,21 +161,21 @@ fn a_wiped_coordinator_comes_back_as_a_new_member() {
         found.expect("it is there")["id"].clone()
     };
     let old = id(&third);
-    let is_stored = || three.room.names("d/store/output/a").iter().any(|it| !it.contains('#'));
+    let is_stored = || three.project.names("d/store/output/a").iter().any(|it| !it.contains('#'));
     until("the output is in the store", || is_stored().then_some(()));
     three.dev(&["kill", "worker-1"]);
     let user = rustix::process::geteuid().as_raw().to_string();
     let worker = ["worker", "--join", &first, "--data", "d/w", "--task-user", &user];
     let token = ["--token-file", "d/coordinator-1/token"];
-    let worker = || three.room.start(&[&worker[..], &token].concat());
+    let worker = || three.project.start(&[&worker[..], &token].concat());
     let other = worker();
-    until("another worker knows all", || three.room.read("d/w/coordinators").find(&third));
+    until("another worker knows all", || three.project.read("d/w/coordinators").find(&third));
     other.signal(Signal::INT);
     other.end();
     // Without its log it must not vote, and ends.
-    fs::remove_dir_all(three.room.path("d/coordinator-3/log")).expect("it is ours");
+    fs::remove_dir_all(three.project.path("d/coordinator-3/log")).expect("it is ours");
     three.wipe("coordinator-3");
-    let log = three.room.read("d/coordinator-3.log");
+    let log = three.project.read("d/coordinator-3.log");
     assert!(log.contains("was deleted while the coordinator ran"), "{log}");
     three.dev(&["start", "coordinator-3"]);
     until("a new member has the address", || (id(&third) != old).then_some(()));
@@ -224,7 +224,7 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
     assert_eq!(said.out, format!("{second} leads now\n"), "{said:?}");
     until("all know the new leader", || leads(&first, &second).and(leads(&third, &second)));
     assert!(three.dev(&["kill", "leader", "--signal", "TERM"]).contains("coordinator-2 got TERM"));
-    let log = || three.room.read("d/coordinator-2.log");
+    let log = || three.project.read("d/coordinator-2.log");
     until("it has handed over", || log().contains("hands the leadership over").then_some(()));
     assert_eq!(three.dagmar(&["run", "--run-id", "a"], &first).code, Some(0));
     let fourth = free_address();
@@ -236,23 +236,23 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
     });
     three.set_up("d/new");
     // A directory of its own stands for a mount that this host alone loses.
-    fs::create_dir(three.room.path("d/mount")).expect("there is room");
-    let store = format!("file://{}", three.room.path("d/mount").display());
+    fs::create_dir(three.project.path("d/mount")).expect("there is room");
+    let store = format!("file://{}", three.project.path("d/mount").display());
     let place = ["join", &first, "--data", "d/new", "--listen", &fourth, "--store", &store];
     // Clients reach it under another name.
     let public = fourth.replace("127.0.0.1", "localhost");
     let advertise = ["--advertise", &public];
-    let _new = three.room.start(&[&["coordinator"], &place[..], &advertise].concat());
+    let _new = three.project.start(&[&["coordinator"], &place[..], &advertise].concat());
     let expected = format!("{public} has replaced {second}\n");
     until("it is replaced", || (three.dagmar(&replace, &first).out == expected).then_some(()));
     let said = three.dagmar(&["cluster", "add", &fourth], &first);
     assert_eq!(said.out, format!("{public} is one of 3 coordinators\n"), "{said:?}");
     assert_eq!(three.dagmar(&["cluster", "transfer", &public], &first).code, Some(0));
-    three.room.remove("d/mount/dagmar-store");
+    three.project.remove("d/mount/dagmar-store");
     until("another one leads", || leads(&first, &first).or(leads(&first, &third)));
     let lacks_store = || three.dagmar(&["cluster", "members"], &first).out.contains("! no store");
     until("the others know why", || lacks_store().then_some(()));
-    three.room.write("d/mount/dagmar-store", "");
+    three.project.write("d/mount/dagmar-store", "");
     until("the store is back", || (!lacks_store()).then_some(()));
     let said = three.dagmar(&["cluster", "add", "10.0.0.9"], &first);
     assert!(said.err.contains(",10.0.0.9 …    on 10.0.0.9"), "{said:?}");
@@ -280,10 +280,10 @@ fn the_leadership_moves_when_it_is_told_to_and_when_the_leader_stops() {
 
 #[test]
 fn one_coordinator_becomes_three_and_its_runs_go_on() {
-    let room = Room::with("steps: {one: {command: cat data}}");
-    room.write("data", "from the project\n");
+    let project = TestProject::with("steps: {one: {command: cat data}}");
+    project.write("data", "from the project\n");
     let (address, settings) = ("127.0.0.1:0".to_owned(), Settings::default());
-    let mut cluster = Cluster { room, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
     // Without a worker, the only copies of its files are those of the coordinator.
     let said = cluster.dagmar(&["run", "--run-id", "a", "--detach"]);
@@ -293,16 +293,16 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     until("it has ended", || alone.has_ended().then_some(()));
     let listen = [cluster.address.clone(), free_address(), free_address()];
     let (members, homes) = (listen.join(","), ["c", "c2", "c3"]);
-    let store = format!("file://{}", cluster.room.path("store").display());
-    fs::create_dir(cluster.room.path("store")).expect("there is room");
+    let store = format!("file://{}", cluster.project.path("store").display());
+    fs::create_dir(cluster.project.path("store")).expect("there is room");
     let start = |(home, listen): (&str, &String)| {
-        fs::create_dir_all(cluster.room.path(home)).expect("there is room");
+        fs::create_dir_all(cluster.project.path(home)).expect("there is room");
         for name in KEYS[..2].iter().filter(|_| home != "c") {
             let (from, to) = (format!("c/{name}"), format!("{home}/{name}"));
-            fs::copy(cluster.room.path(&from), cluster.room.path(&to)).expect("it is there");
+            fs::copy(cluster.project.path(&from), cluster.project.path(&to)).expect("it is there");
         }
         let place = ["coordinator", "--data", home, "--listen", listen];
-        cluster.room.start(&[&place[..], &["--members", &members, "--store", &store]].concat())
+        cluster.project.start(&[&place[..], &["--members", &members, "--store", &store]].concat())
     };
     let _three: Vec<_> = homes.into_iter().zip(&listen).map(start).collect();
     until("three coordinators have a vote", || {
@@ -317,7 +317,7 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     // The token of the worker is good at the first coordinator only.
     assert_eq!(cluster.dagmar(&["cluster", "transfer", &listen[1]]).code, Some(0));
     let pipeline = "steps: {one: {command: cat data}, two: {type: approval}}";
-    cluster.room.write("live.yaml", pipeline);
+    cluster.project.write("live.yaml", pipeline);
     assert_eq!(cluster.dagmar(&["run", "live.yaml", "--run-id", "b", "--detach"]).code, Some(0));
     until("the leader has the output", || cluster.dagmar(&["logs", "b/one"]).out.find("project"));
 }
@@ -326,11 +326,11 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
 #[test]
 fn a_new_version_comes_to_one_coordinator_after_the_other() {
     let pipeline = "schedule: 0 6 * * *\nsteps: {one: {command: echo said}}";
-    let three = Three { room: Room::with(pipeline) };
-    three.room.write("new.yaml", "steps: {one: {command: echo said, keep: [kept]}}");
-    let mut start = three.room.command(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
+    let three = Three { project: TestProject::with(pipeline) };
+    three.project.write("new.yaml", "steps: {one: {command: echo said, keep: [kept]}}");
+    let mut start = three.project.command(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
     start.env("DAGMAR_LEVEL", LEVEL_BEFORE.to_string());
-    let said = Working::start(start).end();
+    let said = RunningCommand::start(start).end();
     assert_eq!(said.code, Some(0), "{said:?}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let (first, _) = three.coordinator(names[0]);
@@ -348,7 +348,7 @@ fn a_new_version_comes_to_one_coordinator_after_the_other() {
     for name in names {
         three.dev(&["kill", name, "--signal", "TERM"]);
         let start = ["dev", "start", name, "--data", "d"];
-        until("it starts again", || (three.room.dagmar(&start).code == Some(0)).then_some(()));
+        until("it starts again", || (three.project.dagmar(&start).code == Some(0)).then_some(()));
         three.until_whole(&first);
         let said = three.dagmar(&["run", "--run-id", name], &first);
         assert_eq!(said.code, Some(0), "{said:?}");

@@ -4,7 +4,7 @@ use serde_json::{Value as Json, json};
 
 use crate::clients::{has, interpreter, python};
 use crate::destinations::configured;
-use crate::room::Room;
+use crate::project::TestProject;
 use crate::servers::Server;
 
 const STEPS: &str = "
@@ -47,13 +47,13 @@ print(json.dumps([told(run) for run in client.search_runs([found.experiment_id])
 
 #[test]
 fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
-    let room = Room::with(&format!("python: '{}'\n{STEPS}", interpreter()));
-    if !has(&room, "mlflow", "mlflow") {
+    let project = TestProject::with(&format!("python: '{}'\n{STEPS}", interpreter()));
+    if !has(&project, "mlflow", "mlflow") {
         return;
     }
-    room.write("steps.py", FUNCTIONS);
+    project.write("steps.py", FUNCTIONS);
     let server = Server::start(|port| {
-        let mut command = python(&room, &["-m", "mlflow", "server", "--port", port]);
+        let mut command = python(&project, &["-m", "mlflow", "server", "--port", port]);
         command.args(["--backend-store-uri", "sqlite:///mlflow.db", "--workers", "1"]);
         // Each runner of jobs is another process that imports all of MLflow.
         command.env("MLFLOW_SERVER_ENABLE_JOB_EXECUTION", "false");
@@ -61,12 +61,12 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
     });
     let server = server.expect("Python was there before");
     let url = format!("http://{}", server.address);
-    room.write(
+    project.write(
         "tracked.yaml",
         &format!("experiment_tracker: {{type: mlflow, server_url: '{url}'}}"),
     );
-    let look = |room: &Room, experiment: &str| -> Json {
-        let mut looks = python(room, &["-c", LOOK, &url, experiment]);
+    let look = |project: &TestProject, experiment: &str| -> Json {
+        let mut looks = python(project, &["-c", LOOK, &url, experiment]);
         let looked = looks.env("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1").output();
         let looked = looked.expect("Python runs");
         serde_json::from_slice(&looked.stdout).unwrap_or_else(|_| panic!("{looked:?}"))
@@ -77,27 +77,27 @@ fn mlflow_gets_the_metrics_of_runs_here_and_on_a_cluster() {
     });
     let expected = json!([["r", "FINISHED", {"model_0": "small"}, metrics]]);
     let run = ["run", "--run-id", "r", "-c", "tracked.yaml", "--tag"];
-    let ran = room.dagmar(&[&run[..], &["here"]].concat());
+    let ran = project.dagmar(&[&run[..], &["here"]].concat());
     assert_eq!(ran.code, Some(0), "{}", ran.err);
-    assert_eq!(look(&room, "here"), expected);
-    let cluster = configured(room, &format!("allow-url = ['{url}']"), &[]);
+    assert_eq!(look(&project, "here"), expected);
+    let cluster = configured(project, &format!("allow-url = ['{url}']"), &[]);
     let ran = cluster.dagmar(&[&run[..], &["there"]].concat());
     assert_eq!(ran.code, Some(0), "{}", ran.err);
-    crate::room::until("the coordinator has told MLflow", || {
-        (look(&cluster.room, "there") == expected).then_some(())
+    crate::project::until("the coordinator has told MLflow", || {
+        (look(&cluster.project, "there") == expected).then_some(())
     });
 }
 
 #[test]
 fn a_run_goes_on_without_its_tracker() {
-    let room = Room::with("steps: {a: {command: 'export DAGMAR_TRACK_loss=1'}}\n");
-    room.write(
+    let project = TestProject::with("steps: {a: {command: 'export DAGMAR_TRACK_loss=1'}}\n");
+    project.write(
         "tracked.yaml",
         "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}",
     );
-    let ran = room.dagmar(&["run", "--run-id", "r", "-c", "tracked.yaml"]);
+    let ran = project.dagmar(&["run", "--run-id", "r", "-c", "tracked.yaml"]);
     assert_eq!(ran.code, Some(0), "{}", ran.err);
     let told = "MLflow does not take the metrics: http://127.0.0.1:1: Connection refused";
     assert!(ran.err.contains(told), "{}", ran.err);
-    assert!(room.dagmar(&["show", "r"]).out.contains("loss"));
+    assert!(project.dagmar(&["show", "r"]).out.contains("loss"));
 }

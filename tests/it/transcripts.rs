@@ -10,7 +10,7 @@ use std::panic::RefUnwindSafe;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 use crate::sdk::repository;
 
 /// A section of a page whose blocks are typed in a new directory, from the first to the last.
@@ -78,13 +78,13 @@ pub fn blocks(text: &str) -> Vec<Block> {
 
 impl Scene {
     fn play(&self) {
-        let room = with_program();
+        let project = with_program();
         let mut text = read(self.page);
         for (there, here) in self.words {
             assert!(text.contains(there), "{}: no page says {there:?}", self.section);
             text = text.replace(there, here);
         }
-        shell(&room, scenes::STEPS);
+        shell(&project, scenes::STEPS);
         let blocks: Vec<Block> =
             blocks(&text).into_iter().filter(|block| block.section == self.section).collect();
         let mut files = 0;
@@ -94,20 +94,20 @@ impl Scene {
                 files += 1;
                 let rest = blocks[number..].iter().filter(|block| block.language != "yaml");
                 let name = rest.flat_map(|block| block.text.split_whitespace()).find(is_file);
-                let name = name.filter(|name| !room.path(name).exists());
+                let name = name.filter(|name| !project.path(name).exists());
                 let name = name.map_or_else(|| format!("file{files}.yaml"), str::to_owned);
-                room.write(&name, &block.text);
+                project.write(&name, &block.text);
                 continue;
             }
             if !has_begun {
-                let said = shell(&room, self.before);
+                let said = shell(&project, self.before);
                 assert_eq!(said.code, Some(0), "{}: {said:?}", self.section);
                 has_begun = true;
             }
             match &*block.language {
-                "console" => talk(&room, &block.text),
+                "console" => talk(&project, &block.text),
                 "sh" => {
-                    let said = shell(&room, &block.text);
+                    let said = shell(&project, &block.text);
                     assert_eq!(said.code, Some(0), "{}: {}\n{said:?}", self.section, block.text);
                 }
                 _ => {}
@@ -118,7 +118,7 @@ impl Scene {
 }
 
 /// Types each line behind a `$`, and compares what follows with what the page says.
-pub fn talk(room: &Room, text: &str) {
+pub fn talk(project: &TestProject, text: &str) {
     // Each command has a shell of its own, which gets the variables of earlier ones.
     let mut variables = String::new();
     for turn in text.strip_prefix("$ ").expect("a command comes first").split("\n$ ") {
@@ -128,7 +128,7 @@ pub fn talk(room: &Room, text: &str) {
             true => format!("timeout --signal KILL {KILLED_AFTER} {command} || echo Killed"),
             false => command.to_owned(),
         };
-        let all = shell(room, &format!("exec 2>&1\n{variables}{typed}")).out;
+        let all = shell(project, &format!("exec 2>&1\n{variables}{typed}")).out;
         if command.starts_with("eval ") {
             variables += &format!("{command}\n");
         }
@@ -147,23 +147,25 @@ fn is_file(word: &&str) -> bool {
 }
 
 /// A directory in which a shell finds the program `dagmar`.
-pub fn with_program() -> Room {
-    let room = Room::new();
-    fs::create_dir(room.path("bin")).expect("the room can be written");
+pub fn with_program() -> TestProject {
+    let project = TestProject::new();
+    fs::create_dir(project.path("bin")).expect("the room can be written");
     let program = env!("CARGO_BIN_EXE_test-dagmar");
-    room.write("bin/dagmar", &format!("#!/bin/sh\nexec {program} \"$@\"\n"));
-    fs::set_permissions(room.path("bin/dagmar"), Permissions::from_mode(0o755))
+    project.write("bin/dagmar", &format!("#!/bin/sh\nexec {program} \"$@\"\n"));
+    fs::set_permissions(project.path("bin/dagmar"), Permissions::from_mode(0o755))
         .expect("the file is ours");
-    room
+    project
 }
 
-pub fn shell(room: &Room, script: &str) -> Said {
+pub fn shell(project: &TestProject, script: &str) -> CommandOutput {
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = Command::new("/bin/sh");
-    command.args(["-ec", script]).current_dir(room.path("")).env("HOME", room.path(""));
-    command.env("PATH", format!("{}:{path}", room.path("bin").display())).env_remove("DAGMAR_LOG");
+    command.args(["-ec", script]).current_dir(project.path("")).env("HOME", project.path(""));
+    command
+        .env("PATH", format!("{}:{path}", project.path("bin").display()))
+        .env_remove("DAGMAR_LOG");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    Working::start(command).end()
+    RunningCommand::start(command).end()
 }
 
 /// Whether the expected lines come in their order, with others between them. Returns the first one

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 
 use crate::browser::Browser;
 use crate::cluster::{Cluster, WAITS};
-use crate::room::{Room, Working, signal, until};
+use crate::project::{RunningCommand, TestProject, signal, until};
 use crate::three::Three;
 
 const TALKER: &str = "
@@ -27,12 +27,12 @@ steps:
 ";
 
 /// Starts `dagmar ui` and returns its address, too.
-pub fn page(room: &Room, arguments: &[&str]) -> (Working, String) {
-    let mut command = room.command(&[&["ui", "--no-browser"], arguments].concat());
-    command.stdout(File::create(room.path("address")).expect("the room can be written"));
-    let page = Working::start(command);
+pub fn page(project: &TestProject, arguments: &[&str]) -> (RunningCommand, String) {
+    let mut command = project.command(&[&["ui", "--no-browser"], arguments].concat());
+    command.stdout(File::create(project.path("address")).expect("the room can be written"));
+    let page = RunningCommand::start(command);
     let address = until("the page has an address", || {
-        Some(room.read("address")).filter(|address| address.ends_with('\n'))
+        Some(project.read("address")).filter(|address| address.ends_with('\n'))
     });
     (page, address.trim().to_owned())
 }
@@ -40,16 +40,16 @@ pub fn page(room: &Room, arguments: &[&str]) -> (Working, String) {
 #[test]
 fn a_run_of_this_directory_is_followed_on_the_page() {
     let Some(browser) = Browser::open() else { return };
-    let room = Room::with(TALKER);
-    let run = room.begin("one");
-    let (page, address) = page(&room, &[]);
+    let project = TestProject::with(TALKER);
+    let run = project.begin("one");
+    let (page, address) = page(&project, &[]);
     browser.go(&address);
     browser.until_text("running");
     browser.click("one");
     browser.until_text("first line");
     browser.click("after");
     browser.until_text("it waits for talk");
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(run.end().code, Some(1));
     // The page hears of the end by itself.
     browser.until_text("after\n✓ done");
@@ -75,7 +75,7 @@ fn a_run_of_this_directory_is_followed_on_the_page() {
     browser.until_text("attempt 2 on local: failed");
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_coordinator_serves_the_page_and_asks_for_a_token() {
     assert_eq!(run.code, Some(0), "{run:?}");
     browser.go(&format!("http://{}/", cluster.address));
     browser.until_text("the call carries no valid token");
-    let token = cluster.room.read("c/token");
+    let token = cluster.project.read("c/token");
     browser.go(&format!("http://{}/#token={}/run/r", cluster.address, token.trim()));
     browser.until_text("said by one");
     // The page that the coordinator serves outlives it, too.
@@ -104,17 +104,17 @@ fn a_coordinator_serves_the_page_and_asks_for_a_token() {
 fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
     let Some(browser) = Browser::open() else { return };
     let mut cluster = Cluster::with(WAITS);
-    let room = format!("room={}", cluster.room.path("").display());
-    let run = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &room]);
+    let project = format!("room={}", cluster.project.path("").display());
+    let run = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &project]);
     assert_eq!(run.code, Some(0), "{run:?}");
     let on = ["r", "--on", &cluster.address, "--token-file", "c/token"];
-    let (_page, address) = page(&cluster.room, &on);
+    let (_page, address) = page(&cluster.project, &on);
     browser.go(&address);
     browser.until_text("said by one");
     // The page survives the death of a coordinator, and misses nothing.
     Cluster::kill(&mut cluster.coordinator);
     browser.until_text("E0501");
-    cluster.room.write("go", "");
+    cluster.project.write("go", "");
     cluster.start_coordinator();
     browser.until_text("two\n✓ done");
     until("no fault is left", || (!browser.text().contains("E0501")).then_some(()));
@@ -131,7 +131,7 @@ fn the_page_tells_what_waits_and_what_begins_by_itself() {
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
     let address = format!("http://{}/", cluster.address);
-    browser.go(&format!("{address}#token={}/workers", cluster.room.read("c/token").trim()));
+    browser.go(&format!("{address}#token={}/workers", cluster.project.read("c/token").trim()));
     browser.until_text("1\t999 cpus\t1 too small\tno worker can run them");
     browser.check_access();
     browser.click("Schedules");
@@ -156,9 +156,9 @@ fn the_page_tells_what_waits_and_what_begins_by_itself() {
 #[test]
 fn pages_that_nobody_sees_hold_no_connection() {
     let Some(browser) = Browser::open() else { return };
-    let room = Room::with(TALKER);
-    let run = room.begin("one");
-    let (page, address) = page(&room, &[]);
+    let project = TestProject::with(TALKER);
+    let run = project.begin("one");
+    let (page, address) = page(&project, &[]);
     let begun = Instant::now();
     for _ in 0..8 {
         browser.go(&format!("{address}/run/one"));
@@ -166,11 +166,11 @@ fn pages_that_nobody_sees_hold_no_connection() {
         browser.go("about:blank");
     }
     assert!(begun.elapsed() < Duration::from_secs(40), "{:?}", begun.elapsed());
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(run.end().code, Some(1));
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -178,9 +178,10 @@ fn a_step_is_approved_on_the_page() {
     let Some(browser) = Browser::open() else { return };
     let sure = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
     let sure = format!("first: {{type: approval}}\n  {sure}");
-    let room = Room::with(&format!("steps:\n  {sure}\n  ship: {{needs: [sure], command: echo}}\n"));
-    let run = room.begin("one");
-    let (page, address) = page(&room, &[]);
+    let project =
+        TestProject::with(&format!("steps:\n  {sure}\n  ship: {{needs: [sure], command: echo}}\n"));
+    let run = project.begin("one");
+    let (page, address) = page(&project, &[]);
     browser.go(&format!("{address}/run/one"));
     browser.click("Approve");
     browser.until_text("Ship it?");
@@ -190,7 +191,7 @@ fn a_step_is_approved_on_the_page() {
     assert_eq!(run.end().code, Some(0));
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -198,24 +199,24 @@ fn a_step_is_shown_as_running_as_soon_as_it_runs() {
     let Some(browser) = Browser::open() else { return };
     let until_there = |file| format!("command: 'until [ -e {file} ]; do sleep 0.01; done'");
     let (a, b) = (until_there("go-a"), until_there("go-b"));
-    let room = Room::with(&format!("steps: {{a: {{{a}}}, b: {{needs: [a], {b}}}}}"));
-    let run = room.begin("one");
-    let (page, address) = page(&room, &[]);
+    let project = TestProject::with(&format!("steps: {{a: {{{a}}}, b: {{needs: [a], {b}}}}}"));
+    let run = project.begin("one");
+    let (page, address) = page(&project, &[]);
     browser.go(&format!("{address}/run/one"));
     browser.until_text("a\n● running");
-    room.write("go-a", "");
+    project.write("go-a", "");
     browser.until_text("b\n● running");
-    room.write("go-b", "");
+    project.write("go-b", "");
     assert_eq!(run.end().code, Some(0));
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
 fn the_page_follows_what_is_typed_on_a_terminal() {
     let Some(browser) = Browser::open() else { return };
-    let room = Room::with(
+    let project = TestProject::with(
         r"
 steps:
   a:
@@ -228,35 +229,35 @@ steps:
   b: {needs: [a], command: test -e fixed}
 ",
     );
-    let run = room.begin("one");
-    let (_page, address) = page(&room, &[]);
+    let run = project.begin("one");
+    let (_page, address) = page(&project, &[]);
     browser.go(&format!("{address}/run/one"));
     browser.until_text("a bar 2");
     run.signal(Signal::KILL);
     run.end();
     browser.until_text("a\n⏸ interrupted");
-    let resumed = room.start(&["resume", "one"]);
+    let resumed = project.start(&["resume", "one"]);
     browser.until_text("a\n● running");
-    room.write("go", "10");
+    project.write("go", "10");
     assert_eq!(resumed.end().code, Some(1));
     browser.until_text("a the end");
     browser.until_text("b\n✗ failed");
-    room.write("fixed", "");
-    assert_eq!(room.dagmar(&["retry", "one"]).code, Some(0));
+    project.write("fixed", "");
+    assert_eq!(project.dagmar(&["retry", "one"]).code, Some(0));
     browser.until_text("b\n✓ done");
     browser.until_text("raw.csv of a\n8 bytes");
     browser.click("pipeline.yaml");
     browser.until_text("1 run,");
-    room.write("go", "100");
-    room.remove("fixed");
-    assert_eq!(room.dagmar(&["run", "--run-id", "two"]).code, Some(1));
+    project.write("go", "100");
+    project.remove("fixed");
+    assert_eq!(project.dagmar(&["run", "--run-id", "two"]).code, Some(1));
     browser.until_text("2 runs,");
     // A new tab needs no token.
     browser.open_tab();
     let (server, _) = address.split_once('#').expect("the address has a token");
     browser.go(&format!("{server}#/compare/two"));
     browser.until_text("rows = 100");
-    room.write("pipeline.yaml", "steps: {c: {command: echo}}");
+    project.write("pipeline.yaml", "steps: {c: {command: echo}}");
     browser.click("two");
     browser.click("Retry");
     browser.until_text("\nE0308 ");
@@ -267,7 +268,7 @@ steps:
 fn what_is_far_away_is_found() {
     let Some(browser) = Browser::open() else { return };
     let items: Vec<String> = (0..300).map(|item| item.to_string()).collect();
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "
 parameters: {{items: [{}]}}
 steps:
@@ -281,8 +282,8 @@ steps:
 ",
         items.join(", ")
     ));
-    assert_eq!(room.dagmar(&["run", "--run-id", "one"]).code, Some(1));
-    let (page, address) = page(&room, &[]);
+    assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(1));
+    let (page, address) = page(&project, &[]);
     browser.go(&format!("{address}/run/one"));
     browser.click("each.250.s");
     browser.until_text("250: 250\n✗ failed");
@@ -298,7 +299,7 @@ steps:
     assert_eq!(browser.errors(), [""; 0]);
     page.signal(Signal::INT);
     assert_eq!(page.end().code, Some(0));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -314,7 +315,7 @@ fn the_page_leads_to_other_coordinators_when_its_own_has_died() {
     browser.until_text("said by one");
     let (other, _) = three.coordinator("coordinator-2");
     let leader_last = format!("{other},{address}");
-    let (_page, link) = page(&three.room, &Three::arguments(&["r"], &leader_last));
+    let (_page, link) = page(&three.project, &Three::arguments(&["r"], &leader_last));
     signal(process, Signal::KILL);
     browser.click("Schedules");
     browser.until_text("Other coordinators have the same page");
@@ -349,6 +350,6 @@ fn viewers_have_no_buttons_that_would_be_refused() {
     browser.click("r");
     browser.until_text("said by one");
     assert!(!browser.text().contains("Cancel"), "{}", browser.text());
-    look(&cluster.room.read("c/token"));
+    look(&cluster.project.read("c/token"));
     browser.until_text("Cancel");
 }

@@ -7,23 +7,25 @@ use rustix::process::Signal;
 
 use crate::browser::Browser;
 use crate::cluster::Cluster;
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 use crate::streams::{IDLE, post, succeeds};
 use crate::ui::page;
 
 #[test]
 fn the_browser_gets_the_token_through_a_private_file() {
-    let room = Room::with("steps: {a: {command: echo said by a}}");
-    succeeds(room.dagmar(&["run", "--run-id", "r"]));
-    room.write("xdg-open", "#!/bin/sh\necho \"$@\" > arguments\n");
-    fs::set_permissions(room.path("xdg-open"), Permissions::from_mode(0o755)).expect("it is ours");
-    let mut command = room.command(&["ui", "r"]);
-    command.env("DISPLAY", ":0").env("PATH", room.path(""));
-    command.stdout(File::create(room.path("address")).expect("the directory can be written"));
-    let ui = Working::start(command);
-    let arguments =
-        until("a browser starts", || Some(room.read("arguments")).filter(|it| it.ends_with('\n')));
-    let (link, file) = (room.read("address"), arguments.trim());
+    let project = TestProject::with("steps: {a: {command: echo said by a}}");
+    succeeds(project.dagmar(&["run", "--run-id", "r"]));
+    project.write("xdg-open", "#!/bin/sh\necho \"$@\" > arguments\n");
+    fs::set_permissions(project.path("xdg-open"), Permissions::from_mode(0o755))
+        .expect("it is ours");
+    let mut command = project.command(&["ui", "r"]);
+    command.env("DISPLAY", ":0").env("PATH", project.path(""));
+    command.stdout(File::create(project.path("address")).expect("the directory can be written"));
+    let ui = RunningCommand::start(command);
+    let arguments = until("a browser starts", || {
+        Some(project.read("arguments")).filter(|it| it.ends_with('\n'))
+    });
+    let (link, file) = (project.read("address"), arguments.trim());
     let (_, token) = link.split_once("#token=").expect("the link has a token");
     assert!(!arguments.contains(&token[..32]), "{arguments}");
     assert!(fs::read_to_string(file).expect("it is a file").contains(link.trim()));
@@ -41,7 +43,7 @@ fn the_browser_gets_the_token_through_a_private_file() {
 fn only_the_methods_of_the_web_ui_are_served() {
     let cluster = Cluster::with(IDLE);
     for place in [&["--on", &cluster.address][..], &[]] {
-        let (_ui, link) = page(&cluster.room, place);
+        let (_ui, link) = page(&cluster.project, place);
         let link = link.trim_start_matches("http://");
         let (address, token) = link.split_once("/#token=").expect("the link has a token");
         let call = |method, body| {

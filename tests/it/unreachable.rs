@@ -1,6 +1,6 @@
 //! Steps that nothing reaches from `start_at`.
 
-use crate::room::Room;
+use crate::project::TestProject;
 
 const PIPELINE: &str = "
 start_at: first
@@ -17,8 +17,8 @@ steps:
 
 #[test]
 fn a_step_that_only_an_unreachable_step_leads_to_never_runs() {
-    let room = Room::with(PIPELINE);
-    let ran = room.dagmar(&["run"]);
-    assert_eq!(room.read("ran"), "first\nhead\n", "{ran:?}");
+    let project = TestProject::with(PIPELINE);
+    let ran = project.dagmar(&["run"]);
+    assert_eq!(project.read("ran"), "first\nhead\n", "{ran:?}");
     assert_eq!(ran.code, Some(0), "{ran:?}");
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said, TWO_STEPS, until};
+use crate::project::{CommandOutput, TWO_STEPS, TestProject, until};
 use crate::trace::skip;
 
 /// A user id that owns no file.
@@ -19,18 +19,22 @@ const LIMITED: u32 = 61_234;
 const HELLO: &str = "steps:\n  one: {command: 'echo hello'}\n";
 
 /// Runs the program as another user; None if this process cannot.
-fn as_nobody(room: &Room, arguments: &[&str], variables: &[(&str, &str)]) -> Option<Said> {
+fn as_nobody(
+    project: &TestProject,
+    arguments: &[&str],
+    variables: &[(&str, &str)],
+) -> Option<CommandOutput> {
     if !rustix::process::geteuid().is_root() {
         skip("only root can start programs as another user");
         return None;
     }
     // The build directory may be closed to others.
-    let program = room.path("program");
+    let program = project.path("program");
     if !program.exists() {
         fs::copy(env!("CARGO_BIN_EXE_test-dagmar"), &program).expect("the room can be written");
     }
     let mut command = Command::new(&program);
-    command.args(arguments).current_dir(room.path("")).envs(variables.iter().copied());
+    command.args(arguments).current_dir(project.path("")).envs(variables.iter().copied());
     command.uid(NOBODY).gid(NOBODY);
     // Another test may have started a process while the copy was open, which then is open in both.
     let said = until("the copy is closed", || match command.output() {
@@ -38,7 +42,7 @@ fn as_nobody(room: &Room, arguments: &[&str], variables: &[(&str, &str)]) -> Opt
         said => Some(said),
     });
     match said {
-        Ok(output) => Some(Said {
+        Ok(output) => Some(CommandOutput {
             code: output.status.code(),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
             err: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -56,85 +60,86 @@ fn mode(path: &Path) -> u32 {
 
 #[test]
 fn a_live_run_is_closed_to_others_whatever_the_umask() {
-    let room = Room::with(TWO_STEPS);
+    let project = TestProject::with(TWO_STEPS);
     let mut shell = Command::new("/bin/sh");
     let run = "umask 0; exec \"$0\" run --run-id r";
-    shell.args(["-c", run, env!("CARGO_BIN_EXE_test-dagmar")]).current_dir(room.path(""));
+    shell.args(["-c", run, env!("CARGO_BIN_EXE_test-dagmar")]).current_dir(project.path(""));
     let mut owner = shell.spawn().expect("there is a shell");
-    let socket = room.path(".dagmar/live/r/socket");
-    until("the second step runs", || (room.read("ran") == "two\n").then_some(()));
+    let socket = project.path(".dagmar/live/r/socket");
+    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
     until("the owner listens", || (mode(&socket) == 0o600).then_some(()));
-    assert_eq!(mode(&room.path(".dagmar")), 0o700);
+    assert_eq!(mode(&project.path(".dagmar")), 0o700);
     for lock in [".dagmar/live/.claims", ".dagmar/live/r/lock"] {
-        assert_eq!(mode(&room.path(lock)), 0o600, "{lock}");
+        assert_eq!(mode(&project.path(lock)), 0o600, "{lock}");
     }
-    room.write("go", "");
+    project.write("go", "");
     assert!(owner.wait().expect("it is our child").success());
-    assert_eq!(mode(&room.path(".dagmar/index")), 0o600);
+    assert_eq!(mode(&project.path(".dagmar/index")), 0o600);
 }
 
 #[test]
 fn runs_of_another_user_are_refused_and_the_message_names_a_way_out() {
-    let room = Room::with(TWO_STEPS);
-    let owner = room.begin("r");
-    fs::set_permissions(room.path(""), Permissions::from_mode(0o777)).expect("it is ours");
+    let project = TestProject::with(TWO_STEPS);
+    let owner = project.begin("r");
+    fs::set_permissions(project.path(""), Permissions::from_mode(0o777)).expect("it is ours");
     for command in [&["cancel", "r"][..], &["ls"], &["show", "r"], &["run"], &["resume", "r"]] {
-        let Some(said) = as_nobody(&room, command, &[]) else { return };
+        let Some(said) = as_nobody(&project, command, &[]) else { return };
         assert_eq!((said.code, said.out.as_str()), (Some(4), ""), "{command:?}: {}", said.err);
         for part in ["E0401", "belongs to user 0", "sudo -u", "DAGMAR_DIR=.dagmar-65534"] {
             assert!(said.err.contains(part), "{command:?}: no {part:?} in {}", said.err);
         }
         assert!(!said.err.contains("kill"), "the owner is healthy: {}", said.err);
     }
-    room.write("go", "");
+    project.write("go", "");
     assert_eq!(owner.end().code, Some(0), "nobody has cancelled it");
-    room.write("pipeline.yaml", HELLO);
+    project.write("pipeline.yaml", HELLO);
     let own = [("DAGMAR_DIR", ".dagmar-65534")];
     for (command, expected) in
         [(&["run", "-q", "--run-id", "n"][..], "n\n"), (&["ls", "-q"], "n\n")]
     {
-        let Some(said) = as_nobody(&room, command, &own) else { return };
+        let Some(said) = as_nobody(&project, command, &own) else { return };
         assert_eq!((said.code, said.out.as_str()), (Some(0), expected), "{}", said.err);
     }
-    assert_eq!(room.dagmar(&["ls", "-q"]).out, "r\n");
+    assert_eq!(project.dagmar(&["ls", "-q"]).out, "r\n");
 }
 
 #[test]
 fn root_by_sudo_may_use_the_callers_runs_and_locks_nobody_out() {
-    let room = Room::with(HELLO);
+    let project = TestProject::with(HELLO);
     if !rustix::process::geteuid().is_root() {
         skip("only root can give a directory away");
         return;
     }
-    chown(room.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
+    chown(project.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
     let by_sudo = |arguments: &[&str]| {
-        let output = room.command(arguments).env("SUDO_UID", NOBODY.to_string()).output();
+        let output = project.command(arguments).env("SUDO_UID", NOBODY.to_string()).output();
         output.expect("the program starts").status.code()
     };
     assert_eq!(by_sudo(&["run", "--run-id", "root"]), Some(0));
-    let Some(said) = as_nobody(&room, &["run", "--run-id", "own"], &[]) else { return };
+    let Some(said) = as_nobody(&project, &["run", "--run-id", "own"], &[]) else { return };
     assert_eq!(said.code, Some(0), "{}", said.err);
     let step = "steps: {one: {mutex: db, command: '[ -e fixed ]'}}";
-    room.write("pipeline.yaml", step);
+    project.write("pipeline.yaml", step);
     assert_eq!(by_sudo(&["run", "--run-id", "failed"]), Some(1));
-    room.write("fixed", "");
-    let Some(said) = as_nobody(&room, &["retry", "failed"], &[]) else { return };
+    project.write("fixed", "");
+    let Some(said) = as_nobody(&project, &["retry", "failed"], &[]) else { return };
     assert_eq!(said.code, Some(0), "{}", said.err);
     assert_eq!(by_sudo(&["show", "own"]), Some(0));
-    assert_eq!(room.dagmar(&["show", "own"]).code, Some(4), "root without sudo");
+    assert_eq!(project.dagmar(&["show", "own"]).code, Some(4), "root without sudo");
 }
 
 #[test]
 fn a_leftover_that_cannot_be_removed_blocks_no_run() {
-    let room = Room::with(HELLO);
-    let Some(said) = as_nobody(&room, &["version"], &[]) else { return };
+    let project = TestProject::with(HELLO);
+    let Some(said) = as_nobody(&project, &["version"], &[]) else { return };
     assert_eq!(said.code, Some(0));
-    chown(room.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
-    let run = |id: &str| as_nobody(&room, &["run", "--run-id", id], &[]).and_then(|said| said.code);
+    chown(project.path(""), Some(NOBODY), Some(NOBODY)).expect("root can");
+    let run =
+        |id: &str| as_nobody(&project, &["run", "--run-id", id], &[]).and_then(|said| said.code);
     assert_eq!(run("one"), Some(0));
     // Only root can empty these.
     for left in [".ended-x", "y"] {
-        let inside = room.path(".dagmar/live").join(left).join("inside");
+        let inside = project.path(".dagmar/live").join(left).join("inside");
         fs::create_dir_all(inside.join("file")).expect("root can");
     }
     assert_eq!(run("two"), Some(0));
@@ -144,16 +149,16 @@ fn a_leftover_that_cannot_be_removed_blocks_no_run() {
 /// The supervisor needs threads, and with few enough processes it cannot start at all.
 #[test]
 fn a_lack_of_processes_fails_no_step_that_never_began() {
-    let room = Room::with(HELLO);
+    let project = TestProject::with(HELLO);
     // Copies the program, and tells whether this process may start it.
-    if as_nobody(&room, &["--version"], &[]).is_none() {
+    if as_nobody(&project, &["--version"], &[]).is_none() {
         return;
     }
-    chown(room.path(""), Some(LIMITED), Some(LIMITED)).expect("root may do this");
+    chown(project.path(""), Some(LIMITED), Some(LIMITED)).expect("root may do this");
     for most in 12..18 {
         let run = format!("ulimit -u {most}; exec timeout 2 ./program run");
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", &run]).current_dir(room.path("")).uid(LIMITED).gid(LIMITED);
+        command.args(["-c", &run]).current_dir(project.path("")).uid(LIMITED).gid(LIMITED);
         let said = command.output().expect("there is a shell");
         let error = String::from_utf8_lossy(&said.stderr);
         assert!(!error.contains("crash limit"), "{most} processes: {error}");
@@ -186,9 +191,9 @@ steps:
     catalog: {get: [file]}
 ",
     );
-    let open = |mode| fs::set_permissions(cluster.room.path(""), Permissions::from_mode(mode));
+    let open = |mode| fs::set_permissions(cluster.project.path(""), Permissions::from_mode(mode));
     open(0o700).expect("the room is ours");
-    let closed = cluster.room.dagmar(&["worker", "--join", "here", "--data", "theirs"]);
+    let closed = cluster.project.dagmar(&["worker", "--join", "here", "--data", "theirs"]);
     assert!(closed.err.contains("`nobody` of steps cannot enter"), "{closed:?}");
     open(0o755).expect("the room is ours");
     Cluster::kill(&mut cluster.worker);
@@ -198,10 +203,10 @@ steps:
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/read"]).out, "x5534\nx5534\nmine\n1\n");
 
-    let folder = cluster.room.path("theirs");
+    let folder = cluster.project.path("theirs");
     let pipeline = "steps: {peek: {secrets: [worker], command: 'true'}}";
     let source = format!("secrets: {{type: files, location: {}}}", folder.display());
-    cluster.room.write("pipeline.yaml", &format!("{source}\n{pipeline}"));
+    cluster.project.write("pipeline.yaml", &format!("{source}\n{pipeline}"));
     let ran = cluster.dagmar(&["run", "--run-id", "s"]);
     assert_eq!(ran.code, Some(1), "{ran:?}");
     assert!(ran.err.contains("theirs/worker that steps can read"), "{ran:?}");
@@ -214,35 +219,35 @@ fn a_step_gets_no_file_of_root_by_a_link_or_as_a_secret() {
     if !rustix::process::geteuid().is_root() {
         return skip("only root can start steps as another user");
     }
-    let room = Room::new();
-    let opened = fs::set_permissions(room.path(""), Permissions::from_mode(0o755));
+    let project = TestProject::new();
+    let opened = fs::set_permissions(project.path(""), Permissions::from_mode(0o755));
     opened.expect("the room is ours");
-    fs::create_dir_all(room.path("d")).expect("ours");
-    fs::create_dir_all(room.path("hidden")).expect("ours");
-    fs::write(room.path("d/x"), "").expect("ours");
-    fs::write(room.path("hidden/key"), "of root").expect("ours");
-    fs::set_permissions(room.path("hidden/key"), Permissions::from_mode(0o600)).expect("ours");
-    fs::set_permissions(room.path("hidden"), Permissions::from_mode(0o700)).expect("ours");
-    let hidden = room.path("hidden").display().to_string();
-    room.write(
+    fs::create_dir_all(project.path("d")).expect("ours");
+    fs::create_dir_all(project.path("hidden")).expect("ours");
+    fs::write(project.path("d/x"), "").expect("ours");
+    fs::write(project.path("hidden/key"), "of root").expect("ours");
+    fs::set_permissions(project.path("hidden/key"), Permissions::from_mode(0o600)).expect("ours");
+    fs::set_permissions(project.path("hidden"), Permissions::from_mode(0o700)).expect("ours");
+    let hidden = project.path("hidden").display().to_string();
+    project.write(
         "pipeline.yaml",
         &format!(
             "steps: {{a: {{working_dir: d, command: 'cd ..; rm -rf d; ln -s {hidden} d', \
              catalog: {{put: [key]}}}}}}"
         ),
     );
-    room.write(
+    project.write(
         "secret.yaml",
         &format!(
             "secrets: {{type: files}}\n\
              steps: {{a: {{secrets: ['{hidden}/key'], command: 'env | grep root'}}}}"
         ),
     );
-    room.write(
+    project.write(
         "left.yaml",
         &format!("steps: {{a: {{working_dir: d, command: 'cd ..; rm -rf d; ln -s {hidden} d'}}}}"),
     );
-    let mut cluster = Cluster::within(room);
+    let mut cluster = Cluster::within(project);
     Cluster::kill(&mut cluster.worker);
     let worker = cluster.worker(&["--data", "theirs", "--task-user", "65534"]);
     let left = cluster.dagmar(&["run", "--run-id", "left", "left.yaml"]);

@@ -1,7 +1,7 @@
 //! Values on their way through the whole program: from a person or a step to the next step.
 
 use crate::cluster::Cluster;
-use crate::room::{Room, Said};
+use crate::project::{CommandOutput, TestProject};
 
 /// Steps that receive each value from another source and print it as a shell sees it.
 const WAYS: &str = r#"
@@ -26,21 +26,21 @@ steps:
 "#;
 
 #[track_caller]
-fn check(room: &Room, step: &str, expected: &str) {
-    let logs = room.dagmar(&["logs", &format!("r/{step}")]);
+fn check(project: &TestProject, step: &str, expected: &str) {
+    let logs = project.dagmar(&["logs", &format!("r/{step}")]);
     assert_eq!(logs.out.trim_end(), expected, "{}", logs.err);
 }
 
 #[test]
 fn a_value_is_not_rewritten_on_its_way() {
-    let room = Room::with(WAYS);
-    room.write("values.yaml", "version: 1.10\nlist: [1.10, 12e4567]\n");
+    let project = TestProject::with(WAYS);
+    project.write("values.yaml", "version: 1.10\nlist: [1.10, 12e4567]\n");
     let arguments = ["run", "--run-id", "r", "-p", "values.yaml", "-p", "sha=12e4567"];
-    let run = room.dagmar(&arguments);
+    let run = project.dagmar(&arguments);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&room, "given", r#"1.10 0.90 12e4567 "1.10" [1.10, "12e4567"]"#);
-    check(&room, "written", r#"2.10 1.50 12e4567 "2.10""#);
-    check(&room, "exported", r#"3.10 2.0 1e10 "3.10""#);
+    check(&project, "given", r#"1.10 0.90 12e4567 "1.10" [1.10, "12e4567"]"#);
+    check(&project, "written", r#"2.10 1.50 12e4567 "2.10""#);
+    check(&project, "exported", r#"3.10 2.0 1e10 "3.10""#);
 }
 
 const INNER: &str = r#"
@@ -50,7 +50,7 @@ steps: {tell: {command: 'echo "$name $other" >> told'}}
 
 #[test]
 fn a_run_inside_a_step_does_not_inherit_the_parameters_of_the_step() {
-    let room = Room::with(
+    let project = TestProject::with(
         r#"
 parameters: {name: Outer}
 steps:
@@ -60,12 +60,12 @@ steps:
     command: 'DAGMAR_PRM_name="$name" DAGMAR_PRM_other=given "$PROGRAM" run inner.yaml'
 "#,
     );
-    room.write("inner.yaml", INNER);
-    let mut command = room.command(&["run"]);
+    project.write("inner.yaml", INNER);
+    let mut command = project.command(&["run"]);
     let run = command.env("PROGRAM", env!("CARGO_BIN_EXE_test-dagmar")).output();
     let run = run.expect("the program starts");
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
-    assert_eq!(room.read("told"), "Inner none\nOuter given\n");
+    assert_eq!(project.read("told"), "Inner none\nOuter given\n");
 }
 
 /// Steps that hand on values over 16 KiB, and look at them in every way.
@@ -94,22 +94,22 @@ parameters: {few: [1, 2]}
 
 #[test]
 fn large_values_go_through_the_catalog() {
-    let check = |dagmar: &dyn Fn(&[&str]) -> Said| {
+    let check = |dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
         let run = dagmar(&["run", "--run-id", "r"]);
         assert_eq!(run.code, Some(0), "{}{}", run.out, run.err);
         assert_eq!(dagmar(&["logs", "r/all"]).out, "60010\n");
         let shown = dagmar(&["show", "r", "-o", "json"]).out;
         assert!(shown.contains(r#""xs": {"dagmar_value": ""#), "{} bytes", shown.len());
     };
-    let room = Room::with(LARGE);
-    check(&|arguments| room.dagmar(arguments));
+    let project = TestProject::with(LARGE);
+    check(&|arguments| project.dagmar(arguments));
     let cluster = Cluster::with(LARGE);
     check(&|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
 fn a_value_that_is_too_long_for_a_conditional_is_named() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   long: {command: 'echo size=$(printf %020000d 0) >> $DAGMAR_OUTPUT'}
@@ -120,7 +120,7 @@ steps:
     branches: {small: {steps: {a: {type: stub}}}}
 ",
     );
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let expected = "`size` is longer than 16 KiB, too long for the name of a branch";
     assert!(run.err.contains(expected), "{run:?}");

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 use crate::shells::typed;
 
 /// Writes a package with one module, so that no index is asked.
@@ -27,70 +27,70 @@ steps:
   last: {needs: [one, other], command_type: python, command: report.name}
 ";
 
-fn run(room: &Room, name: &str) -> Said {
-    let mut command = room.command(&["run", "--run-id", name]);
-    command.env("HOME", room.path("home")).env_remove("XDG_CACHE_HOME");
-    Working::start(command).end()
+fn run(project: &TestProject, name: &str) -> CommandOutput {
+    let mut command = project.command(&["run", "--run-id", name]);
+    command.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
+    RunningCommand::start(command).end()
 }
 
 #[test]
 fn an_environment_is_built_once_for_each_list_of_packages() {
-    let room = Room::with(STEPS);
-    room.write("report.py", "def name():\n    import tiny\n    return tiny.name\n");
-    room.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
+    let project = TestProject::with(STEPS);
+    project.write("report.py", "def name():\n    import tiny\n    return tiny.name\n");
+    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
     let python = |text: &str| {
         let mut command = std::process::Command::new("python3");
-        let done = command.args(["-c", text]).current_dir(room.path("")).status();
+        let done = command.args(["-c", text]).current_dir(project.path("")).status();
         done.expect("there is a Python").success()
     };
     assert!(python(PACKAGE));
 
-    let first = run(&room, "first");
+    let first = run(&project, "first");
     assert_eq!(first.code, Some(0), "{}", first.err);
-    let log = |run: &str| room.dagmar(&["logs", run]).out;
+    let log = |run: &str| project.dagmar(&["logs", run]).out;
     assert_eq!(log("first").matches("building the Python environment").count(), 1);
-    let record = room.record("first").expect("the run has a log");
+    let record = project.record("first").expect("the run has a log");
     assert_eq!(record["parameters"]["name"], "tiny");
     let packages = |step: &str| -> Json { record["steps"][step]["code_identities"][1].clone() };
     assert_eq!(packages("one")["code_identifier_type"], "python-packages");
     assert_eq!(packages("one"), packages("last"));
     assert_eq!(packages("make"), Json::Null, "the step does without the environment");
-    let mut shell = room.command(&["shell", "--in-place", "first/one"]);
-    shell.env("HOME", room.path("home")).env_remove("XDG_CACHE_HOME");
+    let mut shell = project.command(&["shell", "--in-place", "first/one"]);
+    shell.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
     let said = typed(shell, "python -c 'import tiny; print(tiny.name)'\n");
     assert!(said.out.starts_with("tiny\n"), "{said:?}");
 
-    let again = run(&room, "again");
+    let again = run(&project, "again");
     assert_eq!(again.code, Some(0), "{}", again.err);
     assert!(!log("again").contains("building the Python environment"));
 
     // A package that is gone from the cache is noticed.
-    for environment in room.names("home/.cache/dagmar/python") {
+    for environment in project.names("home/.cache/dagmar/python") {
         let library = format!("home/.cache/dagmar/python/{environment}/lib");
-        for python in room.names(&library) {
-            room.remove(&format!("{library}/{python}/site-packages/tiny.py"));
+        for python in project.names(&library) {
+            project.remove(&format!("{library}/{python}/site-packages/tiny.py"));
         }
     }
-    let mended = run(&room, "mended");
+    let mended = run(&project, "mended");
     assert_eq!(mended.code, Some(0), "{}", mended.err);
     assert_eq!(log("mended").matches("building the Python environment").count(), 1);
 
     assert!(python(&PACKAGE.replace("1.0", "1.1")));
-    room.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.1\n");
-    room.write("report.py", "def name():\n    import tiny\n    return tiny.__file__\n");
-    let newer = run(&room, "newer");
+    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.1\n");
+    project.write("report.py", "def name():\n    import tiny\n    return tiny.__file__\n");
+    let newer = run(&project, "newer");
     assert_eq!(newer.code, Some(0), "{}", newer.err);
-    let mut diff = room.command(&["diff", "again", "newer"]);
-    diff.env("HOME", room.path("home")).env_remove("XDG_CACHE_HOME");
-    let told = Working::start(diff).end().out;
+    let mut diff = project.command(&["diff", "again", "newer"]);
+    diff.env("HOME", project.path("home")).env_remove("XDG_CACHE_HOME");
+    let told = RunningCommand::start(diff).end().out;
     assert!(told.contains("\n  package tiny  1.0 → 1.1\n"), "{told}");
 
-    room.write("requirements.txt", "--no-index\n--find-links .\ntiny==2.0\n");
-    let other = run(&room, "other");
+    project.write("requirements.txt", "--no-index\n--find-links .\ntiny==2.0\n");
+    let other = run(&project, "other");
     assert_eq!(other.code, Some(1));
     assert!(other.err.contains("tiny==2.0"), "{}", other.err);
-    room.remove("requirements.txt");
-    let missing = run(&room, "missing");
+    project.remove("requirements.txt");
+    let missing = run(&project, "missing");
     assert!(missing.err.contains("its packages cannot be read from"), "{}", missing.err);
 }
 
@@ -112,7 +112,7 @@ def build_editable(folder, *_, **__): return build(folder, "own.pth", os.getcwd(
 
 #[test]
 fn a_package_of_the_project_outlives_its_workspace_and_follows_its_code() {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 python: {requirements: requirements.txt}
 steps:
@@ -120,18 +120,18 @@ steps:
   uses: {needs: [builds], command: 'python -c \"import own\"'}
 ",
     );
-    std::fs::create_dir(room.path("lib")).expect("the room can be written");
-    room.write("requirements.txt", "--no-index\n-e ./lib\n");
-    room.write("lib/backend.py", BACKEND);
+    std::fs::create_dir(project.path("lib")).expect("the room can be written");
+    project.write("requirements.txt", "--no-index\n-e ./lib\n");
+    project.write("lib/backend.py", BACKEND);
     let system = "[build-system]\nrequires = []\nbuild-backend = 'backend'\nbackend-path = ['.']";
-    room.write("lib/pyproject.toml", system);
-    let cache = Room::new();
+    project.write("lib/pyproject.toml", system);
+    let cache = TestProject::new();
     for name in ["one", "two"] {
-        room.write("lib/own.py", &format!("print('{name}')"));
-        let mut command = room.command(&["run", "--isolated", "--run-id", name]);
+        project.write("lib/own.py", &format!("print('{name}')"));
+        let mut command = project.command(&["run", "--isolated", "--run-id", name]);
         command.env("XDG_CACHE_HOME", cache.path(""));
-        let run = Working::start(command).end();
+        let run = RunningCommand::start(command).end();
         assert_eq!(run.code, Some(0), "{}", run.err);
-        assert_eq!(room.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
+        assert_eq!(project.dagmar(&["logs", &format!("{name}/uses")]).out, format!("{name}\n"));
     }
 }

@@ -3,8 +3,8 @@
 use rustix::process::Signal;
 
 use crate::clients::{has, interpreter};
+use crate::project::{RunningCommand, TestProject, signal, until};
 use crate::python::has_python;
-use crate::room::{Room, Working, signal, until};
 
 /// The iterations of `first` end with the first one that is a fork; all later steps are forks.
 const PIPELINE: &str = "
@@ -71,10 +71,10 @@ def wait():
     return is_fork()
 "#;
 
-pub fn room(steps: &str) -> Room {
-    let room = Room::with(&format!("{PIPELINE}{steps}"));
-    room.write("steps.py", FUNCTIONS);
-    room
+pub fn project(steps: &str) -> TestProject {
+    let project = TestProject::with(&format!("{PIPELINE}{steps}"));
+    project.write("steps.py", FUNCTIONS);
+    project
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_forked_function_runs_as_if_it_was_started() {
     if !has_python() {
         return;
     }
-    let room = room(
+    let project = project(
         "
   add: {needs: [first], command_type: python, command: steps.add, returns: [sum]}
   after: {needs: [add], command: 'echo $sum $(cat unflushed)'}
@@ -92,25 +92,25 @@ fn a_forked_function_runs_as_if_it_was_started() {
   linger: {needs: [first], command_type: python, command: steps.linger, timeout: 1s}
 ",
     );
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     let logs = |step: &str| {
-        let said = room.dagmar(&["logs", &format!("r/{step}")]);
+        let said = project.dagmar(&["logs", &format!("r/{step}")]);
         said.out + &said.err
     };
-    let here = room.path("").display().to_string();
+    let here = project.path("").display().to_string();
     let here = here.trim_end_matches('/');
     assert_eq!(logs("add"), format!("adds 3 5 {here} True\nat the end\n"));
     assert_eq!(logs("after"), "4 text\n");
     let trace = logs("raise");
     assert!(trace.starts_with("Traceback") && trace.ends_with("ValueError: no\n"), "{trace}");
     assert_eq!(trace.matches("File \"").count(), 1, "{trace}");
-    let record = room.record("r").expect("it has ended");
+    let record = project.record("r").expect("it has ended");
     let causes = [("leave", "exit 3"), ("crash", "killed by SIGABRT"), ("linger", "time limit")];
     for (step, cause) in causes {
         assert_eq!(record["steps"][step]["attempts"][0]["message"], cause);
     }
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 /// Functions that notice what a parent has done before them.
@@ -160,7 +160,7 @@ fn forks_find_modules_and_close_files_as_if_they_were_started() {
         return;
     }
     let first = PIPELINE.replace("LEVEL: 5", "PYTHONPATH: site-packages").replace("steps.", "m.");
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "{first}
   open: {{needs: [first], command_type: python, command: m.leave_open}}
   native: {{needs: [first], command_type: python, command: m.native}}
@@ -168,14 +168,14 @@ fn forks_find_modules_and_close_files_as_if_they_were_started() {
   optional: {{needs: [check], command_type: python, command: m.optional}}
 "
     ));
-    room.write("steps.py", FUNCTIONS);
-    room.write("m.py", NOTICING);
+    project.write("steps.py", FUNCTIONS);
+    project.write("m.py", NOTICING);
     let optional = "try: import settings\nexcept ImportError: settings = None\n";
     for (folder, text) in [("site-packages", optional), ("src", "settings = 'src'\n")] {
-        std::fs::create_dir(room.path(folder)).expect("it can be made");
-        room.write(&format!("{folder}/theirs.py"), text);
+        std::fs::create_dir(project.path(folder)).expect("it can be made");
+        project.write(&format!("{folder}/theirs.py"), text);
     }
-    let ran = room.dagmar(&["run"]);
+    let ran = project.dagmar(&["run"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
 }
 
@@ -198,17 +198,17 @@ fn forks_use_compiled_code_until_its_text_changes() {
     if !has_python() {
         return;
     }
-    let room = room(
+    let project = project(
         "
   change: {needs: [first], command_type: python, command: steps.change}
   clean: {needs: [change], command: 'rm -rf __pycache__'}
   tell: {needs: [clean], command_type: python, command: steps.tell}
 ",
     );
-    room.write("steps.py", &format!("{FUNCTIONS}{CHANGING}"));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("steps.py", &format!("{FUNCTIONS}{CHANGING}"));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "behind True\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "behind True\n");
 }
 
 #[test]
@@ -216,20 +216,20 @@ fn a_program_that_is_imported_ahead_starts_no_run() {
     if !has_python() {
         return;
     }
-    let room = room(
+    let project = project(
         "  tell: {needs: [first], command_type: python, command: steps.tell}\nwarm: [steps]\n",
     );
     // The first parent holds a module that changes during the imports, and must not fork.
-    room.write("edited.py", "IS_NEW = 0\n");
+    project.write("edited.py", "IS_NEW = 0\n");
     let program = "import dagmar, edited\nIMPORTER = os.getpid()\n\
                    if '_warm' in sys.argv[0] and not edited.IS_NEW: \
                    open('edited.py', 'w').write('IS_NEW = True')\n\
                    def tell(): print(IMPORTER == os.getppid() and edited.IS_NEW)\n\
                    dagmar.Stub('s').as_pipeline().run(unknown=1)\n";
-    room.write("steps.py", &format!("{FUNCTIONS}{program}"));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
+    project.write("steps.py", &format!("{FUNCTIONS}{program}"));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "True\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "True\n");
 }
 
 /// The forks of a dead parent go on, and later steps get another parent.
@@ -238,7 +238,7 @@ fn the_death_of_the_parent_ends_no_step() {
     if !has_python() {
         return;
     }
-    let room = room(
+    let project = project(
         "
   wait: {needs: [first], command_type: python, command: steps.wait, returns: [is_last]}
   again:
@@ -252,14 +252,14 @@ fn the_death_of_the_parent_ends_no_step() {
   after: {needs: [again], command: 'echo $is_last $is_fork'}
 ",
     );
-    let run = room.begin("r");
-    let parent = until("the step runs", || room.read("parent").parse().ok());
+    let run = project.begin("r");
+    let parent = until("the step runs", || project.read("parent").parse().ok());
     signal(parent, Signal::KILL);
-    room.write("go", "");
+    project.write("go", "");
     let run = run.end();
     assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(room.dagmar(&["logs", "r/after"]).out, "false true\n");
-    room.until_nothing_runs();
+    assert_eq!(project.dagmar(&["logs", "r/after"]).out, "false true\n");
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -267,12 +267,12 @@ fn a_cancelled_fork_leaves_nothing() {
     if !has_python() {
         return;
     }
-    let room = room("  wait: {needs: [first], command_type: python, command: steps.wait}\n");
-    let run = room.begin("r");
-    until("the step runs", || room.path("parent").exists().then_some(()));
-    assert_eq!(room.dagmar(&["cancel", "r"]).code, Some(0));
+    let project = project("  wait: {needs: [first], command_type: python, command: steps.wait}\n");
+    let run = project.begin("r");
+    until("the step runs", || project.path("parent").exists().then_some(()));
+    assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
     assert_eq!(run.end().code, Some(3));
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 /// Functions that draw numbers. The default of `draw` cannot be compared with `None`.
@@ -313,7 +313,7 @@ def check():
 
 #[test]
 fn forks_have_random_numbers_and_variables_of_their_own() {
-    let room = Room::with(&format!(
+    let project = TestProject::with(&format!(
         "
 python: '{}'
 env: {{PYTHONPATH: site-packages}}
@@ -337,15 +337,15 @@ steps:
 ",
         interpreter()
     ));
-    if !has(&room, "numpy", "numpy") {
+    if !has(&project, "numpy", "numpy") {
         return;
     }
-    room.write("steps.py", FUNCTIONS);
-    room.write("m.py", DRAWING);
-    room.write("early.py", SETS_EARLY);
-    std::fs::create_dir(room.path("site-packages")).expect("it can be made");
-    room.write("site-packages/theirs.py", THEIRS);
-    let ran = room.dagmar(&["run"]);
+    project.write("steps.py", FUNCTIONS);
+    project.write("m.py", DRAWING);
+    project.write("early.py", SETS_EARLY);
+    std::fs::create_dir(project.path("site-packages")).expect("it can be made");
+    project.write("site-packages/theirs.py", THEIRS);
+    let ran = project.dagmar(&["run"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
 }
 
@@ -357,7 +357,7 @@ fn check_cold(module: &str, expected: &str) {
 
 #[track_caller]
 fn check_cold_with(words: &[&str], module: &str, expected: &str) {
-    let room = Room::with(
+    let project = TestProject::with(
         "
 steps:
   first:
@@ -369,19 +369,19 @@ steps:
         look: {command_type: python, command: steps.look, returns: [is_told]}
 ",
     );
-    std::fs::create_dir(room.path("site-packages")).expect("it can be made");
-    room.write("site-packages/theirs.py", module);
-    let look = format!("def look(): return 'a fork:' in open({:?}).read()", room.path("log"));
-    room.write("steps.py", &format!("import theirs\n{look}\n"));
-    let mut command = room.command(words);
-    command.env("PYTHONPATH", room.path("site-packages"));
-    let log = std::fs::File::create(room.path("log")).expect("it can be written");
+    std::fs::create_dir(project.path("site-packages")).expect("it can be made");
+    project.write("site-packages/theirs.py", module);
+    let look = format!("def look(): return 'a fork:' in open({:?}).read()", project.path("log"));
+    project.write("steps.py", &format!("import theirs\n{look}\n"));
+    let mut command = project.command(words);
+    command.env("PYTHONPATH", project.path("site-packages"));
+    let log = std::fs::File::create(project.path("log")).expect("it can be written");
     command.env("DAGMAR_LOG", "info").stderr(log);
-    assert_eq!(Working::start(command).end().code, Some(0), "{}", room.read("log"));
-    let log = room.read("log");
+    assert_eq!(RunningCommand::start(command).end().code, Some(0), "{}", project.read("log"));
+    let log = project.read("log");
     let told: Vec<&str> = log.lines().filter_map(|line| line.split(" a fork: ").nth(1)).collect();
     assert!(told.len() == 1 && told[0].starts_with(expected), "{told:?}, not {expected}");
-    room.until_nothing_runs();
+    project.until_nothing_runs();
 }
 
 #[test]
@@ -426,17 +426,17 @@ fn forks_import_the_module_of_their_step_as_python_does() {
     if !has_python() {
         return;
     }
-    let room = room(
+    let project = project(
         "
   hide: {needs: [first], command_type: python, command: steps.hide}
   raise: {needs: [hide], command_type: python, command: steps.look, on_failure: tell}
   tell: {command_type: python, command: steps.look}
 ",
     );
-    room.write("steps.py", &format!("{FUNCTIONS}{HIDING}"));
-    let run = room.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(room.dagmar(&["logs", "r/tell"]).out, "package\n", "{}", run.err);
-    let said = room.dagmar(&["logs", "r/raise"]);
+    project.write("steps.py", &format!("{FUNCTIONS}{HIDING}"));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "package\n", "{}", run.err);
+    let said = project.dagmar(&["logs", "r/raise"]);
     let trace = said.out + &said.err;
     assert_eq!(trace.matches("File \"").count(), 2, "{trace}");
 }

@@ -1,9 +1,9 @@
 //! Forked functions whose directory is not the one in which their parent began.
 
+use crate::project::{RunningCommand, TestProject};
 use crate::python::has_python;
-use crate::room::{Room, Working};
 use crate::scale::program;
-use crate::warm::room;
+use crate::warm::project;
 
 /// Like the shim of pyenv, this script reads its directory, and may take longer than a whole step.
 const SHIM: &str = r#"#!/bin/sh
@@ -13,21 +13,21 @@ cd "$PWD" && exec python3 "$@"
 "#;
 
 /// Runs the pipeline behind the shim, and returns the output of the step `last`.
-fn behind_shim(room: &Room, options: &[&str], files: &[(&str, &str)]) -> String {
+fn behind_shim(project: &TestProject, options: &[&str], files: &[(&str, &str)]) -> String {
     for (file, text) in files {
         let folder = file.rsplit_once('/').map_or("", |(folder, _)| folder);
-        std::fs::create_dir_all(room.path(folder)).expect("the room is ours");
-        room.write(file, text);
+        std::fs::create_dir_all(project.path(folder)).expect("the room is ours");
+        project.write(file, text);
     }
-    program(room, "shim", SHIM);
-    room.write("pipeline.yaml", &(room.read("pipeline.yaml") + "python: shim\n"));
-    let mut command = room.command(&[&["run", "--run-id", "r"], options].concat());
+    program(project, "shim", SHIM);
+    project.write("pipeline.yaml", &(project.read("pipeline.yaml") + "python: shim\n"));
+    let mut command = project.command(&[&["run", "--run-id", "r"], options].concat());
     let path = std::env::var("PATH").expect("there is a PATH");
-    command.env("PATH", format!("{}:{path}", room.path("").display()));
-    command.env("PYTHONPATH", format!(".:far:{}", room.path("whole").display()));
-    let run = Working::start(command).end();
+    command.env("PATH", format!("{}:{path}", project.path("").display()));
+    command.env("PYTHONPATH", format!(".:far:{}", project.path("whole").display()));
+    let run = RunningCommand::start(command).end();
     assert_eq!(run.code, Some(0), "{}", run.err);
-    room.dagmar(&["logs", "r/last"]).out
+    project.dagmar(&["logs", "r/last"]).out
 }
 
 const FAR: &str =
@@ -36,8 +36,8 @@ const FAR: &str =
 #[test]
 fn a_parent_can_start_behind_a_shim_in_the_copy_of_a_project() {
     if has_python() {
-        let room = room("  last: {needs: [first], command: 'echo $is_fork'}\n");
-        assert_eq!(behind_shim(&room, &["--isolated"], &[]), "true\n");
+        let project = project("  last: {needs: [first], command: 'echo $is_fork'}\n");
+        assert_eq!(behind_shim(&project, &["--isolated"], &[]), "true\n");
     }
 }
 
@@ -46,7 +46,7 @@ fn only_relative_folders_of_the_search_path_follow_a_fork() {
     if has_python() {
         let text = "import os, sys\ndef f(): print(*map(os.path.relpath, sys.path[1:5]))";
         let files = [("whole/a.py", text), ("far/kept", "")];
-        assert_eq!(behind_shim(&room(FAR), &[], &files), "own . far ../whole\n");
+        assert_eq!(behind_shim(&project(FAR), &[], &files), "own . far ../whole\n");
     }
 }
 
@@ -56,6 +56,6 @@ fn the_working_directory_chooses_the_version_of_python() {
         let text = "import os\ndef f(): print(os.environ['VERSION'])";
         // A comment, since `python3` of this machine may be a real shim.
         let files = [("far/a.py", text), ("far/.tool-versions", "#far")];
-        assert_eq!(behind_shim(&room(FAR), &[], &files), "#far\n");
+        assert_eq!(behind_shim(&project(FAR), &[], &files), "#far\n");
     }
 }

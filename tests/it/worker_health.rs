@@ -5,16 +5,16 @@ use std::fs;
 use serde_json::Value as Json;
 
 use crate::cluster::{Cluster, Settings};
-use crate::room::{Room, Working, until};
+use crate::project::{RunningCommand, TestProject, until};
 use crate::services::SmallDisk;
 use crate::trace::skip;
 
 const ONE_STEP: &str = "steps: {a: {command: 'true', idempotent: false}}";
 
 pub fn without_workers(pipeline: &str) -> Cluster {
-    let (room, address) = (Room::with(pipeline), "127.0.0.1:0".to_owned());
+    let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
     let settings = Settings::default();
-    let mut cluster = Cluster { room, address, coordinator: None, worker: None, settings };
+    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
     cluster.start_coordinator();
     cluster
 }
@@ -33,17 +33,17 @@ fn until_status(cluster: &Cluster, name: &str, status: &str) {
 }
 
 /// A ready worker whose directory has its name.
-fn ready_worker(cluster: &Cluster, name: &str) -> Working {
+fn ready_worker(cluster: &Cluster, name: &str) -> RunningCommand {
     let worker = cluster.worker(&["--data", name, "--name", name]);
     until_status(cluster, name, "ready");
     worker
 }
 
 /// A ready worker that cannot make workspaces.
-fn broken_worker(cluster: &Cluster) -> Working {
+fn broken_worker(cluster: &Cluster) -> RunningCommand {
     let worker = ready_worker(cluster, "broken");
-    fs::remove_dir(cluster.room.path("broken/workspaces")).expect("it is empty");
-    cluster.room.write("broken/workspaces", "");
+    fs::remove_dir(cluster.project.path("broken/workspaces")).expect("it is empty");
+    cluster.project.write("broken/workspaces", "");
     worker
 }
 
@@ -82,23 +82,23 @@ fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
     let cluster = without_workers(
         "steps: {a: {command: head -c 3000000 /dev/zero > big, catalog: {put: [big]}}}",
     );
-    let room = &cluster.room;
-    let Some(_disk) = SmallDisk::on(room.path("w"), 32) else {
+    let project = &cluster.project;
+    let Some(_disk) = SmallDisk::on(project.path("w"), 32) else {
         return skip("a test of full disks, since no disk can be mounted; run it as root");
     };
     let _worker = ready_worker(&cluster, "w");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
-    assert!(!room.names("w/blobs").is_empty());
-    let fill = |name| fs::write(room.path(name), vec![1; 32 << 20]).expect_err("it is too much");
+    assert!(!project.names("w/blobs").is_empty());
+    let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
     fill("w/filler");
-    until("the cache is evicted", || room.names("w/blobs").is_empty().then_some(()));
+    until("the cache is evicted", || project.names("w/blobs").is_empty().then_some(()));
     until("the worker is unhealthy", || {
         // A workspace or the cache may have been removed since.
         fill("w/more");
         (listed(&cluster, "w")["status"] == "unhealthy").then_some(())
     });
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    room.remove("w/filler");
+    project.remove("w/filler");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["w"]);
 }

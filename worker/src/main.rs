@@ -23,8 +23,8 @@ fn main() -> ExitCode {
     let arguments = config::parse::<Arguments>(std::env::args_os());
     match daemon::run(arguments.unwrap_or_else(|error| error.exit()).worker) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(problem) => {
-            eprintln!("{}", problem.report());
+        Err(error) => {
+            eprintln!("{}", error.report());
             ExitCode::FAILURE
         }
     }

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_common::data::is_object;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::Start;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_worker_core::AgentInput;
 
 use crate::mutexes;
@@ -57,7 +57,7 @@ pub struct PathLocks {
 #[derive(Clone, Default)]
 pub struct Blockers(Arc<Mutex<HashMap<Arc<str>, Blocker>>>);
 
-type Answer = Box<dyn FnOnce(Start, Result<PathLock, Problem>) + Send>;
+type Answer = Box<dyn FnOnce(Start, Result<PathLock, Error>) + Send>;
 
 enum Order {
     Acquire(Box<Start>, Answer),
@@ -155,7 +155,7 @@ pub fn lock_files<'a>(
     run: &RunId,
     files: impl Iterator<Item = (&'a Path, &'a str)>,
     report: impl Fn(&Blocker),
-) -> Result<PathLock, Problem> {
+) -> Result<PathLock, Error> {
     let areas = files.flat_map(|(directory, name)| Area::of(directory, name)).collect();
     let (run, lineage) = (run.to_string(), Lineage::of_this_process());
     let claim = Claim { step: run.clone(), run, lineage, areas, mutex: None, is_granted: false };
@@ -199,7 +199,7 @@ fn serve(directories: &LockDirectories, worker: &Path, orders: &Receiver<Order>,
                     waiting.insert(fence, (request, start, answer));
                 }
                 Ok(Attempt::Granted(lock)) => answer(*start, Ok(lock)),
-                Err(problem) => answer(*start, Err(problem)),
+                Err(error) => answer(*start, Err(error)),
             }
         }
         *why.all() = blockers;
@@ -224,8 +224,8 @@ impl Request {
         &mut self,
         directories: &LockDirectories,
         worker: Option<&Path>,
-    ) -> Result<Attempt, Problem> {
-        let fault = |error| Problem::storage("lock paths in", &directories.claims, &error);
+    ) -> Result<Attempt, Error> {
+        let fault = |error| Error::storage("lock paths in", &directories.claims, &error);
         let registry = Registry::lock(&directories.claims).map_err(fault)?;
         let claims = registry.claims().map_err(fault)?;
         let mutex_holder = &|name: &str| mutexes::holder(&directories.mutexes, name);
@@ -256,8 +256,8 @@ fn declared(start: &Start) -> impl Iterator<Item = &String> {
     catalog.get.iter().chain(&catalog.put).filter(|pattern| !is_object(pattern))
 }
 
-fn deadlock(step: &str, holder: &str) -> Problem {
-    Problem::new(Code::Usage, format!("deadlock: {step} waits for {holder}"))
-        .because(format!("{holder} cannot end before the step that started this run does"))
-        .try_this("the paths of the nested run in the `catalog` of the step that starts it")
+fn deadlock(step: &str, holder: &str) -> Error {
+    Error::new(Code::Usage, format!("deadlock: {step} waits for {holder}"))
+        .with_detail(format!("{holder} cannot end before the step that started this run does"))
+        .with_help("the paths of the nested run in the `catalog` of the step that starts it")
 }

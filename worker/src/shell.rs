@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
 use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Numbered, Outcome, Start, ToWorker};
-use dagmar_common::problem::Problem;
 use dagmar_common::time::{BootTime, Now};
 use dagmar_supervisor::protocol::Cause;
 use dagmar_worker_core::{
@@ -158,7 +158,7 @@ impl Shell {
     }
 
     /// Frees up to `bytes` of caches.
-    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Problem> {
+    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
         let is_idle = self.is_idle();
         self.stages.as_mut().map_or(Ok(()), |stages| stages.evict_caches(bytes, is_idle))
     }
@@ -170,10 +170,10 @@ impl Shell {
 
     /// Removes what removed runs have left in files of this worker, aside from their output.
     /// Returns false if some of it has to stay for now.
-    pub fn forget(&self, blobs: &[Digest]) -> Result<bool, Problem> {
+    pub fn forget(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_idle = self.is_idle();
         let cleaned = self.processes.clean(is_idle);
-        cleaned.map_err(|error| Problem::storage("clean up", &self.config.root, &error))?;
+        cleaned.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
         let gone = self.stages.as_ref().map(|stages| stages.forget(blobs, is_idle));
         gone.unwrap_or(Ok(true))
     }
@@ -348,15 +348,15 @@ impl Shell {
                     }
                     self.orders.starts.push(start);
                 }
-                Staged::Prepared(Start { fence, .. }, Err(problem)) => {
-                    if is_staging_failure(&problem) {
-                        let reason = lines_of("cannot bring the files of steps", &problem);
+                Staged::Prepared(Start { fence, .. }, Err(error)) => {
+                    if is_staging_failure(&error) {
+                        let reason = lines_of("cannot bring the files of steps", &error);
                         let reason = reason.replace('\n', "; ");
                         self.note_fault(Some(reason.clone()), out);
                         self.inputs.push(AgentInput::StagingFailed { fence, reason });
                         continue;
                     }
-                    let text = lines_of("cannot bring the files of this step", &problem);
+                    let text = lines_of("cannot bring the files of this step", &error);
                     let outcome = not_started(fence, &text, Errno::NOENT.raw_os_error());
                     self.inputs.push(AgentInput::ProcessEnded(outcome));
                 }

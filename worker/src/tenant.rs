@@ -16,17 +16,17 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_daemon::program;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-static CURRENT: OnceLock<Tenant> = OnceLock::new();
+static CURRENT: OnceLock<RunAs> = OnceLock::new();
 
 /// The task user of this process; None if steps run as the user of the process.
-pub fn current() -> Option<&'static Tenant> {
+pub fn current() -> Option<&'static RunAs> {
     CURRENT.get()
 }
 
@@ -61,7 +61,7 @@ pub fn act<T>(work: impl FnOnce() -> T) -> T {
 
 /// A user without rights on what belongs to the worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tenant {
+pub struct RunAs {
     pub uid: u32,
     pub gid: u32,
     /// Supplementary groups, such as `docker` or `video`.
@@ -75,53 +75,53 @@ pub struct Tenant {
 const NOBODY: &str = "nobody";
 const NOBODYS_NUMBER: &str = "65534";
 
-impl Tenant {
+impl RunAs {
     /// Finds a user by name or number in `/etc/passwd`. A number needs no entry there.
-    pub fn find(wanted: &str) -> Result<Tenant, String> {
+    pub fn find(wanted: &str) -> Result<RunAs, String> {
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let found = users.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
             let [name, _, uid, gid, ..] = fields[..] else { return None };
             let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
             let is_wanted = name == wanted || wanted.parse() == Ok(uid);
-            is_wanted.then(|| Tenant::new(uid, gid, name))
+            is_wanted.then(|| RunAs::new(uid, gid, name))
         });
         let by_number = || {
             let uid = wanted.parse().ok()?;
-            Some(Tenant::new(uid, uid, wanted))
+            Some(RunAs::new(uid, uid, wanted))
         };
         found.or_else(by_number).ok_or_else(|| format!("there is no user `{wanted}`"))
     }
 
-    fn new(uid: u32, gid: u32, name: &str) -> Tenant {
+    fn new(uid: u32, gid: u32, name: &str) -> RunAs {
         let groups = groups_of(name, &fs::read_to_string("/etc/group").unwrap_or_default());
-        Tenant { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
+        RunAs { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
     }
 
     /// Finds the user of steps for a worker that runs as `own`, with its files in `data`. None
     /// means the user of the worker, which is the default for every worker but that of root.
-    pub fn choose(wanted: Option<&str>, own: Uid, data: &Path) -> Result<Option<Tenant>, Problem> {
+    pub fn choose(wanted: Option<&str>, own: Uid, data: &Path) -> Result<Option<RunAs>, Error> {
         let tenant = match wanted {
-            Some(wanted) => Tenant::find(wanted),
-            None if own.is_root() => Tenant::find(NOBODY).or_else(|_| Tenant::find(NOBODYS_NUMBER)),
+            Some(wanted) => RunAs::find(wanted),
+            None if own.is_root() => RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODYS_NUMBER)),
             None => return Ok(None),
         };
-        let tenant = tenant.map_err(|why| Problem::new(Code::Usage, why))?;
+        let tenant = tenant.map_err(|why| Error::new(Code::Usage, why))?;
         if tenant.uid == own.as_raw() {
             return Ok(None);
         }
         if !own.is_root() {
             let message = "only root can start steps as another user";
-            return Err(Problem::new(Code::Usage, message).try_this("no --task-user, or sudo"));
+            return Err(Error::new(Code::Usage, message).with_help("no --task-user, or sudo"));
         }
         let Some(closed) = tenant.shut_out(data) else { return Ok(Some(tenant)) };
         let (name, closed) = (&tenant.name, closed.display());
         let message = format!("the user `{name}` of steps cannot enter {closed}");
-        let problem = Problem::new(Code::Usage, message);
-        Err(problem
-            .because("a worker that runs as root starts steps as a user without rights")
-            .try_this("--data /var/lib/dagmar-worker    or another directory that all can enter")
-            .try_this("--task-user root    lets steps read and change all files of this machine"))
+        let error = Error::new(Code::Usage, message);
+        Err(error
+            .with_detail("a worker that runs as root starts steps as a user without rights")
+            .with_help("--data /var/lib/dagmar-worker    or another directory that all can enter")
+            .with_help("--task-user root    lets steps read and change all files of this machine"))
     }
 
     /// The first directory above `path` that the user cannot enter.
@@ -283,7 +283,7 @@ mod tests {
         // Only root can give files away; anybody else can give them to itself.
         let uid = if own.0.is_root() { 61_999 } else { own.0.as_raw() };
         let gid = if own.0.is_root() { 61_999 } else { own.1.as_raw() };
-        let user = Tenant::new(uid, gid, "user");
+        let user = RunAs::new(uid, gid, "user");
         user.take(&path("given")).unwrap();
         let owner = |name: &str| path(name).symlink_metadata().unwrap().uid();
         for name in ["given", "given/inner", "given/inner/file", "given/inner/link"] {
@@ -300,9 +300,9 @@ mod tests {
 
     #[test]
     fn users_are_found_by_name_and_number() {
-        let root = Tenant::new(0, 0, "root");
-        assert_eq!((Tenant::find("root"), Tenant::find("0")), (Ok(root.clone()), Ok(root)));
-        assert_eq!(Tenant::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
-        assert_eq!(Tenant::find("no such"), Err("there is no user `no such`".to_owned()));
+        let root = RunAs::new(0, 0, "root");
+        assert_eq!((RunAs::find("root"), RunAs::find("0")), (Ok(root.clone()), Ok(root)));
+        assert_eq!(RunAs::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
+        assert_eq!(RunAs::find("no such"), Err("there is no user `no such`".to_owned()));
     }
 }

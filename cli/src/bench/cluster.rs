@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::{RunStatus, Submission};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 use dagmar_proto::v1::WorkerStatus;
 
 use super::report::{Cluster, Report, quantile_ms};
@@ -22,8 +22,8 @@ pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<R
     let mut workers = cluster.workers()?;
     workers.retain(|worker| worker.status() == WorkerStatus::Ready && !worker.drains);
     if workers.is_empty() && arguments.function != BenchFunction::Stub {
-        let problem = Problem::new(Code::Usage, "the cluster has no worker to run the benchmark");
-        return Err(problem.try_this("dagmar worker ls").into());
+        let error = Error::new(Code::Usage, "the cluster has no worker to run the benchmark");
+        return Err(error.with_help("dagmar worker ls").into());
     }
     let work = shapes::work(arguments.shape, arguments.function, arguments.tasks);
     let nodes = work.nodes;
@@ -43,10 +43,10 @@ pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<R
         bail!("{succeeded} of {nodes} nodes succeeded");
     }
     let is_chain = arguments.shape == Shape::Chain;
-    let hops = if is_chain { hops_of(cluster.story(&run)?)? } else { Vec::new() };
+    let hops = if is_chain { hops_of(cluster.run_log(&run)?)? } else { Vec::new() };
     let beside = large.map(|large| {
         let other = large.join().map_err(|_| anyhow!("the second submission failed"))??;
-        let other = cluster.story(&other)?.record;
+        let other = cluster.run_log(&other)?.record;
         beside_it(&hops, other.submitted, &other)
     });
     let beside = beside.transpose()?;
@@ -68,7 +68,7 @@ pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<R
 }
 
 /// Gives a submission a name and a request id that no earlier benchmark has used.
-fn unique(submission: Submission) -> Result<Submission, Problem> {
+fn unique(submission: Submission) -> Result<Submission, Error> {
     let run = RunId::new(&format!("{}-{}", submission.run, names::generate()));
     Ok(Submission { request: request()?, run, generated: true, tag: "bench".into(), ..submission })
 }
@@ -78,12 +78,12 @@ fn wait(cluster: &Client, run: &RunId) -> anyhow::Result<()> {
         match change {
             Change::Ended { status: RunStatus::Succeeded, .. } => return Ok(()),
             Change::Ended { .. } => {
-                let problem = Problem::new(Code::Usage, format!("{run} did not succeed"));
-                return Err(problem.try_this(format!("dagmar show {run}")).into());
+                let error = Error::new(Code::Usage, format!("{run} did not succeed"));
+                return Err(error.with_help(format!("dagmar show {run}")).into());
             }
             _ => {}
         }
     }
-    let problem = Problem::new(Code::Unreachable, format!("lost the connection during {run}"));
-    Err(problem.try_this(format!("dagmar cancel {run}    and measure again")).into())
+    let error = Error::new(Code::Unreachable, format!("lost the connection during {run}"));
+    Err(error.with_help(format!("dagmar cancel {run}    and measure again")).into())
 }

@@ -12,15 +12,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{RunRecord, RunStatus, StoryEntry, Submission};
+use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::clock;
 use dagmar_coordinator::handle::{Handle, Interest, Watched};
-use dagmar_coordinator::services::Story;
+use dagmar_coordinator::services::RunLog;
 use dagmar_coordinator_core::effect::RunEvent;
 
 use self::cpu::{Cpu, resident};
@@ -38,8 +38,8 @@ const COMMITS: usize = 100;
 /// Runs the bench and prints its report.
 pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Result<()> {
     if arguments.beside.is_some() && arguments.shape != Shape::Chain {
-        let problem = Problem::new(Code::Usage, "a run beside it is timed by the hops of a chain");
-        return Err(problem.try_this("dagmar bench --shape chain --beside STUBS").into());
+        let error = Error::new(Code::Usage, "a run beside it is timed by the hops of a chain");
+        return Err(error.with_help("dagmar bench --shape chain --beside STUBS").into());
     }
     let report = match cluster {
         Some(cluster) => cluster::measure(arguments, cluster)?,
@@ -189,14 +189,14 @@ fn through_the_stack(
     let (_, memory_most) = resident();
     let runs = embedded.runs();
     let hops = match is_chain {
-        true => hops_of(runs.story(&run)?)?,
+        true => hops_of(runs.run_log(&run)?)?,
         false => Vec::new(),
     };
     let beside = match large.map(JoinHandle::join) {
         None => None,
         Some(Err(_)) => bail!("the submission beside the chain broke"),
         Some(Ok((begun, run))) => {
-            let other = runs.story(&run?)?.record;
+            let other = runs.run_log(&run?)?.record;
             Some(beside_it(&hops, begun, &other)?)
         }
     };
@@ -283,10 +283,10 @@ fn until_end(
 }
 
 /// Returns for each hop of a chain when its trial began, and the time since the one before.
-fn hops_of(story: Story) -> anyhow::Result<Vec<(WallTime, Duration)>> {
+fn hops_of(run_log: RunLog) -> anyhow::Result<Vec<(WallTime, Duration)>> {
     let mut begun = Vec::new();
-    for entry in story.entries {
-        if let StoryEntry::Node(node) = entry? {
+    for entry in run_log.entries {
+        if let RunLogEntry::Node(node) = entry? {
             begun.extend(node.attempts.first().map(|attempt| attempt.began));
         }
     }
@@ -301,7 +301,7 @@ fn beside_it(
     begun: WallTime,
     other: &RunRecord,
 ) -> anyhow::Result<Beside> {
-    let no_measure = |why, then| Problem::new(Code::Usage, why).try_this(then);
+    let no_measure = |why, then| Error::new(Code::Usage, why).with_help(then);
     let ended = other.ended.ok_or_else(|| {
         no_measure("the chain ended before the run beside it", "the same with more --tasks")
     })?;

@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::member::Role;
-use dagmar_common::problem::{Code, Problem, shell_word, shown};
 use dagmar_common::time::Span;
 use dagmar_proto::client::{self, Certificate, Credentials, JoinToken, NewKey, Places};
 use dagmar_proto::v1;
@@ -71,9 +71,9 @@ pub fn token(
     // The address that leads there from here leads there from elsewhere, too.
     let address = if address.is_loopback() { made.address } else { address.to_string() };
     if address.is_empty() {
-        return Err(Problem::new(Code::Forbidden, "the coordinator serves its own machine only")
-            .because("a token is for another machine; here, none is needed")
-            .try_this("coordinator --listen 0.0.0.0:7420    serves other machines, too")
+        return Err(Error::new(Code::Forbidden, "the coordinator serves its own machine only")
+            .with_detail("a token is for another machine; here, none is needed")
+            .with_help("coordinator --listen 0.0.0.0:7420    serves other machines, too")
             .into());
     }
     let join = match role {
@@ -96,19 +96,19 @@ fn worker_to_revoke(
     workers: &[v1::WorkerSummary],
     name: &str,
     is_worker: bool,
-) -> Result<Option<String>, Problem> {
+) -> Result<Option<String>, Error> {
     if let Some(id) = workers.iter().map(id_text).find(|id| id == name) {
         return Ok(Some(id));
     }
     match workers::choose(workers, name) {
         chosen if is_worker => chosen.map(|worker| Some(id_text(worker))),
-        Err(problem) if problem.code == Code::NotFound => Ok(None),
+        Err(error) if error.code == Code::NotFound => Ok(None),
         _ => {
             let name = shell_word(name);
             let message = format!("{name} names a worker, and may also be a person or a program");
-            Err(Problem::new(Code::Ambiguous, message)
-                .try_this(format!("dagmar token revoke --worker {name}"))
-                .try_this(format!("dagmar token revoke --client {name}    for the others")))
+            Err(Error::new(Code::Ambiguous, message)
+                .with_help(format!("dagmar token revoke --worker {name}"))
+                .with_help(format!("dagmar token revoke --client {name}    for the others")))
         }
     }
 }
@@ -124,7 +124,7 @@ pub fn context(session: &Session, token_file: Option<&Path>, action: &ContextAct
             let removed = std::fs::remove_file(&path);
             removed.map_err(|error| match error.kind() {
                 std::io::ErrorKind::NotFound => no_context(name),
-                _ => Problem::storage("remove", &path, &error),
+                _ => Error::storage("remove", &path, &error),
             })?;
             Ok(Exit::Success)
         }
@@ -140,15 +140,15 @@ fn add(
     let places = Places::parse(address)?;
     let path = contexts::place(name)?;
     let no_token = || {
-        Problem::new(Code::Forbidden, "a cluster is joined with a token")
-            .try_this("dagmar token create submitter    on the coordinator's machine")
+        Error::new(Code::Forbidden, "a cluster is joined with a token")
+            .with_help("dagmar token create submitter    on the coordinator's machine")
     };
     let file = client::named_file(token_file).ok_or_else(no_token)?;
     let token = JoinToken::parse(&client::read_text(&file)?).ok_or_else(no_token)??;
     if token.role() == Some(Role::Worker) {
-        return Err(Problem::new(Code::Forbidden, "this token is for a worker, not for a person")
-            .try_this(format!("dagmar worker --join {places} --token-file FILE"))
-            .try_this("dagmar token create submitter    on the coordinator's machine")
+        return Err(Error::new(Code::Forbidden, "this token is for a worker, not for a person")
+            .with_help(format!("dagmar worker --join {places} --token-file FILE"))
+            .with_help("dagmar token create submitter    on the coordinator's machine")
             .into());
     }
     let member = member.map_or_else(name_here, str::to_owned);
@@ -172,8 +172,8 @@ fn learn_others(places: &Places, path: &Path) {
         runtime.block_on(client::learn(places, &with, connection));
         Certificate::remember(path, places)
     });
-    if let Err(problem) = learnt {
-        tracing::warn!("the other coordinators are not known: {problem}");
+    if let Err(error) = learnt {
+        tracing::warn!("the other coordinators are not known: {error}");
     }
 }
 
@@ -199,7 +199,7 @@ fn list() -> Done {
     Ok(Exit::Success)
 }
 
-fn no_context(name: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("you have joined no cluster \"{}\"", shown(name)))
-        .try_this("dagmar context ls")
+fn no_context(name: &str) -> Error {
+    Error::new(Code::NotFound, format!("you have joined no cluster \"{}\"", shown(name)))
+        .with_help("dagmar context ls")
 }

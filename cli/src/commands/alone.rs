@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dagmar_common::data::{DataFile, is_file};
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::{
     self, Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
 };
 use dagmar_common::ids::{NodeNo, SectionNo, TaskNo};
 use dagmar_common::lease::BEFORE;
 use dagmar_common::parameter;
-use dagmar_common::problem::{Code, Problem, shown};
-use dagmar_common::record::{RunRecord, StoryEntry, spread, words};
+use dagmar_common::record::{RunLogEntry, RunRecord, spread, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::services::Entries;
 use serde_json::Value as Json;
@@ -44,7 +44,7 @@ pub fn take_values(
     session: &Session,
     arguments: &AloneArguments,
     source: &mut PipelineSource,
-) -> Result<Option<Seen>, Problem> {
+) -> Result<Option<Seen>, Error> {
     let (Some(run), Some(step)) = (&arguments.from, &arguments.step) else { return Ok(None) };
     let run = match run.as_str() {
         "@latest" => latest_whole(session, &source.file)?,
@@ -52,8 +52,8 @@ pub fn take_values(
     };
     let found = find(session, &format!("{run}/{step}"))?;
     let path = found.path.as_deref().unwrap_or_default();
-    let story = found.runs.story(&found.run)?;
-    let (seen, values) = seen(story.record, story.entries, (path, found.attempt))?;
+    let run_log = found.runs.run_log(&found.run)?;
+    let (seen, values) = seen(run_log.record, run_log.entries, (path, found.attempt))?;
     // The later one of two variables with one name counts, and a declared type still decides.
     source.environment.extend(
         values.iter().map(|(name, value)| (parameter::variable(name), value.spelled().to_owned())),
@@ -66,13 +66,13 @@ pub fn seen(
     record: RunRecord,
     entries: Entries,
     (path, attempt): (&str, Option<u32>),
-) -> Result<(Seen, Values), Problem> {
+) -> Result<(Seen, Values), Error> {
     let (mut seen, mut is_there) = (None, false);
     let mut failures = Failures::around(path, record.status);
     for entry in entries {
         spread(entry?, &mut |entry| {
             failures.take(&entry);
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && *node.path == *path
             {
                 is_there = true;
@@ -82,7 +82,7 @@ pub fn seen(
                 };
                 seen = chosen.map(|attempt| attempt.parameters.clone());
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     let run = &record.run_id;
@@ -91,9 +91,9 @@ pub fn seen(
             (false, _) => no_such_step(run, path),
             (true, Some(number)) => no_such_attempt(run, path, number),
             (true, None) => {
-                Problem::new(Code::NotFound, format!("{} did not run in {run}", bracketed(path)))
-                    .try_this(format!("dagmar show {run}"))
-                    .try_this("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
+                Error::new(Code::NotFound, format!("{} did not run in {run}", bracketed(path)))
+                    .with_help(format!("dagmar show {run}"))
+                    .with_help("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
             }
         });
     };
@@ -105,7 +105,7 @@ pub fn seen(
 
 /// The latest run of this pipeline that was not one of a single step: after some of these,
 /// `@latest` still means the run that gave them their values.
-fn latest_whole(session: &Session, file: &Path) -> Result<String, Problem> {
+fn latest_whole(session: &Session, file: &Path) -> Result<String, Error> {
     let mut runs = known(session)?.runs;
     let file = file.display().to_string();
     if runs.iter().any(|run| run.pipeline == file) {
@@ -124,9 +124,9 @@ pub fn cut_out(
     source: &PipelineSource,
     arguments: &AloneArguments,
     seen: Option<Seen>,
-) -> Result<Compiled, Problem> {
+) -> Result<Compiled, Error> {
     let decoded = graph::decode(&compiled.graph);
-    let whole = decoded.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let whole = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let place = match &arguments.step {
         Some(step) => task_at(&whole, step)?,
         None => only_task(&whole)?,
@@ -152,12 +152,12 @@ pub fn check_files(
     project: &Project,
     compiled: &Compiled,
     arguments: &RunArguments,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let Some(run) = arguments.alone.from.as_ref().filter(|_| !arguments.isolated) else {
         return Ok(());
     };
     let decoded = graph::decode(&compiled.graph);
-    let graph = decoded.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let graph = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let there = compiled.parameters.iter().filter_map(|(name, value)| DataFile::read(name, value));
     let there = there.map(|file| (file.path.clone(), file)).collect();
     let mut lost = Vec::new();
@@ -170,10 +170,10 @@ pub fn check_files(
         all => format!(" and {} more", all - 1),
     };
     let message = format!("{}{more} would be replaced by the file of {run}", shown(first));
-    Err(Problem::new(Code::Usage, message)
-        .because("no run has kept what the file holds now")
-        .try_this("the same with --isolated    runs the step in a copy of the project")
-        .try_this("the same without --from    runs it with the files that lie here"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail("no run has kept what the file holds now")
+        .with_help("the same with --isolated    runs the step in a copy of the project")
+        .with_help("the same without --from    runs it with the files that lie here"))
 }
 
 /// A step of an earlier run for a session: it has no time limit, and need not finish its work.
@@ -182,7 +182,7 @@ pub fn for_session(
     path: &str,
     values: (Values, Seen),
     (context, has_files): (&mut Json, bool),
-) -> Result<(Bytes, Values), Problem> {
+) -> Result<(Bytes, Values), Error> {
     let place = task_at(whole, &bracketed(path))?;
     if let Some(before) = values.1.failures.before(whole, place.node) {
         context[BEFORE] = before;
@@ -204,7 +204,7 @@ fn only(
     place: &Place<'_>,
     task: Task,
     (values, seen): (Values, Seen),
-) -> Result<(Bytes, Values), Problem> {
+) -> Result<(Bytes, Values), Error> {
     let mut parameters: BTreeMap<Arc<str>, Value> = values.into_iter().collect();
     for (composite, frame) in &place.frames {
         check_item(composite, *frame, &parameters)?;
@@ -233,14 +233,14 @@ fn check_item(
     composite: &Composite,
     frame: u32,
     around: &BTreeMap<Arc<str>, Value>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let CompositeMode::Map { iterate_on, .. } = &composite.mode else { return Ok(()) };
     let items = around.get(iterate_on.as_str()).map(Value::to_json);
     match items.as_ref().and_then(|items| items.as_array()) {
         Some(items) if items.len() <= frame as usize => {
             let have = words::format_count(items.len() as u64, "item");
             let message = format!("there is no item {frame}: `{iterate_on}` has {have}");
-            Err(Problem::new(Code::NotFound, message).try_this("items are counted from 0"))
+            Err(Error::new(Code::NotFound, message).with_help("items are counted from 0"))
         }
         _ => Ok(()),
     }
@@ -280,7 +280,7 @@ struct Place<'g> {
 }
 
 /// Finds a task by its path, such as `each[3].ask`.
-fn task_at<'g>(graph: &'g Graph, step: &str) -> Result<Place<'g>, Problem> {
+fn task_at<'g>(graph: &'g Graph, step: &str) -> Result<Place<'g>, Error> {
     let path = dotted(step).unwrap_or_else(|| step.to_owned());
     let (mut section, mut parts) = (SectionNo(0), path.split('.'));
     let mut frames = Vec::new();
@@ -306,22 +306,22 @@ fn task_at<'g>(graph: &'g Graph, step: &str) -> Result<Place<'g>, Problem> {
                 let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
                 let inner = bracketed(&format!("{path}.{}.{inner}", composite.key(0, number)));
                 let message = format!("{} holds other steps", shown(step));
-                return Err(Problem::new(Code::Usage, message)
-                    .try_this(format!("--step '{inner}'    runs one of them")));
+                return Err(Error::new(Code::Usage, message)
+                    .with_help(format!("--step '{inner}'    runs one of them")));
             }
             _ => break,
         }
     }
     let root = graph.root();
     let names: Vec<&str> = root.nodes().map(|node| root.name(node)).take(NAMED_MAX).collect();
-    Err(Problem::new(Code::NotFound, format!("the pipeline has no task {}", shown(step)))
-        .because(format!("its steps are: {}", names.join(", "))))
+    Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", shown(step)))
+        .with_detail(format!("its steps are: {}", names.join(", "))))
 }
 
 /// Steps that a message names.
 const NAMED_MAX: usize = 20;
 
-fn only_task(graph: &Graph) -> Result<Place<'_>, Problem> {
+fn only_task(graph: &Graph) -> Result<Place<'_>, Error> {
     let root = graph.root();
     let mut nodes = root.nodes();
     match (nodes.next().map(|node| (node, root.kind(node))), nodes.next()) {
@@ -329,22 +329,22 @@ fn only_task(graph: &Graph) -> Result<Place<'_>, Problem> {
             let (name, node) = (root.name(node).to_owned(), (SectionNo(0), node));
             Ok(Place { name, node, task: graph.task(task), frames: Vec::new() })
         }
-        _ => Err(Problem::new(Code::Usage, "--debug is for a single step")
-            .try_this("--step NAME --debug")),
+        _ => Err(Error::new(Code::Usage, "--debug is for a single step")
+            .with_help("--step NAME --debug")),
     }
 }
 
 /// The terminal of this process, to which `--debug` attaches the step.
-pub fn terminal(session: &Session) -> Result<PathBuf, Problem> {
+pub fn terminal(session: &Session) -> Result<PathBuf, Error> {
     if session.cluster.is_some() {
-        return Err(Problem::new(Code::Usage, "--debug is for runs on this machine")
-            .try_this("the same without --on, and without DAGMAR_ADDR"));
+        return Err(Error::new(Code::Usage, "--debug is for runs on this machine")
+            .with_help("the same without --on, and without DAGMAR_ADDR"));
     }
     let name = rustix::termios::ttyname(std::io::stdin(), Vec::new());
     let name = name.ok().and_then(|name| name.into_string().ok());
     name.map(PathBuf::from).ok_or_else(|| {
-        Problem::new(Code::Usage, "--debug needs a terminal")
-            .because("the input of this command is something else")
-            .try_this("the same without --debug")
+        Error::new(Code::Usage, "--debug needs a terminal")
+            .with_detail("the input of this command is something else")
+            .with_help("the same without --debug")
     })
 }

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use dagmar_common::error::Error;
 use dagmar_common::parameter;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::value::Value;
-use dagmar_coordinator::services::{Runs, Story};
+use dagmar_coordinator::services::{RunLog, RunService};
 use serde_json::Value as Json;
 
 use crate::arguments::{AmendArguments, RunArguments};
@@ -29,7 +29,8 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
         // The process of a run ends only after its last client.
         let found = find(session, &arguments.run)?;
         // A mistake in the changed pipeline leaves a paused run as it is.
-        let submission = submission(session, arguments, found.runs.story(&found.run)?, verbosity)?;
+        let submission =
+            submission(session, arguments, found.runs.run_log(&found.run)?, verbosity)?;
         if !found.is_interrupted {
             pause::cancel(session, &*found.runs, &found.run, "with a changed pipeline", &|| {
                 check(session, &*found.runs, &submission)
@@ -58,7 +59,7 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
 }
 
 /// Plans for a paused run, only to meet the refusals.
-fn check(session: &Session, runs: &dyn Runs, submission: &Submission) -> Result<(), Problem> {
+fn check(session: &Session, runs: &dyn RunService, submission: &Submission) -> Result<(), Error> {
     if let Some(cluster) = &session.cluster {
         let earlier = Earlier { run: submission.run.clone(), goes_on: true, only_plan: true };
         return cluster.submit_after(submission.clone(), &earlier).map(drop);
@@ -82,10 +83,10 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, submission: Submission, v
 fn submission(
     session: &Session,
     arguments: &AmendArguments,
-    story: Story,
+    run_log: RunLog,
     verbosity: Verbosity,
 ) -> Result<Submission, Failure> {
-    let (earlier, record) = (story.decode_graph()?, story.record);
+    let (earlier, record) = (run_log.decode_graph()?, run_log.record);
     let context = record.context.to_json();
     let own = |key: &str| context[key].as_str().filter(|it| !it.is_empty()).map(PathBuf::from);
     let file = arguments.file.clone().or(own("pipeline_file"));

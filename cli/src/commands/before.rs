@@ -6,7 +6,7 @@ use dagmar_common::graph::{EdgeKind, Graph};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::Before;
 use dagmar_common::limits::{FAILURES_TOLD_MAX, LARGE_VALUE_BYTES};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus, StoryEntry, words};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, words};
 use dagmar_common::value::Value;
 use serde_json::{Value as Json, json};
 
@@ -29,13 +29,13 @@ impl Failures {
     }
 
     /// Takes every entry of the run's story in its order.
-    pub fn take(&mut self, entry: &StoryEntry) {
+    pub fn take(&mut self, entry: &RunLogEntry) {
         match entry {
-            StoryEntry::Frame(frame) => {
+            RunLogEntry::Frame(frame) => {
                 self.frames.retain(|(outer, _)| is_below(&frame.path, outer));
                 self.frames.push((frame.path.clone(), frame.label.clone()));
             }
-            StoryEntry::Node(node)
+            RunLogEntry::Node(node)
                 if node.status == NodeStatus::Failed && node.path.starts_with(&self.section) =>
             {
                 // A composite is only told by itself if nothing in it has failed.

@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 
 use crate::arguments::CancelArguments;
 use crate::exit::Exit;
@@ -49,12 +49,12 @@ pub fn by_whom() -> String {
 }
 
 /// Generates a random id for one changing request.
-pub fn request() -> Result<RequestId, Problem> {
+pub fn request() -> Result<RequestId, Error> {
     let mut bytes = [0; 16];
     match getrandom::fill(&mut bytes) {
         Ok(()) => Ok(RequestId(u128::from_be_bytes(bytes))),
         Err(error) => {
-            Err(Problem::new(Code::Internal, format!("the system gives no random bytes: {error}")))
+            Err(Error::new(Code::Internal, format!("the system gives no random bytes: {error}")))
         }
     }
 }

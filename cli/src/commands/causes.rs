@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::compare::{Difference, PARAMETER, Side};
 use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::Story;
+use dagmar_coordinator::services::RunLog;
 use dagmar_storage::{Change, Comparison, Given, Manifest, Sources, Store, writes};
 use dagmar_worker::virtual_environment;
 
@@ -28,13 +28,13 @@ struct Files<'s> {
 }
 
 impl Files<'_> {
-    fn open(session: &Session) -> Result<Files<'_>, Problem> {
+    fn open(session: &Session) -> Result<Files<'_>, Error> {
         let aside = session.cluster.as_ref().map(|_| Aside::make()).transpose()?;
         let place = aside.as_ref().map_or_else(|| session.project.catalog(), |it| it.path().into());
         Ok(Files { session, store: Store::open(&place)?, _aside: aside })
     }
 
-    fn content(&self, blob: Digest) -> Result<Vec<u8>, Problem> {
+    fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         if let Some(cluster) = self.session.cluster.as_ref().filter(|_| !self.store.has(blob)) {
             cluster.fetch_blobs(&self.store, &[blob])?;
         }
@@ -47,7 +47,7 @@ impl Files<'_> {
 
     /// The files that a step of a run could read, as far as they are known. Without a step: those
     /// of the last generation.
-    fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Problem> {
+    fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Error> {
         let mut context = record.context.to_json();
         if let Some(own) = step.and_then(|step| mended::other_project(&context, step, None)) {
             context[blobs::PROJECT] = own.to_string().into();
@@ -100,7 +100,7 @@ pub fn find(
     sides: [&Side; 2],
     first: &str,
     given: &mut Vec<Difference>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let [Some(_), Some(task)] = sides.map(|side| task_at(&side.graph, first)) else {
         return Ok(());
     };
@@ -124,8 +124,8 @@ pub fn find(
 
 /// Names the files that steps read and that have changed since a run has ended. With `code`, steps
 /// get copies of that project.
-pub fn tell_changed(session: &Session, story: Story, code: Option<Digest>) -> Result<(), Problem> {
-    let (graph, record, files) = (story.decode_graph()?, story.record, Files::open(session)?);
+pub fn tell_changed(session: &Session, run_log: RunLog, code: Option<Digest>) -> Result<(), Error> {
+    let (graph, record, files) = (run_log.decode_graph()?, run_log.record, Files::open(session)?);
     let (then, given) = (files.of(&record, None)?, given(&[&record], &graph));
     if then.is_empty() {
         return Ok(());
@@ -149,7 +149,7 @@ pub fn tell_changed(session: &Session, story: Story, code: Option<Digest>) -> Re
 }
 
 /// The files of the project that has this manifest.
-pub fn project(session: &Session, manifest: Digest) -> Result<Sources, Problem> {
+pub fn project(session: &Session, manifest: Digest) -> Result<Sources, Error> {
     Ok(Sources::of(&Manifest::decode(&Files::open(session)?.content(manifest)?)?))
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::record::words::format_count;
 use dagmar_proto::v1::Coordinator;
 use serde_json::{Value as Json, json};
@@ -74,7 +74,7 @@ pub fn perform(
             writeln!(out, "{}", replace(&client, &known, old, by.as_deref())?)?;
         }
         ClusterAction::Backup { file } => {
-            let written = |error| Problem::storage("write", file, &error);
+            let written = |error| Error::storage("write", file, &error);
             // The parameters of runs may be secret.
             let options = OpenOptions::new().write(true).create_new(true).mode(0o600).clone();
             let mut new = options.open(file).map_err(written)?;
@@ -95,11 +95,11 @@ fn replace(
     known: &[Coordinator],
     old: &str,
     by: Option<&str>,
-) -> Result<String, Problem> {
+) -> Result<String, Error> {
     let old = choose(known, old)?;
     if old.is_reachable {
-        return Err(Problem::new(Code::Busy, format!("{} still runs", old.address))
-            .try_this("stop it, then the same again"));
+        return Err(Error::new(Code::Busy, format!("{} still runs", old.address))
+            .with_help("stop it, then the same again"));
     }
     let left: Vec<_> = known.iter().filter(|member| member.replica_id != old.replica_id).collect();
     let named = by.map(|by| newcomer(known, left.clone(), by)).transpose()?;
@@ -127,19 +127,19 @@ fn newcomer<'a>(
     known: &'a [Coordinator],
     left: Vec<&Coordinator>,
     new: &str,
-) -> Result<&'a Coordinator, Problem> {
-    choose(known, new).map_err(|problem| {
-        if problem.code != Code::NotFound {
-            return problem;
+) -> Result<&'a Coordinator, Error> {
+    choose(known, new).map_err(|error| {
+        if error.code != Code::NotFound {
+            return error;
         }
         if known.is_empty() {
-            return Problem::new(Code::Usage, "this coordinator is alone")
-                .because("it needs --members and --store for others beside it")
-                .try_this("dagmar docs cluster    says how one becomes three");
+            return Error::new(Code::Usage, "this coordinator is alone")
+                .with_detail("it needs --members and --store for others beside it")
+                .with_help("dagmar docs cluster    says how one becomes three");
         }
         let members = left.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");
-        Problem::new(Code::NotFound, format!("{new} has not joined yet")).try_this(format!(
+        Error::new(Code::NotFound, format!("{new} has not joined yet")).with_help(format!(
             "coordinator --members {members} …    on {new}, with an empty --data but for the \
              authority of the others"
         ))
@@ -147,7 +147,7 @@ fn newcomer<'a>(
 }
 
 /// The new coordinator with its vote; None if it gets none while somebody waits for it.
-fn votes_soon(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Problem> {
+fn votes_soon(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>, Error> {
     let is_new = |member: &Coordinator| member.replica_id == new.replica_id;
     let has_vote = |it: &Coordinator| is_new(it) && it.is_voter && it.is_reachable;
     let began = Instant::now();
@@ -160,13 +160,13 @@ fn votes_soon(client: &Client, new: &Coordinator) -> Result<Option<Coordinator>,
     }
 }
 
-fn no_vote_yet(done: String) -> Problem {
-    Problem::new(Code::Busy, format!("{done}, and the new coordinator has no vote yet"))
-        .because("it gets one by itself when it has caught up")
-        .try_this("dagmar cluster members")
+fn no_vote_yet(done: String) -> Error {
+    Error::new(Code::Busy, format!("{done}, and the new coordinator has no vote yet"))
+        .with_detail("it gets one by itself when it has caught up")
+        .with_help("dagmar cluster members")
 }
 
-fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Result<(), Problem> {
+fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Result<(), Error> {
     let status = client.status()?;
     let leader = known.iter().find(|member| member.is_leader);
     let reached = known.iter().filter(|member| member.is_reachable).count();
@@ -190,11 +190,11 @@ fn status(client: &Client, known: &[Coordinator], out: &mut impl Write) -> Resul
         format_count(steps, "step")
     ));
     let written = lines.iter().try_for_each(|line| writeln!(out, "{line}"));
-    written.map_err(|error| Problem::new(Code::Storage, error.to_string()))
+    written.map_err(|error| Error::new(Code::Storage, error.to_string()))
 }
 
 /// Finds a coordinator by its address or the beginning of its id.
-fn choose<'a>(known: &'a [Coordinator], wanted: &str) -> Result<&'a Coordinator, Problem> {
+fn choose<'a>(known: &'a [Coordinator], wanted: &str) -> Result<&'a Coordinator, Error> {
     let is_it = |member: &&Coordinator| {
         let host = member.address.rsplit_once(':').map(|(host, _)| host);
         member.address == wanted || member.peer_address == wanted || host == Some(wanted)
@@ -205,15 +205,13 @@ fn choose<'a>(known: &'a [Coordinator], wanted: &str) -> Result<&'a Coordinator,
     }
     match found.as_slice() {
         [one] => Ok(one),
-        [] => {
-            Err(Problem::new(Code::NotFound, format!("there is no coordinator {}", shown(wanted)))
-                .try_this("dagmar cluster members"))
-        }
+        [] => Err(Error::new(Code::NotFound, format!("there is no coordinator {}", shown(wanted)))
+            .with_help("dagmar cluster members")),
         several => {
             let ids = several.iter().map(|member| id_text(member)[..8].to_owned());
             let message = format!("{} coordinators are at {}", several.len(), shown(wanted));
-            Err(Problem::new(Code::Ambiguous, message)
-                .because(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
+            Err(Error::new(Code::Ambiguous, message)
+                .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
         }
     }
 }
@@ -243,7 +241,7 @@ mod tests {
         let known = [member("c1:7420", 1), member("c2:7420", 2), member("c2:7420", 3)];
         let found = |wanted| choose(&known, wanted).map(|member| member.replica_id >> 48);
         assert_eq!((found("c1"), found("c1:7420"), found("0003")), (Ok(1), Ok(1), Ok(3)));
-        assert_eq!(found("c4").map_err(|problem| problem.code), Err(Code::NotFound));
+        assert_eq!(found("c4").map_err(|error| error.code), Err(Code::NotFound));
         let several = found("c2").expect_err("there are two").report();
         assert!(several.contains("00020000, 00030000"), "{several}");
     }

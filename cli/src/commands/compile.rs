@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words;
 use dagmar_coordinator::files;
 
@@ -35,8 +35,8 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
         }
         (Target::Graph, Some(output)) => output,
         (Target::Graph, None) => {
-            return Err(Problem::new(Code::Usage, "`--to graph` needs a file to write")
-                .try_this("dagmar compile FILE --output report.graph")
+            return Err(Error::new(Code::Usage, "`--to graph` needs a file to write")
+                .with_help("dagmar compile FILE --output report.graph")
                 .into());
         }
     };

@@ -10,7 +10,7 @@ use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::env::{CompleteEnv, Shells};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::timeline::TimelineQuestion;
 
 use crate::arguments::{Arguments, ColorChoice, CompletionArguments, ManArguments};
@@ -69,7 +69,7 @@ pub fn perform(arguments: &CompletionArguments) -> Done {
     let shells = Shells::builtins();
     let name = arguments.shell.name();
     let shell = shells.completer(name).ok_or_else(|| {
-        Problem::new(Code::Internal, format!("this program knows nothing about {name}"))
+        Error::new(Code::Internal, format!("this program knows nothing about {name}"))
     })?;
     let mut out = stdout();
     shell.write_registration(VARIABLE, NAME, NAME, NAME, &mut out)?;
@@ -80,7 +80,7 @@ pub fn perform(arguments: &CompletionArguments) -> Done {
 /// Writes the manual pages of all commands into a directory.
 pub fn man(session: &Session, arguments: &ManArguments) -> Done {
     let directory = session.project.root().join(&arguments.directory);
-    let fault = |error| Problem::storage("write into", &directory, &error);
+    let fault = |error| Error::storage("write into", &directory, &error);
     std::fs::create_dir_all(&directory).map_err(fault)?;
     clap_mangen::generate_to(Arguments::command(), &directory).map_err(fault)?;
     session
@@ -118,7 +118,7 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 }
 
 /// All runs, or all names in the part of a run that the text has reached.
-fn names(text: &str) -> Result<Vec<String>, Problem> {
+fn names(text: &str) -> Result<Vec<String>, Error> {
     let mut session = Session::here(&House, ColorChoice::Never)?;
     let on = given("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     if let Some(on) = on.filter(|on| !on.is_empty()) {

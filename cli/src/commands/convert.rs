@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 
 use crate::arguments::ConvertArguments;
 use crate::exit::Exit;
@@ -19,7 +19,7 @@ pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
     let texts = arguments.files.iter().map(|file| {
         std::fs::read_to_string(file).map_err(|error| match error.kind() {
             std::io::ErrorKind::IsADirectory => is_folder(file),
-            _ => Problem::storage("read", file, &error),
+            _ => Error::storage("read", file, &error),
         })
     });
     let texts = texts.collect::<Result<Vec<_>, _>>()?;
@@ -54,14 +54,14 @@ pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {
 
 /// The places of the new files. They lie in `folder` as the old ones do in the innermost folder
 /// that holds them all. Before anything is written, each place is free.
-fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Problem> {
+fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
     let whole = files.iter().map(|file| {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let parent = std::fs::canonicalize(parent.unwrap_or(Path::new(".")));
-        let parent = parent.map_err(|error| Problem::storage("read", file, &error))?;
+        let parent = parent.map_err(|error| Error::storage("read", file, &error))?;
         Ok(parent.join(file.file_name().unwrap_or_default()))
     });
-    let whole = whole.collect::<Result<Vec<_>, Problem>>()?;
+    let whole = whole.collect::<Result<Vec<_>, Error>>()?;
     let mut shared = whole.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"));
     while !whole.iter().all(|file| file.starts_with(shared)) {
         shared = shared.parent().unwrap_or(Path::new("/"));
@@ -74,26 +74,26 @@ fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Problem> {
     }
 }
 
-fn is_folder(path: &Path) -> Problem {
+fn is_folder(path: &Path) -> Error {
     let folder = shell_word(&path.to_string_lossy());
-    Problem::new(Code::Usage, format!("{folder} is a folder, and `convert` takes files"))
-        .try_this(format!("dagmar convert $(find {folder} -name '*.py' -o -name '*.y*ml')"))
+    Error::new(Code::Usage, format!("{folder} is a folder, and `convert` takes files"))
+        .with_help(format!("dagmar convert $(find {folder} -name '*.py' -o -name '*.y*ml')"))
 }
 
-fn is_taken(place: &Path) -> Problem {
-    Problem::new(Code::Storage, format!("{} is there already", place.display()))
-        .try_this("-o with a new directory")
+fn is_taken(place: &Path) -> Error {
+    Error::new(Code::Storage, format!("{} is there already", place.display()))
+        .with_help("-o with a new directory")
 }
 
 /// Writes a new file, and never over another one.
-fn write(path: &Path, text: &str) -> Result<(), Problem> {
+fn write(path: &Path, text: &str) -> Result<(), Error> {
     let folder = path.parent().unwrap_or(path);
-    std::fs::create_dir_all(folder).map_err(|error| Problem::storage("make", folder, &error))?;
+    std::fs::create_dir_all(folder).map_err(|error| Error::storage("make", folder, &error))?;
     let new = OpenOptions::new().write(true).create_new(true).open(path);
     let written = new.and_then(|mut new| new.write_all(text.as_bytes()));
     written.map_err(|error| match error.kind() {
         std::io::ErrorKind::AlreadyExists => is_taken(path),
-        _ => Problem::storage("write", path, &error),
+        _ => Error::storage("write", path, &error),
     })
 }
 

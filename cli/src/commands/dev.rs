@@ -6,11 +6,11 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::words::format_count;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 use dagmar_proto::client::{Credentials, Places, Token};
 use rustix::process::Signal;
 
@@ -53,7 +53,7 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
         && cluster.members().any(|member| home.runs(member))
     {
         let message = format!("a cluster runs in {} already", home.path().display());
-        return Err(Problem::new(Code::StillRunning, message).try_this("dagmar dev stop").into());
+        return Err(Error::new(Code::StillRunning, message).with_help("dagmar dev stop").into());
     }
     let began = Instant::now();
     let interrupts = signals::listen();
@@ -63,9 +63,9 @@ fn start(session: &Session, home: &Home, arguments: &DevArguments) -> Done {
     let started = start_all(home, arguments, &mut cluster, &mut children)
         .and_then(|()| prove_ready(&cluster))
         .and_then(|()| find_leader(home, &mut cluster));
-    if let Err(problem) = started {
+    if let Err(error) = started {
         home.stop(&cluster)?;
-        return Err(problem.into());
+        return Err(error.into());
     }
     drop(held);
     let coordinators = format_count(cluster.coordinators.len() as u64, "coordinator");
@@ -94,7 +94,7 @@ fn start_all(
     arguments: &DevArguments,
     cluster: &mut Cluster,
     children: &mut Vec<Child>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let names: Vec<_> = (1..=arguments.nodes).map(|it| format!("coordinator-{it}")).collect();
     let addresses = addresses(home, names.len())?;
     if names.len() > 1 {
@@ -122,14 +122,14 @@ fn start_all(
 
 /// The addresses of the last start, so that shells which know the cluster go on working, and new
 /// ones for further coordinators.
-fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Problem> {
+fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Error> {
     let before = home.read()?.unwrap_or_default().coordinators;
     let mut all: Vec<_> = before.into_iter().map(|member| member.address).take(count).collect();
     let mut held = Vec::new();
     while all.len() < count {
         let free = TcpListener::bind("127.0.0.1:0").and_then(|it| Ok((it.local_addr()?, it)));
         let (address, listener) = free.map_err(|error| {
-            Problem::new(Code::Unreachable, "there is no free port").because(error.to_string())
+            Error::new(Code::Unreachable, "there is no free port").with_detail(error.to_string())
         })?;
         // Held until all are found, else the same one could come again.
         held.push(listener);
@@ -139,7 +139,7 @@ fn addresses(home: &Home, count: usize) -> Result<Vec<String>, Problem> {
 }
 
 /// Notes in the file of the cluster who leads, after the next election if there is none now.
-fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Problem> {
+fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Error> {
     if cluster.coordinators.len() == 1 {
         return Ok(());
     }
@@ -149,8 +149,8 @@ fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Problem> {
             break leader.address;
         }
         if began.elapsed() > READY_WITHIN {
-            return Err(Problem::new(Code::Unreachable, "the coordinators have no leader")
-                .try_this("dagmar cluster status"));
+            return Err(Error::new(Code::Unreachable, "the coordinators have no leader")
+                .with_help("dagmar cluster status"));
         }
         std::thread::sleep(LOOK_EVERY);
     };
@@ -158,13 +158,13 @@ fn find_leader(home: &Home, cluster: &mut Cluster) -> Result<(), Problem> {
     home.write(cluster)
 }
 
-fn client(cluster: &Cluster) -> Result<Client, Problem> {
+fn client(cluster: &Cluster) -> Result<Client, Error> {
     let token = Credentials::Token(Token::read(&cluster.token_file)?);
     Client::join(&Places::parse(&cluster.addresses())?, &token)
 }
 
 /// A cluster is ready when a worker has answered for a task, and not before.
-fn prove_ready(cluster: &Cluster) -> Result<(), Problem> {
+fn prove_ready(cluster: &Cluster) -> Result<(), Error> {
     let client = client(cluster)?;
     let name = names::generate();
     let run =
@@ -178,8 +178,8 @@ fn prove_ready(cluster: &Cluster) -> Result<(), Problem> {
             Ok(_) => {}
         }
     }
-    Err(Problem::new(Code::Unreachable, "the cluster started, and no worker ran its first task")
-        .because("the logs of its processes lie beside cluster.json"))
+    Err(Error::new(Code::Unreachable, "the cluster started, and no worker ran its first task")
+        .with_detail("the logs of its processes lie beside cluster.json"))
 }
 
 fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
@@ -203,7 +203,7 @@ fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
             let member = cluster.members().find(|it| it.name == *name);
             let member = member.ok_or_else(|| no_member(&cluster, name))?;
             if home.runs(member) {
-                return Err(Problem::new(Code::StillRunning, format!("{name} runs already")).into());
+                return Err(Error::new(Code::StillRunning, format!("{name} runs already")).into());
             }
             let (started, _) = if member.address.is_empty() {
                 home.start_worker(name, &cluster.addresses())?
@@ -240,15 +240,15 @@ fn command(verb: &str, arguments: &DevArguments) -> String {
     }
 }
 
-fn no_cluster(home: &Home) -> Problem {
-    Problem::new(Code::NotFound, format!("there is no cluster in {}", home.path().display()))
-        .try_this("dagmar dev --detach")
+fn no_cluster(home: &Home) -> Error {
+    Error::new(Code::NotFound, format!("there is no cluster in {}", home.path().display()))
+        .with_help("dagmar dev --detach")
 }
 
-fn no_member(cluster: &Cluster, name: &str) -> Problem {
+fn no_member(cluster: &Cluster, name: &str) -> Error {
     let names: Vec<&str> = cluster.members().map(|member| member.name.as_str()).collect();
-    Problem::new(Code::NotFound, format!("the cluster has no process {name:?}"))
-        .because(format!("its processes: {}", names.join(", ")))
+    Error::new(Code::NotFound, format!("the cluster has no process {name:?}"))
+        .with_detail(format!("its processes: {}", names.join(", ")))
 }
 
 const SIGNALS: [(&str, Signal); 6] = [

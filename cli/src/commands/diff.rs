@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::compare::{Comparison, Difference, Side, compare};
 
 use crate::arguments::DiffArguments;
@@ -43,18 +43,18 @@ pub fn perform(session: &Session, arguments: &DiffArguments) -> Done {
     Ok(if found.steps.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
-fn side(session: &Session, text: &str) -> Result<Side, Problem> {
+fn side(session: &Session, text: &str) -> Result<Side, Error> {
     Reference::parse_run("diff", text)?;
     side_of(find(session, text)?)
 }
 
 /// A run as one side of a comparison.
-pub fn side_of(found: Found) -> Result<Side, Problem> {
-    let story = found.runs.story(&found.run)?;
-    let graph = images::unpinned(story.decode_graph()?);
-    let code = found.code_of(&story.record);
-    let mut side = Side::new(story.record, graph, code);
-    for entry in story.entries {
+pub fn side_of(found: Found) -> Result<Side, Error> {
+    let run_log = found.runs.run_log(&found.run)?;
+    let graph = images::unpinned(run_log.decode_graph()?);
+    let code = found.code_of(&run_log.record);
+    let mut side = Side::new(run_log.record, graph, code);
+    for entry in run_log.entries {
         side.push(entry?);
     }
     Ok(side)

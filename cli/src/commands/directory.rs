@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_coordinator::services::{Approval, NewCode, Runs, Story, page_of};
-use dagmar_coordinator_core::retry::Wanted;
+use dagmar_coordinator::services::{Approval, NewCode, RunLog, RunService, page_of};
+use dagmar_coordinator_core::retry::RetrySelection;
 
 use crate::local::live;
 use crate::reference::bracketed;
@@ -34,13 +34,13 @@ impl DirectoryRuns {
     fn ask<T>(
         &self,
         run: &RunId,
-        question: impl FnOnce(&dyn Runs) -> Result<T, Problem>,
-    ) -> Result<T, Problem> {
+        question: impl FnOnce(&dyn RunService) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         question(&*find(&self.0, run.as_str())?.runs)
     }
 
     /// Lists the runs that were submitted last, or all.
-    fn newest(&self, most: Option<usize>) -> Result<Vec<RunSummary>, Problem> {
+    fn newest(&self, most: Option<usize>) -> Result<Vec<RunSummary>, Error> {
         let known = newest(&self.0, most)?;
         let summary = |mut row: crate::render::table::RunRow| {
             if row.is_interrupted {
@@ -54,28 +54,28 @@ impl DirectoryRuns {
     }
 }
 
-impl Runs for DirectoryRuns {
-    fn submit(&self, _submission: Submission) -> Result<RunId, Problem> {
-        Err(Problem::new(Code::Usage, "runs of a directory begin on its terminal")
-            .try_this("dagmar run FILE"))
+impl RunService for DirectoryRuns {
+    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
+        Err(Error::new(Code::Usage, "runs of a directory begin on its terminal")
+            .with_help("dagmar run FILE"))
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         self.newest(None)
     }
 
-    fn page(&self, question: &ListQuestion) -> Result<Page, Problem> {
+    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
         // One more than the page has tells whether another follows.
         let most = question.most + 1;
         let is_newest = *question == ListQuestion { most: question.most, ..Default::default() };
         page_of(self.newest(is_newest.then_some(most))?, question)
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
-        self.ask(run, |runs| runs.story(run))
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
+        self.ask(run, |runs| runs.run_log(run))
     }
 
-    fn summary(&self, run: &RunId) -> Result<RunSummary, Problem> {
+    fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         let found = find(&self.0, run.as_str())?;
         let mut summary = found.runs.summary(run)?;
         if found.is_interrupted {
@@ -84,11 +84,11 @@ impl Runs for DirectoryRuns {
         Ok(summary)
     }
 
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Problem> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
         self.ask(run, |runs| runs.timeline(run, question))
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         let found = find(&self.0, run.as_str())?;
         let mut progress = found.runs.progress(run, most)?;
         if found.is_interrupted {
@@ -97,7 +97,7 @@ impl Runs for DirectoryRuns {
         Ok(progress)
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
         self.ask(run, |runs| runs.watch(run, detail))
     }
 
@@ -106,7 +106,7 @@ impl Runs for DirectoryRuns {
         run: &RunId,
         detail: Detail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Problem> {
+    ) -> Result<Receiver<Change>, Error> {
         self.ask(run, |runs| runs.watch_after(run, detail, after))
     }
 
@@ -114,23 +114,23 @@ impl Runs for DirectoryRuns {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         self.ask(run, |runs| runs.logs(run, question))
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.ask(run, |runs| runs.cancel(run, request, reason))
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.ask(run, |runs| runs.leave(run, request, reason))
     }
 
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         self.ask(run, |runs| runs.pause(run, request, by))
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Problem> {
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
         self.ask(run, |runs| runs.approve(run, answer))
     }
 
@@ -139,9 +139,9 @@ impl Runs for DirectoryRuns {
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: Wanted,
+        wanted: RetrySelection,
         code: Option<NewCode>,
-    ) -> Result<u64, Problem> {
+    ) -> Result<u64, Error> {
         if let Some(file) = &self.0.opened {
             return Err(only_shown(file));
         }
@@ -154,13 +154,13 @@ impl Runs for DirectoryRuns {
         let known = now.generation;
         let mut arguments = vec!["retry".to_owned(), "--quiet".to_owned(), run.to_string()];
         match wanted {
-            Wanted::Named(steps) => {
+            RetrySelection::Named(steps) => {
                 arguments.extend(steps.iter().map(|step| format!("--step={}", bracketed(step))));
             }
-            Wanted::AllFailed => arguments.push("--all-failed".to_owned()),
-            Wanted::Failed => {}
+            RetrySelection::AllFailed => arguments.push("--all-failed".to_owned()),
+            RetrySelection::Failed => {}
         }
-        let fault = |error| Problem::new(Code::Internal, format!("no process starts: {error}"));
+        let fault = |error| Error::new(Code::Internal, format!("no process starts: {error}"));
         let mut command = Command::new(std::env::current_exe().map_err(fault)?);
         command.args(arguments).current_dir(self.0.project.root()).process_group(0);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
@@ -187,23 +187,23 @@ impl Runs for DirectoryRuns {
         }
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         self.ask(run, |runs| runs.why(run, path))
     }
 }
 
 /// Reads the problem that another process of this program has printed.
-fn problem_in(said: &str) -> Problem {
+fn problem_in(said: &str) -> Error {
     let read = || {
         let (number, rest) = said.split_once("error[E")?.1.split_once("]: ")?;
         let mut lines = rest.lines().map(str::trim);
-        let problem = Problem::new(Code::from_number(number.parse().ok()?)?, lines.next()?);
-        Some(lines.fold(problem, |problem, line| match line.strip_prefix("try: ") {
-            Some(help) => problem.try_this(help),
-            None => problem.because(line),
+        let error = Error::new(Code::from_number(number.parse().ok()?)?, lines.next()?);
+        Some(lines.fold(error, |error, line| match line.strip_prefix("try: ") {
+            Some(help) => error.with_help(help),
+            None => error.with_detail(line),
         }))
     };
-    read().unwrap_or_else(|| Problem::new(Code::NothingToRetry, said.trim()))
+    read().unwrap_or_else(|| Error::new(Code::NothingToRetry, said.trim()))
 }
 
 /// The reason of a run that neither works nor has ended.

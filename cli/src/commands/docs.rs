@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::{Command, Stdio};
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 use flate2::read::ZlibDecoder;
 
 use crate::exit::Exit;
@@ -20,7 +20,7 @@ type Pages = BTreeMap<String, String>;
 
 pub fn perform(session: &Session, wanted: Option<&str>) -> Done {
     let pages: Pages = serde_json::from_reader(ZlibDecoder::new(PACKED))
-        .map_err(|error| Problem::new(Code::Internal, format!("the pages are damaged: {error}")))?;
+        .map_err(|error| Error::new(Code::Internal, format!("the pages are damaged: {error}")))?;
     let text = match wanted {
         None => {
             session.hint("dagmar docs PAGE    shows one of these");
@@ -36,7 +36,7 @@ pub fn perform(session: &Session, wanted: Option<&str>) -> Done {
 }
 
 /// The sections with a word, each with its page.
-fn sections_about(pages: &Pages, word: &str) -> Result<String, Problem> {
+fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
     let folded = word.to_lowercase();
     let mut found = Vec::new();
     for (name, text) in pages {
@@ -50,9 +50,7 @@ fn sections_about(pages: &Pages, word: &str) -> Result<String, Problem> {
     }
     if found.is_empty() {
         let message = format!("no page is about {}", shown(word));
-        return Err(
-            Problem::new(Code::NotFound, message).try_this("dagmar docs    lists all pages")
-        );
+        return Err(Error::new(Code::NotFound, message).with_help("dagmar docs    lists all pages"));
     }
     Ok(list(found.into_iter()))
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words::{format_bytes, format_count};
 use dagmar_proto::v1;
 
@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::local::client::Client;
 use crate::local::live::Standing;
-use crate::render::problem;
+use crate::render::error;
 
 use super::find::known;
 use super::{Session, stdout};
@@ -21,7 +21,7 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Each running step needs some files.
 const OPEN_FILES_MIN: u64 = 1_024;
 
-type Check = Result<String, Problem>;
+type Check = Result<String, Error>;
 
 pub fn perform(session: &Session) -> Done {
     let mut checks = vec![
@@ -42,7 +42,7 @@ pub fn perform(session: &Session) -> Done {
             Err(found) => {
                 exit = Exit::Failed;
                 writeln!(out, "✗ {name:<12} {found}")?;
-                for line in problem::lines(&found, &session.out).iter().skip(1) {
+                for line in error::lines(&found, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
                 }
             }
@@ -56,13 +56,13 @@ fn directory(session: &Session) -> Check {
     session.project.check_state()?;
     let root = session.project.root();
     let space = rustix::fs::statvfs(root);
-    let space = space.map_err(|error| Problem::storage("look at", root, &error.into()))?;
+    let space = space.map_err(|error| Error::storage("look at", root, &error.into()))?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
     let says = format!("{} free", format_bytes(free));
     if free < FREE_BYTES_MIN {
-        return Err(Problem::new(Code::Storage, format!("only {says}"))
-            .because("a run is interrupted when its disk is full")
-            .try_this("make room on this disk"));
+        return Err(Error::new(Code::Storage, format!("only {says}"))
+            .with_detail("a run is interrupted when its disk is full")
+            .with_help("make room on this disk"));
     }
     Ok(says)
 }
@@ -72,16 +72,16 @@ fn runs(session: &Session) -> Check {
     let known = known(&here)?;
     if let Some(damage) = known.damage.first() {
         let count = format_count(known.damage.len() as u64, "run");
-        return Err(Problem::new(Code::Damaged, format!("{count} cannot be read"))
-            .because(damage)
-            .try_this("dagmar ls    names all of them"));
+        return Err(Error::new(Code::Damaged, format!("{count} cannot be read"))
+            .with_detail(damage)
+            .with_help("dagmar ls    names all of them"));
     }
     let interrupted = known.standings.iter().filter(|(_, it)| **it == Standing::Interrupted);
     let interrupted: Vec<String> = interrupted.map(|(run, _)| run.to_string()).collect();
     if let Some(first) = interrupted.first() {
         let count = format_count(interrupted.len() as u64, "run");
-        return Err(Problem::new(Code::Interrupted, format!("{count} interrupted"))
-            .try_this(format!("dagmar resume {first}")));
+        return Err(Error::new(Code::Interrupted, format!("{count} interrupted"))
+            .with_help(format!("dagmar resume {first}")));
     }
     Ok(format_count(known.runs.len() as u64, "run"))
 }
@@ -90,9 +90,9 @@ fn open_files() -> Check {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum;
     match limit {
         Some(limit) if limit < OPEN_FILES_MIN => {
-            Err(Problem::new(Code::Busy, format!("at most {limit}"))
-                .because("each running step needs some")
-                .try_this(format!("ulimit -n {OPEN_FILES_MIN}")))
+            Err(Error::new(Code::Busy, format!("at most {limit}"))
+                .with_detail("each running step needs some")
+                .with_help(format!("ulimit -n {OPEN_FILES_MIN}")))
         }
         Some(limit) => Ok(format!("up to {limit}")),
         None => Ok("no limit".to_owned()),
@@ -115,13 +115,13 @@ fn reach(cluster: &Client) -> Check {
     if status.version != ours {
         let message =
             format!("the coordinator has version {}, this program {ours}", status.version);
-        return Err(Problem::new(Code::Newer, message).try_this("update the older one"));
+        return Err(Error::new(Code::Newer, message).with_help("update the older one"));
     }
     let v1::GetStatusResponse { ready_workers, away_workers, live_runs, .. } = status;
     if ready_workers == 0 {
-        return Err(Problem::new(Code::Unreachable, "no worker is connected")
-            .because(format!("{} wait", format_count(live_runs, "run")))
-            .try_this("dagmar worker --join ADDRESS"));
+        return Err(Error::new(Code::Unreachable, "no worker is connected")
+            .with_detail(format!("{} wait", format_count(live_runs, "run")))
+            .with_help("dagmar worker --join ADDRESS"));
     }
     let workers = format_count(ready_workers.into(), "worker");
     Ok(format!("{workers} connected, {away_workers} away, {}", format_count(live_runs, "live run")))

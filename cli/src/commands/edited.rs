@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::data::{DataFile, is_object};
+use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word, shown};
-use dagmar_common::record::{NodeStatus, StoryEntry, spread};
+use dagmar_common::record::{NodeStatus, RunLogEntry, spread};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::ran_at;
 use dagmar_coordinator::services::Entries;
-use dagmar_coordinator_core::retry::{Plan, Wanted};
+use dagmar_coordinator_core::retry::{Plan, RetrySelection};
 use dagmar_storage::hash;
 use dagmar_worker::stages::{choose, directory_of};
 
@@ -50,7 +50,7 @@ pub fn check_restored(
     project: &Project,
     archive: &Archive,
     files: &[(&DataFile, PathBuf)],
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     for (name, place) in files.iter().filter_map(|(file, at)| replaced_by(project, file, at)) {
         if !is_of_a_step(project, archive, &place)? {
             return Err(refusal(&name, "the kept result", &archive.manifest.record.run_id));
@@ -60,7 +60,7 @@ pub fn check_restored(
 }
 
 /// Whether a file was last written while a step of this run or of an ended one was running.
-fn is_of_a_step(project: &Project, own: &Archive, place: &Path) -> Result<bool, Problem> {
+fn is_of_a_step(project: &Project, own: &Archive, place: &Path) -> Result<bool, Error> {
     let (history, at) = (project.history(), changed_at(place).unwrap_or_default());
     let runs = history.list(|name| Some(RunId::new(name)))?.runs;
     for run in runs.iter().filter(|run| run.ended >= Some(at)) {
@@ -72,14 +72,14 @@ fn is_of_a_step(project: &Project, own: &Archive, place: &Path) -> Result<bool, 
 }
 
 /// Refuses a retry whose steps would replace files that were edited after the end of the run.
-pub fn check_ended(project: &Project, archive: &Archive, plan: &Plan) -> Result<(), Problem> {
+pub fn check_ended(project: &Project, archive: &Archive, plan: &Plan) -> Result<(), Error> {
     let there: Files =
         plan.files().into_iter().map(|(_, file)| (file.path.clone(), file.clone())).collect();
     if there.is_empty() {
         return Ok(());
     }
     let graph = graph::decode(&archive.graph()?);
-    let graph = graph.map_err(|error| Problem::new(Code::Damaged, error.to_string()))?;
+    let graph = graph.map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
     let record = &archive.manifest.record;
     let ended = record.ended.unwrap_or(record.submitted);
     let mut steps = graph.steps().filter(|(path, _)| plan.reruns().contains(path));
@@ -91,11 +91,11 @@ pub fn check_live(
     project: &Project,
     run: &RunId,
     (graph, entries): (&Graph, Entries),
-    wanted: &Wanted,
-) -> Result<(), Problem> {
+    wanted: &RetrySelection,
+) -> Result<(), Error> {
     for entry in entries {
         spread(entry?, &mut |entry| {
-            let StoryEntry::Node(node) = entry else { return Ok(()) };
+            let RunLogEntry::Node(node) = entry else { return Ok(()) };
             let Some(last) = node.attempts.last().filter(|_| node.status == NodeStatus::Failed)
             else {
                 return Ok(());
@@ -117,19 +117,19 @@ fn check(
     run: &RunId,
     (task, there): (&Task, &Files),
     since: WallTime,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let was_edited = |(_, place): &(Arc<str>, PathBuf)| changed_at(place) > Some(since);
     let edited = replaced(project, task, there).into_iter().find(was_edited);
     edited.map_or(Ok(()), |(name, _)| Err(refusal(&name, "the retry", run)))
 }
 
-fn refusal(name: &str, replacing: &str, run: &RunId) -> Problem {
+fn refusal(name: &str, replacing: &str, run: &RunId) -> Error {
     let message = format!("{} was edited, and {replacing} would replace it", shown(name));
     let word = shell_word(name);
-    Problem::new(Code::Usage, message)
-        .because(format!("steps get the files that earlier steps of {run} have handed on"))
-        .try_this(format!("mv {word} {word}.mine    keeps what you have written; then try again"))
-        .try_this("dagmar run FILE --step NAME    runs a step with the files that lie here")
+    Error::new(Code::Usage, message)
+        .with_detail(format!("steps get the files that earlier steps of {run} have handed on"))
+        .with_help(format!("mv {word} {word}.mine    keeps what you have written; then try again"))
+        .with_help("dagmar run FILE --step NAME    runs a step with the files that lie here")
 }
 
 fn changed_at(place: &Path) -> Option<WallTime> {

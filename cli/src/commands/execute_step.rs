@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, after, never, select};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::lease::TrialName;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, LogPiece, LogQuestion, Stream};
 use dagmar_common::record::{
-    AttemptRecord, NodeRecord, NodeStatus, StoryEntry, Submission, spread, words,
+    AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, Submission, spread, words,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -59,7 +59,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let plan = Plan::fetch(&depot, &arguments.plan)?;
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
-        .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
     let step = arguments.step.as_deref().map(house::unescaped_path);
     if let Some(path) = step.as_ref().filter(|path| graph.way_to(path).is_none()) {
         return Err(no_such_step(path).into());
@@ -82,7 +82,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
             let frames = format!("{:?}", exported.open(path, records)?);
             let own = session.project.dagmar().join("frames");
             let file = arguments.frames.as_ref().unwrap_or(&own);
-            std::fs::write(file, frames).map_err(|it| Problem::storage("write", file, &it))?;
+            std::fs::write(file, frames).map_err(|it| Error::storage("write", file, &it))?;
             if let Some(name) = &arguments.frames_name {
                 let depot = &exported.depot;
                 depot.wait(depot.shared.put_files(&[(format!("frames/{name}"), own)]))?;
@@ -152,7 +152,7 @@ fn leave_limits(graph: &mut Graph) {
 
 impl Exported<'_> {
     /// Finds out which frames of a composite run now: all items, one branch, or one iteration.
-    fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Problem> {
+    fn open(&self, path: &str, mut records: Records) -> Result<Vec<u32>, Error> {
         if self.is_late() {
             return Ok(Vec::new());
         }
@@ -170,7 +170,7 @@ impl Exported<'_> {
 
     /// Waits until a step in one of the frames could run, or the composite has ended. The inner
     /// error is the path of a step before it that has left no record.
-    fn frames(&self, part: &Part, path: &str) -> Result<Result<Vec<u32>, Arc<str>>, Problem> {
+    fn frames(&self, part: &Part, path: &str) -> Result<Result<Vec<u32>, Arc<str>>, Error> {
         loop {
             select! {
                 recv(part.changes) -> change => match change {
@@ -181,7 +181,7 @@ impl Exported<'_> {
                     }
                     Ok(Change::Ended { .. }) => return Err(no_such_step(path)),
                     Ok(_) => {}
-                    Err(_) => return Err(Problem::new(Code::Internal, "the engine has stopped")),
+                    Err(_) => return Err(Error::new(Code::Internal, "the engine has stopped")),
                 },
                 recv(part.others) -> other => {
                     let Ok(other) = other else { continue };
@@ -203,7 +203,7 @@ impl Exported<'_> {
     }
 
     /// Executes a step after all those that have ended, and stores its record.
-    fn execute(&self, path: &str, mut records: Records) -> Result<NodeRecord, Problem> {
+    fn execute(&self, path: &str, mut records: Records) -> Result<NodeRecord, Error> {
         let run = &self.submission.run;
         note_begun(&self.depot, run, path)?;
         let stops = signals::listen();
@@ -233,7 +233,7 @@ impl Exported<'_> {
         part: &Part,
         path: &str,
         stops: &Receiver<()>,
-    ) -> Result<Result<StepRecord, Arc<str>>, Problem> {
+    ) -> Result<Result<StepRecord, Arc<str>>, Error> {
         let run = &self.submission.run;
         let question =
             LogQuestion { path: Some(path.into()), follow: true, ..LogQuestion::default() };
@@ -267,7 +267,7 @@ impl Exported<'_> {
                     }
                     Ok(Change::Ended { .. }) => return Err(no_such_step(path)),
                     Ok(_) => {}
-                    Err(_) => return Err(Problem::new(Code::Internal, "the engine has stopped")),
+                    Err(_) => return Err(Error::new(Code::Internal, "the engine has stopped")),
                 },
                 recv(part.others) -> other => {
                     if let Some(other) = other.ok().filter(|it| self.graph.precedes(it, path)) {
@@ -291,17 +291,17 @@ impl Exported<'_> {
     }
 
     /// The record of a step, with its output in the shared store.
-    fn record(&self, part: &Part, path: &str) -> Result<StepRecord, Problem> {
-        let story = part.engine.runs().story(&self.submission.run)?;
+    fn record(&self, part: &Part, path: &str) -> Result<StepRecord, Error> {
+        let run_log = part.engine.runs().run_log(&self.submission.run)?;
         let (directory, mut found) = (part.live.logs(), None);
-        for entry in logs::located(story.entries, directory.clone(), Arc::default()) {
+        for entry in logs::located(run_log.entries, directory.clone(), Arc::default()) {
             spread(entry?, &mut |entry| {
-                if let StoryEntry::Node(node) = entry
+                if let RunLogEntry::Node(node) = entry
                     && *node.path == *path
                 {
                     found = Some(node);
                 }
-                Ok::<(), Problem>(())
+                Ok::<(), Error>(())
             })?;
         }
         let node = found.ok_or_else(|| no_such_step(path))?;
@@ -370,13 +370,13 @@ impl Exported<'_> {
     }
 
     /// Archives the run with its own beginning and graph, in place of those of the replay.
-    fn archive(&self, part: &Part, records: &Records) -> Result<finish::Ending, Problem> {
-        let mut story = part.engine.runs().story(&self.submission.run)?;
-        story.record.submitted = records.began().unwrap_or(story.record.submitted);
-        story.record.graph = Graph::hash(&self.submission.graph);
-        story.graph = self.submission.graph.clone();
+    fn archive(&self, part: &Part, records: &Records) -> Result<finish::Ending, Error> {
+        let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
+        run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
+        run_log.record.graph = Graph::hash(&self.submission.graph);
+        run_log.graph = self.submission.graph.clone();
         let looking = CodeLookup::known(self.plan.code.clone());
-        finish::archive_run(&self.session.project, &part.live, story, looking)
+        finish::archive_run(&self.session.project, &part.live, run_log, looking)
     }
 
     /// Leaves a line that the other engine shows beside this process.
@@ -388,14 +388,14 @@ impl Exported<'_> {
     }
 
     /// Waits for the end of the run. Returns a step that should have run in another process.
-    fn until_end(&self, part: &Part, is_stopped: bool) -> Result<Option<Arc<str>>, Problem> {
+    fn until_end(&self, part: &Part, is_stopped: bool) -> Result<Option<Arc<str>>, Error> {
         let others = if is_stopped { &never() } else { &part.others };
         loop {
             select! {
                 recv(part.changes) -> change => match change {
                     Ok(Change::Ended { .. }) => return Ok(None),
                     Ok(_) => {}
-                    Err(_) => return Err(Problem::new(Code::Internal, "the engine has stopped")),
+                    Err(_) => return Err(Error::new(Code::Internal, "the engine has stopped")),
                 },
                 recv(others) -> other => return Ok(other.ok()),
             }
@@ -450,13 +450,13 @@ fn left_out(path: &str, around: &str) -> StepRecord {
     StepRecord { node, log: None }
 }
 
-fn no_such_step(path: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("the run has no step {path}"))
-        .try_this("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
+fn no_such_step(path: &str) -> Error {
+    Error::new(Code::NotFound, format!("the run has no step {path}"))
+        .with_help("dagmar compile FILE --to ENGINE    writes the steps as their plan has them")
 }
 
 /// Prints the rest of a step's output, up to the end of its last attempt.
-fn print_until(pieces: &Receiver<Result<LogPiece, Problem>>, mut printed: u32, last: u32) {
+fn print_until(pieces: &Receiver<Result<LogPiece, Error>>, mut printed: u32, last: u32) {
     while printed < last {
         match pieces.recv_timeout(OUTPUT_WITHIN) {
             Ok(Ok(piece)) => printed = print(&piece).max(printed),

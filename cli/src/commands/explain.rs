@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -18,9 +18,9 @@ pub fn perform(topic: &str) -> Done {
     if found.is_empty() {
         let message =
             format!("no error code and no key of pipeline files is called {}", shown(topic));
-        return Err(Problem::new(Code::NotFound, message)
-            .try_this("dagmar explain E0102")
-            .try_this("dagmar explain retry")
+        return Err(Error::new(Code::NotFound, message)
+            .with_help("dagmar explain E0102")
+            .with_help("dagmar explain retry")
             .into());
     }
     let mut out = stdout();

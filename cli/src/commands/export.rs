@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
-use dagmar_common::problem::{Code, Problem, shell_word, shown};
 use dagmar_common::record::words;
 use dagmar_common::trace;
 use dagmar_common::value::Value;
@@ -16,7 +16,7 @@ use crate::compiled;
 use crate::exit::Exit;
 use crate::exported::{Depot, Plan};
 use crate::failure::Done;
-use crate::house::{self, Elsewhere, Shipped, Unsaid};
+use crate::house::{self, ExportTarget, Shipped, Unsupported};
 use crate::local::code::{self, CodeSnapshot};
 use crate::local::git;
 use crate::render::text::escaped;
@@ -43,27 +43,29 @@ pub fn export(
             Some("Step Functions") => "type: step-functions, cluster: …, task_definition: …",
             _ => "type: argo, image: python:3.12",
         };
-        return Err(Problem::new(Code::Usage, message)
-            .because("a file for it needs to say where steps run")
-            .try_this(format!("executor: {{{settings}}}    in the file of `-c`"))
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("a file for it needs to say where steps run")
+            .with_help(format!("executor: {{{settings}}}    in the file of `-c`"))
             .into());
     };
     let Some(store) = store else {
-        return Err(Problem::new(Code::Usage, "the configuration names no store for all steps")
-            .because("each step runs in a container, and finds the results of others in a bucket")
-            .try_this("run_log_store: {type: s3, bucket: NAME}    in the same file")
+        return Err(Error::new(Code::Usage, "the configuration names no store for all steps")
+            .with_detail(
+                "each step runs in a container, and finds the results of others in a bucket",
+            )
+            .with_help("run_log_store: {type: s3, bucket: NAME}    in the same file")
             .into());
     };
     let decoded = graph::decode(&compiled.graph);
-    let mut decoded = decoded.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for (name, value) in &compiled.parameters {
         give(&mut decoded, name, value);
     }
     let missing = decoded.parameters.iter().find(|parameter| parameter.default.is_none());
     if let Some(missing) = missing.filter(|_| compiled.schedule.is_some()) {
         let message = format!("a schedule gives the parameter `{}` no value", shown(&missing.name));
-        return Err(Problem::new(Code::Usage, message)
-            .try_this("parameters: {NAME: {default: VALUE}}    in the pipeline")
+        return Err(Error::new(Code::Usage, message)
+            .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
             .into());
     }
     let depot = Depot::open(&store, &session.project.catalog())?;
@@ -94,21 +96,21 @@ pub fn export(
 }
 
 /// Names each step that the engine cannot have, with its place.
-fn refused(source: &PipelineSource, engine: &Elsewhere, unsaid: &[Unsaid]) -> Problem {
+fn refused(source: &PipelineSource, engine: &ExportTarget, unsaid: &[Unsupported]) -> Error {
     let file = source.file.display().to_string();
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
     let message = format!("{} cannot run all steps of {}", engine.name(), shown(&file));
-    let mut problem = Problem::new(Code::Usage, message);
-    for Unsaid { subject, why, help } in unsaid {
+    let mut error = Error::new(Code::Usage, message);
+    for Unsupported { subject, why, help } in unsaid {
         let place = text.as_ref().and_then(|text| subject.place(&file, text));
         let place = place.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
         let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(subject.name()));
-        problem = problem.because(told);
-        if !problem.help.iter().any(|other| other == help) {
-            problem = problem.try_this(*help);
+        error = error.with_detail(told);
+        if !error.help.iter().any(|other| other == help) {
+            error = error.with_help(*help);
         }
     }
-    problem
+    error
 }
 
 /// Makes a value of the command line the default of the workflow's input.
@@ -131,7 +133,7 @@ fn plan(
     depot: &Depot,
     (source, compiled): (&PipelineSource, &Compiled),
     decoded: &Graph,
-) -> Result<Plan, Problem> {
+) -> Result<Plan, Error> {
     session.project.prepare()?;
     code::check_modules(&session.project, &compiled.graph)?;
     let secrets = code::secrets(&session.project, &compiled.graph)?;
@@ -154,16 +156,16 @@ fn plan(
 
 /// Refuses steps that need a file of secrets which stays here. A file with an absolute path may be
 /// in the image, or on a volume.
-fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Problem> {
+fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
     for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
         let SecretSource::Dotenv { file } = &task.secrets.source else { continue };
         let path = Path::new(file.trim_start_matches("./"));
         let entries = snapshot.manifest.entries();
         if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
             let message = format!("steps need secrets from `{}`, which stays here", shown(file));
-            return Err(Problem::new(Code::Usage, message)
-                .try_this("secrets: {type: env}    in the file of `-c`: variables of containers")
-                .try_this("location: /etc/app.env    a file of the image, or of a volume"));
+            return Err(Error::new(Code::Usage, message)
+                .with_help("secrets: {type: env}    in the file of `-c`: variables of containers")
+                .with_help("location: /etc/app.env    a file of the image, or of a volume"));
         }
     }
     Ok(())

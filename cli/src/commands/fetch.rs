@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::words;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::{Mirror, blobs, index};
@@ -27,10 +27,10 @@ pub fn perform(session: &Session, arguments: &FetchArguments) -> Done {
     }
     let named = || house::shared_store(&config::choose(session, arguments.config.as_deref()));
     let Some(store) = arguments.from.clone().or_else(named) else {
-        return Err(Problem::new(Code::Usage, "no store is named")
-            .try_this("dagmar fetch s3://BUCKET/PREFIX")
-            .try_this("dagmar fetch RUN --on ADDRESS    from a cluster")
-            .try_this("dagmar fetch -c FILE    with the configuration of the runs")
+        return Err(Error::new(Code::Usage, "no store is named")
+            .with_help("dagmar fetch s3://BUCKET/PREFIX")
+            .with_help("dagmar fetch RUN --on ADDRESS    from a cluster")
+            .with_help("dagmar fetch -c FILE    with the configuration of the runs")
             .into());
     };
     session.project.prepare()?;
@@ -45,7 +45,7 @@ pub fn perform(session: &Session, arguments: &FetchArguments) -> Done {
             // A retry or a shell here needs them: results of steps, and the files of the project.
             let mut needed = BTreeSet::new();
             let read = |blob| depot.content(blob);
-            blobs::each(archive.story()?, &read, &mut |blob| _ = needed.insert(blob))?;
+            blobs::each(archive.run_log()?, &read, &mut |blob| _ = needed.insert(blob))?;
             depot.bring(needed.into_iter().collect())?;
         }
         writeln!(out, "{}", run.run_id)?;
@@ -73,7 +73,7 @@ pub fn bring(
     session: &Session,
     (project, cluster): (&Project, &Client),
     run: &RunId,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let lost = brought::bring(project, cluster, run)?;
     if lost > 0 {
         let attempts = words::format_count(lost, "attempt");

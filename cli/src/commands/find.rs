@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::{CodeIdentity, Counts, RunRecord, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::history::Ended;
+use dagmar_coordinator::history::ArchivedRuns;
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use super::Session;
 use crate::local::client::Client;
@@ -35,19 +35,19 @@ pub struct Known {
     pub damage: Vec<String>,
 }
 
-pub fn known(session: &Session) -> Result<Known, Problem> {
+pub fn known(session: &Session) -> Result<Known, Error> {
     newest(session, None)
 }
 
 /// The runs that were submitted last; a directory with very many need not be read whole for that.
-pub fn newest(session: &Session, most: Option<usize>) -> Result<Known, Problem> {
+pub fn newest(session: &Session, most: Option<usize>) -> Result<Known, Error> {
     match &session.cluster {
         Some(cluster) => Ok(Known { runs: cluster.list()?, ..Known::default() }),
         None => newest_here(&session.project, most),
     }
 }
 
-fn newest_here(project: &Project, most: Option<usize>) -> Result<Known, Problem> {
+fn newest_here(project: &Project, most: Option<usize>) -> Result<Known, Error> {
     let (history, name) = (project.history(), |name: &str| check_run_id(name).ok());
     let (ended, all) = match most {
         Some(most) => history.newest(most, name)?,
@@ -70,7 +70,7 @@ fn newest_here(project: &Project, most: Option<usize>) -> Result<Known, Problem>
                 known.runs.push(row_of_live(project, &run));
                 known.standings.insert(run, standing);
             }
-            Err(problem) => known.damage.push(problem.message),
+            Err(error) => known.damage.push(error.message),
         }
     }
     known.runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
@@ -105,7 +105,7 @@ pub struct Found {
     pub run: RunId,
     pub path: Option<String>,
     pub attempt: Option<u32>,
-    pub runs: Arc<dyn Runs>,
+    pub runs: Arc<dyn RunService>,
     pub is_interrupted: bool,
     /// Name of the pipeline; if empty, the record's context has it.
     pub pipeline: String,
@@ -125,7 +125,7 @@ impl Found {
 /// Lookups of a run that changes hands meanwhile.
 const LOOKS_MAX: u32 = 3;
 
-pub fn find(session: &Session, text: &str) -> Result<Found, Problem> {
+pub fn find(session: &Session, text: &str) -> Result<Found, Error> {
     let reference = Reference::parse(text)?;
     let run = choose(session, &reference)?;
     if let Some(cluster) = &session.cluster {
@@ -137,8 +137,8 @@ pub fn find(session: &Session, text: &str) -> Result<Found, Problem> {
         let standing = live::look(&session.project, &run)?;
         match open(session, &reference, &run, standing.as_ref()) {
             // The run changed hands during the lookup, so this error is outdated: look again.
-            Err(problem)
-                if problem.code != Code::NotFound
+            Err(error)
+                if error.code != Code::NotFound
                     && looks < LOOKS_MAX
                     && live::look(&session.project, &run)? != standing => {}
             opened => return opened,
@@ -151,7 +151,7 @@ fn open(
     reference: &Reference,
     run: &RunId,
     standing: Option<&Standing>,
-) -> Result<Found, Problem> {
+) -> Result<Found, Error> {
     let project = &session.project;
     let found = |runs| found(reference, run, runs);
     let live_dir = project.live().join(run.as_str());
@@ -163,7 +163,7 @@ fn open(
     let ended = |archive: Archive| {
         let (pipeline, code) = (archive.manifest.pipeline.clone(), archive.manifest.code.clone());
         let logs = session.wires.logs(archive.logs());
-        Found { pipeline, code, ..found(Arc::new(Ended::new(archive, logs))) }
+        Found { pipeline, code, ..found(Arc::new(ArchivedRuns::new(archive, logs))) }
     };
     let is_live = matches!(standing, Some(Standing::Owned(_) | Standing::Interrupted));
     // The archive of an earlier generation is not the run that is being retried.
@@ -185,9 +185,9 @@ fn open(
             };
             if runs.list()?.is_empty() {
                 let live = Live::adopt(project, run)?.ok_or_else(|| taken_over(run))?;
-                let problem = never_accepted(live);
+                let error = never_accepted(live);
                 // A retry that was never accepted leaves the run as it was.
-                return earlier.map(ended).ok_or(problem);
+                return earlier.map(ended).ok_or(error);
             }
             let code = git::remembered(&live_dir)?;
             Ok(Found { is_interrupted: true, code, ..found(runs) })
@@ -198,7 +198,7 @@ fn open(
 }
 
 /// The standing of a run. While the process of a run that has ended still archives it, this waits.
-pub fn settled(project: &Project, run: &RunId) -> Result<Option<Standing>, Problem> {
+pub fn settled(project: &Project, run: &RunId) -> Result<Option<Standing>, Error> {
     let give_up_at = Instant::now() + ARCHIVED_WITHIN;
     loop {
         let standing = live::look(project, run)?;
@@ -217,7 +217,7 @@ pub fn settled(project: &Project, run: &RunId) -> Result<Option<Standing>, Probl
     }
 }
 
-fn found(reference: &Reference, run: &RunId, runs: Arc<dyn Runs>) -> Found {
+fn found(reference: &Reference, run: &RunId, runs: Arc<dyn RunService>) -> Found {
     Found {
         run: run.clone(),
         path: reference.path.clone(),
@@ -229,7 +229,7 @@ fn found(reference: &Reference, run: &RunId, runs: Arc<dyn Runs>) -> Found {
     }
 }
 
-pub fn choose(session: &Session, reference: &Reference) -> Result<RunId, Problem> {
+pub fn choose(session: &Session, reference: &Reference) -> Result<RunId, Error> {
     // An exact name of a run here needs no list of all runs.
     if session.cluster.is_none()
         && let Ok(run) = check_run_id(&reference.run)
@@ -240,45 +240,45 @@ pub fn choose(session: &Session, reference: &Reference) -> Result<RunId, Problem
     reference.choose(&known(session)?.runs)
 }
 
-pub fn taken_over(run: &RunId) -> Problem {
-    Problem::new(Code::StillRunning, format!("another process has just taken over {run}"))
-        .try_this(format!("dagmar show {run}"))
+pub fn taken_over(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("another process has just taken over {run}"))
+        .with_help(format!("dagmar show {run}"))
 }
 
 /// Removes a log without a run. Its process died while the graph was being written, so the
 /// submission was never acknowledged.
-pub fn never_accepted(live: Live) -> Problem {
+pub fn never_accepted(live: Live) -> Error {
     let run = live.run().clone();
     let is_retry = live.is_retry();
-    if let Err(problem) = live.remove() {
-        return problem;
+    if let Err(error) = live.remove() {
+        return error;
     }
     let (what, next) = match is_retry {
         true => (format!("the retry of {run}"), format!("dagmar retry {run}")),
         false => (run.to_string(), format!("dagmar run FILE --run-id {run}")),
     };
-    Problem::new(Code::NotFound, format!("{what} was never accepted, and none of its steps ran"))
-        .because("its process ended before the graph was on disk; its remains are removed now")
-        .try_this(next)
+    Error::new(Code::NotFound, format!("{what} was never accepted, and none of its steps ran"))
+        .with_detail("its process ended before the graph was on disk; its remains are removed now")
+        .with_help(next)
 }
 
 /// Error for a path that is not in the run.
-pub fn no_such_step(run: &RunId, path: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("{run} has no step {}", bracketed(path)))
-        .try_this(format!("dagmar show {run}"))
+pub fn no_such_step(run: &RunId, path: &str) -> Error {
+    Error::new(Code::NotFound, format!("{run} has no step {}", bracketed(path)))
+        .with_help(format!("dagmar show {run}"))
 }
 
-pub fn no_such_attempt(run: &RunId, path: &str, number: u32) -> Problem {
+pub fn no_such_attempt(run: &RunId, path: &str, number: u32) -> Error {
     let step = format!("{run}/{}", bracketed(path));
-    Problem::new(Code::NotFound, format!("{step} has no attempt {number}"))
-        .try_this(format!("dagmar show {}", shell_word(&step)))
+    Error::new(Code::NotFound, format!("{step} has no attempt {number}"))
+        .with_help(format!("dagmar show {}", shell_word(&step)))
 }
 
-pub fn interrupted(run: &RunId) -> Problem {
-    Problem::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
-        .try_this(format!("dagmar resume {run}    continues it where it stopped"))
+pub fn interrupted(run: &RunId) -> Error {
+    Error::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
+        .with_help(format!("dagmar resume {run}    continues it where it stopped"))
 }
 
-pub fn gone(run: &RunId) -> Problem {
-    Problem::new(Code::NotFound, format!("no run {run} here")).try_this("dagmar ls --all")
+pub fn gone(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("no run {run} here")).with_help("dagmar ls --all")
 }

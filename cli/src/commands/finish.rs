@@ -4,13 +4,13 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::{RunSummary, pipeline_of};
 use dagmar_coordinator::destinations::Destinations;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
 use dagmar_coordinator::history::{History, index, notify, tables, traces, track};
-use dagmar_coordinator::services::Story;
+use dagmar_coordinator::services::RunLog;
 use serde_json::Value as Json;
 
 use crate::local::git::{self, CodeLookup};
@@ -34,28 +34,28 @@ pub struct Ending {
     /// Attempts whose output is not on disk.
     pub lost_outputs: u64,
     /// Whether the services that a configuration names know of the run.
-    pub copied: Result<(), Problem>,
+    pub copied: Result<(), Error>,
 }
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive_run(
     project: &Project,
     live: &Live,
-    mut story: Story,
+    mut run_log: RunLog,
     looking: CodeLookup,
-) -> Result<Ending, Problem> {
+) -> Result<Ending, Error> {
     let code = looking.finish();
     git::remember(live.dir(), &code)?;
     let lost = Arc::new(AtomicU64::new(0));
-    story.entries = logs::located(story.entries, live.logs(), lost.clone());
-    let context = story.record.context.to_json();
+    run_log.entries = logs::located(run_log.entries, live.logs(), lost.clone());
+    let context = run_log.record.context.to_json();
     let pipeline = pipeline_of(&context).to_owned();
     let (history, segments) = (project.history(), live.logs());
     let code = git::remembered(live.dir())?;
-    let graph = story.decode_graph()?;
-    let sources = Some(sources::end([live.project(), live.dir()], &graph, &story.record)?);
+    let graph = run_log.decode_graph()?;
+    let sources = Some(sources::end([live.project(), live.dir()], &graph, &run_log.record)?);
     let extras = Extras { pipeline: &pipeline, code, logs: Some(&segments), sources };
-    let manifest = archive::write(&history, story, extras)?;
+    let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");
     let copied = tell_services(project, live.run(), &context);
     let summary = RunSummary::of(&manifest.record, &pipeline);
@@ -78,7 +78,7 @@ pub fn archive_run(
 
 /// Tells all services that the configuration of an archived run names, and returns the first
 /// problem: a service that is away keeps nothing from the others.
-fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), Problem> {
+fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
     let history = project.history();
     let told = [
         // First, so that no upload delays it.
@@ -88,19 +88,19 @@ fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), P
         traces::end(&history, run),
         tell_database(project, run, context),
     ];
-    for problem in told.iter().filter_map(|told| told.as_ref().err()) {
-        tracing::warn!(%run, %problem, "a service does not know of the end of the run");
+    for error in told.iter().filter_map(|told| told.as_ref().err()) {
+        tracing::warn!(%run, %error, "a service does not know of the end of the run");
     }
     told.into_iter().collect()
 }
 
-fn write_metrics(history: &History, run: &RunId, context: &Json) -> Result<(), Problem> {
+fn write_metrics(history: &History, run: &RunId, context: &Json) -> Result<(), Error> {
     let tracker = Destinations::unrestricted().tracker(context)?;
     tracker.map_or(Ok(()), |tracker| track::end(history, run, &tracker))
 }
 
 /// Writes a run into the database that its own configuration names.
-fn write_tables(history: &History, run: &RunId) -> Result<(), Problem> {
+fn write_tables(history: &History, run: &RunId) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let context = archive.manifest.record.context.to_json();
     let database = Destinations::unrestricted().database(&context)?;
@@ -108,16 +108,16 @@ fn write_tables(history: &History, run: &RunId) -> Result<(), Problem> {
 }
 
 /// Writes a run into its database, and with it earlier ones that had found the database away.
-fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), Problem> {
+fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
     if matches!(Destinations::unrestricted().database(context), Ok(None)) {
         return Ok(());
     }
     let (history, waiting) = (project.history(), project.dagmar().join(WAITING));
-    if let Err(problem) = write_tables(&history, run) {
+    if let Err(error) = write_tables(&history, run) {
         let noted = fs::create_dir_all(&waiting);
         let noted = noted.and_then(|()| fs::write(waiting.join(run.as_str()), ""));
-        noted.map_err(|error| Problem::storage("write", &waiting, &error))?;
-        return Err(problem.because("the next run that has this database adds it"));
+        noted.map_err(|error| Error::storage("write", &waiting, &error))?;
+        return Err(error.with_detail("the next run that has this database adds it"));
     }
     for entry in fs::read_dir(&waiting).into_iter().flatten().flatten() {
         let earlier =
@@ -131,7 +131,7 @@ fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), P
 
 /// Completes the clean-up of dead owners: some died between the archive and the removal, some
 /// before their run began.
-pub fn clean_up(project: &Project) -> Result<(), Problem> {
+pub fn clean_up(project: &Project) -> Result<(), Error> {
     live::tidy(project)?;
     let history = project.history();
     for (run, standing) in live::list(project)? {

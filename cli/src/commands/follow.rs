@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, never, select};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::{AmountArguments, OutputFormat};
 use crate::failure::Failure;
@@ -137,13 +137,13 @@ pub fn until_end(
 
 /// Output of steps, printed on stdout while the run goes on.
 struct StepOutput {
-    pieces: Receiver<Result<LogPiece, Problem>>,
+    pieces: Receiver<Result<LogPiece, Error>>,
     is_open: bool,
     printer: OutputPrinter<BufWriter<Stdout>>,
 }
 
 impl StepOutput {
-    fn open(runs: &dyn Runs, run: &RunId, is_wanted: bool) -> Result<StepOutput, Problem> {
+    fn open(runs: &dyn RunService, run: &RunId, is_wanted: bool) -> Result<StepOutput, Error> {
         let question = LogQuestion { follow: true, ..LogQuestion::default() };
         let pieces = if is_wanted { runs.logs(run, question)? } else { never() };
         let is_terminal = std::io::stdout().is_terminal();
@@ -153,7 +153,7 @@ impl StepOutput {
     }
 
     /// Prints one piece; None if there are no more. If stdout is closed, the run continues.
-    fn print(&mut self, piece: Option<Result<LogPiece, Problem>>) {
+    fn print(&mut self, piece: Option<Result<LogPiece, Error>>) {
         let printed = match piece {
             Some(Ok(piece)) => self.printer.print(&piece, &mut |_| {}),
             // Unreadable output is reported by `logs`, with all details.
@@ -182,57 +182,57 @@ pub fn until_begin(changes: &Receiver<Change>, patience: Duration) -> Option<Cha
     changes.recv_timeout(patience).ok()
 }
 
-fn stop(session: &Session, engine: &dyn Engine, run: &RunId, times: u32) -> Result<(), Problem> {
+fn stop(session: &Session, engine: &dyn Engine, run: &RunId, times: u32) -> Result<(), Error> {
     if times > 1 {
         session.hint("killing the running steps");
         // Recorded first: a run that is resumed after the kill does not begin its clean-ups again.
         let recorded = engine.runs().cancel(run, request()?, &by_whom());
         engine.kill();
         return match recorded {
-            Err(problem) if problem.code == Code::RunEnded => Ok(()),
+            Err(error) if error.code == Code::RunEnded => Ok(()),
             other => other,
         };
     }
     session.hint(&format!("cancelling {run}; press Ctrl-C again to kill its steps"));
     match engine.runs().cancel(run, request()?, &by_whom()) {
         // The run ended while Ctrl-C was pressed; the change stream delivers its end.
-        Err(problem) if problem.code == Code::RunEnded => Ok(()),
+        Err(error) if error.code == Code::RunEnded => Ok(()),
         other => other,
     }
 }
 
 /// Error after a kill. The cancel is durable but the ends of the killed steps are not: `resume`
 /// records them.
-fn killed(run: &RunId) -> Problem {
-    Problem::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
-        .try_this(format!("dagmar resume {run}    to record it; no step runs again"))
+fn killed(run: &RunId) -> Error {
+    Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
+        .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
 }
 
 /// Error after the connection to a cluster broke.
-fn disconnected(run: &RunId, runs: &dyn Runs) -> Problem {
-    let why = runs.list().err().map(|problem| problem.message);
-    let problem = Problem::new(Code::Unreachable, format!("the connection broke; {run} goes on"));
-    why.into_iter().fold(problem, Problem::because).try_this(format!("dagmar show {run}"))
+fn disconnected(run: &RunId, runs: &dyn RunService) -> Error {
+    let why = runs.list().err().map(|error| error.message);
+    let error = Error::new(Code::Unreachable, format!("the connection broke; {run} goes on"));
+    why.into_iter().fold(error, Error::with_detail).with_help(format!("dagmar show {run}"))
 }
 
 /// Error after the engine stopped early, with the engine's own reason.
-fn lost(run: &RunId, runs: &dyn Runs) -> Problem {
-    let why = runs.list().err().map(|problem| problem.details).unwrap_or_default();
+fn lost(run: &RunId, runs: &dyn RunService) -> Error {
+    let why = runs.list().err().map(|error| error.details).unwrap_or_default();
     // Usually the disk refused a write; a bug would have been reported by its panic.
-    let problem = Problem::new(
+    let error = Error::new(
         Code::Interrupted,
         format!("{run} is interrupted: its engine stopped before the run ended"),
     );
     why.into_iter()
-        .fold(problem, Problem::because)
-        .because("its log is on disk, and none of its steps is running")
-        .try_this(format!("dagmar resume {run}    once that is fixed"))
+        .fold(error, Error::with_detail)
+        .with_detail("its log is on disk, and none of its steps is running")
+        .with_help(format!("dagmar resume {run}    once that is fixed"))
 }
 
 /// A status display of a few lines that is redrawn in place.
 struct StatusDisplay<'a> {
     session: &'a Session,
-    runs: &'a dyn Runs,
+    runs: &'a dyn RunService,
     run: &'a RunId,
     /// Lines of the last display that are still on the screen.
     lines: usize,
@@ -258,7 +258,7 @@ impl StatusDisplay<'_> {
         }
     }
 
-    fn draw(&mut self) -> Result<(), Problem> {
+    fn draw(&mut self) -> Result<(), Error> {
         let pause = self.last.elapsed();
         self.last = Instant::now();
         if pause > STOPPED_FOR {
@@ -272,7 +272,7 @@ impl StatusDisplay<'_> {
         let most = progress::steps_that_fit(screen);
         let progress = match self.runs.progress(self.run, most) {
             // The last picture stays until the coordinator is back, or the changes end.
-            Err(problem) if problem.code == Code::Unreachable => return Ok(()),
+            Err(error) if error.code == Code::Unreachable => return Ok(()),
             progress => progress?,
         };
         let lines = progress::lines(&progress, ls::now(), screen);

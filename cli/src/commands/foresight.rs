@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::data::{self, CACHE};
+use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
 use dagmar_common::large;
 use dagmar_common::lease::{Start, TrialName};
-use dagmar_common::problem::Problem;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::record::compare::general;
-use dagmar_common::record::{RunSummary, StoryEntry, Submission, pipeline_of, spread};
+use dagmar_common::record::{RunLogEntry, RunSummary, Submission, pipeline_of, spread};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 use dagmar_compiler::{Bindings, Conditions};
-use dagmar_coordinator::services::{Entries, Runs};
+use dagmar_coordinator::services::{Entries, RunService};
 use dagmar_worker::stages::{Foreseen, foresee};
 
 use crate::local::Project;
@@ -48,7 +48,7 @@ pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates 
                 let start = trial(submission, (root.name(node), node), graph.task(task), scope);
                 let (reasons, outputs) = match foresee(&start, project.root(), &project.catalog()) {
                     Ok(Foreseen::Taken(outputs)) => (Vec::new(), Some(outputs)),
-                    Ok(Foreseen::Runs(changed)) if !changed.is_empty() => (changed, None),
+                    Ok(Foreseen::RunService(changed)) if !changed.is_empty() => (changed, None),
                     Ok(_) => (vec!["no earlier run has a result of this step".to_owned()], None),
                     Err(_) => continue,
                 };
@@ -154,7 +154,7 @@ pub fn elsewhere(
     cluster: &Client,
     submission: &Submission,
     graph: &Graph,
-) -> Result<Fates, Problem> {
+) -> Result<Fates, Error> {
     let (runs, mut context) = (cluster.list()?, submission.context.to_json());
     let last = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(pipeline_of(&context)));
     let Some(last) = last.map(|last| &last.run_id) else { return Ok(Fates::new()) };
@@ -164,7 +164,7 @@ pub fn elsewhere(
     let submission = Submission { run: last.clone(), context, ..submission.clone() };
     let earlier = Earlier { run: last.clone(), goes_on: false, only_plan: true };
     let steps = cluster.submit_after(submission, &earlier)?.steps;
-    let mut uncached = uncached(cluster.story(last)?.entries, &runs)?;
+    let mut uncached = uncached(cluster.run_log(last)?.entries, &runs)?;
     let mut running = Vec::new();
     for (path, task) in graph.steps() {
         running.extend((uncached.remove(&path) || !task.cache).then_some(path));
@@ -184,7 +184,7 @@ pub fn elsewhere(
 }
 
 /// The steps of a run that have left no result for `cache: true`, or took one of a removed run.
-fn uncached(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Problem> {
+fn uncached(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Error> {
     let is_there = |remark: &Value| {
         let remark = remark.to_json();
         let from = remark["from"].as_str().and_then(|from| from.split('/').next());
@@ -194,13 +194,13 @@ fn uncached(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, P
     for entry in entries {
         spread(entry?, &mut |entry| {
             // A step without attempts has its result from `--use-cached`.
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && (node.attempts.is_empty()
                     || !node.outputs.iter().any(|(name, it)| &**name == CACHE && is_there(it)))
             {
                 found.insert(general(&node.path));
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     Ok(found)

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::words;
 use dagmar_common::time::Span;
 use dagmar_coordinator::history::blobs::check_readable;
@@ -41,11 +41,11 @@ pub fn perform(session: &Session, older_than: Span, dry_run: bool) -> Done {
     Ok(Exit::Success)
 }
 
-fn here(session: &Session, older_than: Span, dry_run: bool) -> Result<SweptFiles, Problem> {
+fn here(session: &Session, older_than: Span, dry_run: bool) -> Result<SweptFiles, Error> {
     finish::clean_up(&session.project)?;
     let known = known(session)?;
     check_readable(&known.damage)
-        .map_err(|it| it.try_this("dagmar ls --all    names all runs that cannot be read"))?;
+        .map_err(|it| it.with_help("dagmar ls --all    names all runs that cannot be read"))?;
     let (mut files, mut bytes) = (0, 0);
     if session.project.catalog().is_dir() {
         let store = Store::open(&session.project.catalog())?;

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use clap::CommandFactory;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 
 use crate::arguments::Arguments;
 use crate::exit::{self, Exit};
@@ -40,8 +40,8 @@ pub fn perform(topic: Option<&str>) -> Done {
             command.build();
             let found = command.find_subcommand_mut(topic);
             let Some(found) = found.filter(|command| !command.is_hide_set()) else {
-                let problem = Problem::new(Code::Usage, format!("no help about {topic:?}"));
-                return Err(problem.try_this("dagmar --help").into());
+                let error = Error::new(Code::Usage, format!("no help about {topic:?}"));
+                return Err(error.with_help("dagmar --help").into());
             };
             found.render_long_help().to_string()
         }

@@ -4,13 +4,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::taken;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::{HostArguments, RunArguments};
 use crate::exit::Exit;
@@ -78,7 +78,7 @@ fn start(
     jobs: Option<u32>,
 ) -> Result<RunId, Failure> {
     let fault = |error: std::io::Error| {
-        Problem::new(Code::Internal, format!("the run's process cannot be started: {error}"))
+        Error::new(Code::Internal, format!("the run's process cannot be started: {error}"))
     };
     let program = std::env::current_exe().map_err(fault)?;
     let mut command = Command::new(program);
@@ -100,7 +100,7 @@ fn start(
             match ended.code().and_then(Exit::of_code) {
                 // The host has already reported the reason on our stderr.
                 Some(exit) if exit != Exit::Success => Err(Failure::Reported(exit)),
-                _ => Err(Failure::from(Problem::new(
+                _ => Err(Failure::from(Error::new(
                     Code::Internal,
                     format!("the process for {run} ended at once: {ended}"),
                 ))),
@@ -145,9 +145,9 @@ pub fn perform(session: &Session, arguments: &HostArguments) -> Done {
         ),
     };
     let ending = lived.and_then(|_| {
-        let story = engine.runs().story(live.run());
+        let run_log = engine.runs().run_log(live.run());
         let archived =
-            story.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
+            run_log.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
         archived.map_err(Failure::from)
     });
     drop(socket);
@@ -157,7 +157,7 @@ pub fn perform(session: &Session, arguments: &HostArguments) -> Done {
     Ok(Exit::of_run(ending.summary.status))
 }
 
-fn claim_like(session: &Session, wanted: &RunId) -> Result<Live, Problem> {
+fn claim_like(session: &Session, wanted: &RunId) -> Result<Live, Error> {
     match Live::claim(&session.project, wanted)? {
         Some(live) => Ok(live),
         None => own::claim(&session.project, None),
@@ -165,7 +165,7 @@ fn claim_like(session: &Session, wanted: &RunId) -> Result<Live, Problem> {
 }
 
 /// Reports readiness to the parent, then detaches from its stdout and stderr.
-fn say_ready(live: &Live) -> Result<(), Problem> {
+fn say_ready(live: &Live) -> Result<(), Error> {
     let told = writeln!(std::io::stdout(), "{READY}{}", live.run())
         .and_then(|()| std::io::stdout().flush())
         .and_then(|()| {
@@ -174,11 +174,11 @@ fn say_ready(live: &Live) -> Result<(), Problem> {
             Ok(rustix::stdio::dup2_stderr(&nothing)?)
         });
     told.map_err(|error| {
-        Problem::new(Code::Internal, format!("the process that started this host is gone: {error}"))
+        Error::new(Code::Internal, format!("the process that started this host is gone: {error}"))
     })
 }
 
-fn died(run: &RunId) -> Problem {
-    Problem::new(Code::Interrupted, format!("the process that was to own {run} is gone"))
-        .try_this("dagmar run, without --detach, shows why")
+fn died(run: &RunId) -> Error {
+    Error::new(Code::Interrupted, format!("the process that was to own {run} is gone"))
+        .with_help("dagmar run, without --detach, shows why")
 }

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::compare::{Side, compare};
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::images::{self, Digests, Images, OF_CLIENT};
-use dagmar_coordinator::services::Story;
+use dagmar_coordinator::services::RunLog;
 use dagmar_worker::container::{EARLIER_IMAGE, digests_here};
 use serde_json::{Value as Json, json};
 
@@ -17,14 +17,14 @@ use super::find::Found;
 use super::{Session, diff};
 
 /// Compares the images of an ended run with those that this machine has for a graph.
-pub fn since(archive: &Archive, graph: &Graph) -> Result<Images, Problem> {
+pub fn since(archive: &Archive, graph: &Graph) -> Result<Images, Error> {
     Images::of(archive, here(graph))
 }
 
 /// Tells a cluster which images this machine has for a graph.
-pub fn note(context: &mut Json, graph: &Bytes) -> Result<(), Problem> {
+pub fn note(context: &mut Json, graph: &Bytes) -> Result<(), Error> {
     let graph = graph::decode(graph);
-    let found = here(&graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?);
+    let found = here(&graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?);
     if !found.is_empty() {
         context[OF_CLIENT] = json!(found);
     }
@@ -40,15 +40,15 @@ fn here(graph: &Graph) -> Digests {
 
 /// The story of a run, with tasks that ask for the images in which they ran last. If one step was
 /// asked for, only the image of that step counts.
-pub fn pinned_story(found: &Found) -> Result<Story, Problem> {
-    let story = found.runs.story(&found.run)?;
-    let mut graph = story.decode_graph()?;
+pub fn pinned_story(found: &Found) -> Result<RunLog, Error> {
+    let run_log = found.runs.run_log(&found.run)?;
+    let mut graph = run_log.decode_graph()?;
     if graph.tasks.iter().all(|task| task.surroundings.container.is_none()) {
-        return Ok(story);
+        return Ok(run_log);
     }
     graph = unpinned(graph);
     let mut last = BTreeMap::<&Task, _>::new();
-    images::each(story.entries, &mut |node, digest| {
+    images::each(run_log.entries, &mut |node, digest| {
         let is_wanted = found.path.as_deref().is_none_or(|path| *path == *node.path);
         if let Some(task) = task_at(&graph, &node.path).filter(|_| is_wanted) {
             let began = node.attempts.last().map(|attempt| attempt.began);
@@ -62,7 +62,7 @@ pub fn pinned_story(found: &Found) -> Result<Story, Problem> {
         task.surroundings.env.extend(digest.map(|(_, digest)| (EARLIER_IMAGE.to_owned(), digest)));
         task.surroundings.env.sort();
     }
-    Ok(Story { graph: graph::encode(&graph).into(), ..found.runs.story(&found.run)? })
+    Ok(RunLog { graph: graph::encode(&graph).into(), ..found.runs.run_log(&found.run)? })
 }
 
 /// The graph as its pipeline has described it.

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_coordinator::files;
 
 use crate::arguments::InitArguments;
@@ -30,11 +30,11 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     let new = OpenOptions::new().write(true).create_new(true).open(&path);
     let mut new = new.map_err(|error| match error.kind() {
         ErrorKind::AlreadyExists => {
-            Problem::new(Code::Usage, format!("{} exists already", arguments.file.display()))
-                .try_this(&command)
-                .try_this("dagmar init other.yaml")
+            Error::new(Code::Usage, format!("{} exists already", arguments.file.display()))
+                .with_help(&command)
+                .with_help("dagmar init other.yaml")
         }
-        _ => Problem::storage("write", &path, &error),
+        _ => Error::storage("write", &path, &error),
     })?;
     session.project.prepare()?;
     let schema = session.project.dagmar().join(SCHEMA);
@@ -51,7 +51,7 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
         place.display(),
     );
     let written = new.write_all(text.as_bytes());
-    written.map_err(|error| Problem::storage("write", &path, &error))?;
+    written.map_err(|error| Error::storage("write", &path, &error))?;
     let mut out = stdout();
     writeln!(out, "wrote {file}, a pipeline to run and to change")?;
     writeln!(out, "  next   {command}")?;

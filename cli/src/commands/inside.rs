@@ -1,33 +1,33 @@
 //! Runs that are started by a step of another run.
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_worker::{ancestors, mutexes};
 
 use crate::local::Project;
 
 /// Refuses to detach a run from a step, whose end would kill it.
-pub fn check_detachable() -> Result<(), Problem> {
+pub fn check_detachable() -> Result<(), Error> {
     let Some(step) = surrounding_step() else { return Ok(()) };
     let message = format!("--detach does not work inside a step, here {}", step.shown());
-    Err(Problem::new(Code::Usage, message)
-        .because("when a step ends, all of its processes are killed, detached runs too")
-        .try_this("dagmar run, without --detach: the step then waits for the run"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail("when a step ends, all of its processes are killed, detached runs too")
+        .with_help("dagmar run, without --detach: the step then waits for the run"))
 }
 
 /// Refuses a local run in a step of a cluster, where its record would be deleted with the step's
 /// workspace, unless `--local` has asked for that.
-pub fn check_not_on_cluster(is_local: bool) -> Result<(), Problem> {
+pub fn check_not_on_cluster(is_local: bool) -> Result<(), Error> {
     let step = surrounding_step().filter(|step| step.is_on_cluster && !is_local);
     let Some(step) = step else { return Ok(()) };
     let message =
         format!("`dagmar run` in the cluster step {} needs --on or --local", step.shown());
-    Err(Problem::new(Code::Usage, message)
-        .because("a local run would be deleted with the step's workspace, and leave no record")
-        .try_this("`type: dag` runs another pipeline as a part of this run")
-        .try_this("dagmar run --on ADDRESS    submits a run of its own (Python: on=ADDRESS)")
-        .try_this("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail("a local run would be deleted with the step's workspace, and leave no record")
+        .with_help("`type: dag` runs another pipeline as a part of this run")
+        .with_help("dagmar run --on ADDRESS    submits a run of its own (Python: on=ADDRESS)")
+        .with_help("dagmar run --local    runs in the workspace anyway (Python: local=True)"))
 }
 
 /// A step that has started this program.
@@ -58,10 +58,10 @@ fn surrounding_step() -> Option<Step> {
 
 /// Refuses a run whose steps would wait for a mutex that the step around the run holds until the
 /// run has ended.
-pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Problem> {
+pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Error> {
     let Some(around) = surrounding_step() else { return Ok(()) };
     let graph = graph::decode(graph)
-        .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
     let holder = around.trial.rsplit_once(':').map(|(step, _)| step);
     let is_held_around = |name: &&str| {
         let found = mutexes::holder(&project.mutexes(), name);
@@ -70,7 +70,7 @@ pub fn check_mutexes(project: &Project, graph: &[u8]) -> Result<(), Problem> {
     let mut wanted = graph.tasks.iter().filter_map(|task| task.mutex.as_deref());
     let Some(name) = wanted.find(is_held_around) else { return Ok(()) };
     let message = format!("this run would wait for ever for the mutex {}", shown(name));
-    Err(Problem::new(Code::Usage, message)
-        .because(format!("{} holds it, and waits for this run", around.shown()))
-        .try_this("another `mutex`, or none, for one of the two steps"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail(format!("{} holds it, and waits for this run", around.shown()))
+        .with_help("another `mutex`, or none, for one of the two steps"))
 }

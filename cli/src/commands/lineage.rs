@@ -6,9 +6,9 @@ use std::io::Write;
 use std::sync::Arc;
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{NodeRecord, StoryEntry, spread};
+use dagmar_common::record::{NodeRecord, RunLogEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_storage::{Store, hash};
 
@@ -42,8 +42,8 @@ pub fn perform(session: &Session, file: &str) -> Done {
         })?;
     }
     let Some((name, blob)) = name else {
-        return Err(Problem::new(Code::NotFound, format!("no run here has made {file}"))
-            .because("only files that steps hand on with `catalog: {put: …}` are known")
+        return Err(Error::new(Code::NotFound, format!("no run here has made {file}"))
+            .with_detail("only files that steps hand on with `catalog: {put: …}` are known")
             .into());
     };
     let mut out = stdout();
@@ -64,11 +64,11 @@ pub fn paths(session: &Session, files: &[String]) -> Done {
     let blobs = files.iter().map(|text| match text.split_once(':') {
         Some((run, name)) => handed_on(session, run, name),
         None => Digest::from_hex(text).ok_or_else(|| {
-            Problem::new(Code::Usage, format!("{text} names no run, and is no SHA-256"))
-                .try_this("dagmar catalog path RUN:FILE")
+            Error::new(Code::Usage, format!("{text} names no run, and is no SHA-256"))
+                .with_help("dagmar catalog path RUN:FILE")
         }),
     });
-    let blobs = blobs.collect::<Result<Vec<Digest>, Problem>>()?;
+    let blobs = blobs.collect::<Result<Vec<Digest>, Error>>()?;
     session.project.prepare()?;
     let store = Store::open(&session.project.catalog())?;
     if let Some(cluster) = &session.cluster {
@@ -102,7 +102,7 @@ impl Wanted {
 }
 
 /// Reads `RUN:NAME`, a file of this directory, or a hash.
-fn wanted(session: &Session, text: &str) -> Result<Wanted, Problem> {
+fn wanted(session: &Session, text: &str) -> Result<Wanted, Error> {
     let exact = |blob: Digest| Wanted(blob.to_string());
     if let Some((run, name)) = text.split_once(':') {
         return handed_on(session, run, name).map(exact);
@@ -110,18 +110,18 @@ fn wanted(session: &Session, text: &str) -> Result<Wanted, Problem> {
     let path = session.project.root().join(text);
     if path.is_file() {
         let blob = File::open(&path).and_then(hash);
-        return blob.map(exact).map_err(|error| Problem::storage("read", &path, &error));
+        return blob.map(exact).map_err(|error| Error::storage("read", &path, &error));
     }
     let is_hash = text.len() >= HASH_CHARACTERS_MIN && text.bytes().all(|b| b.is_ascii_hexdigit());
     if is_hash {
         return Ok(Wanted(text.to_lowercase()));
     }
-    Err(Problem::new(Code::NotFound, format!("{text} is no file here, and no hash"))
-        .try_this("dagmar catalog lineage RUN:FILE"))
+    Err(Error::new(Code::NotFound, format!("{text} is no file here, and no hash"))
+        .with_help("dagmar catalog lineage RUN:FILE"))
 }
 
 /// The last file with this name in the log of a run.
-fn handed_on(session: &Session, run: &str, name: &str) -> Result<Digest, Problem> {
+fn handed_on(session: &Session, run: &str, name: &str) -> Result<Digest, Error> {
     let run = find(session, run)?.run;
     let mut last = None;
     each_step(session, &run, &mut |node| {
@@ -129,8 +129,8 @@ fn handed_on(session: &Session, run: &str, name: &str) -> Result<Digest, Problem
         last = own.map(|file| file.blob).or(last);
     })?;
     last.ok_or_else(|| {
-        Problem::new(Code::NotFound, format!("no step of {run} has handed on {name}"))
-            .try_this(format!("dagmar show {run}    names the files of its steps"))
+        Error::new(Code::NotFound, format!("no step of {run} has handed on {name}"))
+            .with_help(format!("dagmar show {run}    names the files of its steps"))
     })
 }
 
@@ -138,13 +138,13 @@ fn each_step(
     session: &Session,
     run: &RunId,
     visit: &mut dyn FnMut(&NodeRecord),
-) -> Result<(), Problem> {
-    for entry in find(session, run.as_str())?.runs.story(run)?.entries {
+) -> Result<(), Error> {
+    for entry in find(session, run.as_str())?.runs.run_log(run)?.entries {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 visit(&node);
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     Ok(())

@@ -7,7 +7,7 @@ use dagmar_common::record::words;
 use crate::arguments::{LintArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::render::problem::json_of_findings;
+use crate::render::error::json_of_findings;
 use crate::render::text::escaped;
 
 use super::{Session, source, stdout};

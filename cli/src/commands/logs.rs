@@ -26,7 +26,7 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
         && let Some(path) = &found.path
-        && !found.runs.story(&found.run)?.decode_graph()?.may_have(path)
+        && !found.runs.run_log(&found.run)?.decode_graph()?.may_have(path)
     {
         show::check_is_there(&found)?;
     }

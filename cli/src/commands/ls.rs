@@ -6,7 +6,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::{LsArguments, OutputFormat};
 use crate::exit::Exit;
@@ -90,7 +90,7 @@ pub fn rows(session: &Session, known: &Known) -> impl Iterator<Item = RunRow> {
                     Err(_)
                         if client::is_starting(owner)
                             || !stands(session, &summary.run_id, standing) => {}
-                    Err(problem) => session.hint(&format!("warning: {problem}")),
+                    Err(error) => session.hint(&format!("warning: {error}")),
                 }
             }
         }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::metrics;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::compare::general;
-use dagmar_common::record::{StoryEntry, spread};
+use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_diagram::{Panel, curves_svg};
 use serde_json::{Value as Json, json};
@@ -46,9 +46,9 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     }
     let all = runs.iter().map(|run| measured(session, run)).collect::<Result<Vec<_>, _>>()?;
     if all.iter().all(|one| one.metrics.is_empty()) {
-        return Err(Problem::new(Code::NotFound, "these runs have no metrics")
-            .try_this("export DAGMAR_TRACK_loss=0.25    in the command of a step")
-            .try_this("dagmar docs metrics")
+        return Err(Error::new(Code::NotFound, "these runs have no metrics")
+            .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
+            .with_help("dagmar docs metrics")
             .into());
     }
     let mut out = stdout();
@@ -65,15 +65,15 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn measured(session: &Session, run: &str) -> Result<Measured, Problem> {
+fn measured(session: &Session, run: &str) -> Result<Measured, Error> {
     let found = find(session, run)?;
-    let story = found.runs.story(&found.run)?;
-    let parameters = story.record.parameters_at_start.iter();
+    let run_log = found.runs.run_log(&found.run)?;
+    let parameters = run_log.record.parameters_at_start.iter();
     let parameters = parameters.map(|(name, value)| (name.to_string(), value.clone())).collect();
     let mut metrics = BTreeMap::<_, Series>::new();
-    for entry in story.entries {
+    for entry in run_log.entries {
         spread(entry?, &mut |entry| {
-            let StoryEntry::Node(node) = entry else { return Ok::<(), Problem>(()) };
+            let RunLogEntry::Node(node) = entry else { return Ok::<(), Error>(()) };
             // Names of steps and keys of frames take turns; the items of a map make a series.
             let keys = node.path.split('.').skip(1).step_by(2);
             let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);

@@ -74,7 +74,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::client::{PORT, Places};
 
 use crate::arguments::{
@@ -108,7 +108,7 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn here(wires: Wires, color: ColorChoice) -> Result<Self, Problem> {
+    pub fn here(wires: Wires, color: ColorChoice) -> Result<Self, Error> {
         let project = Project::here()?;
         let (out, err) = (Screen::stdout(color), Screen::stderr(color));
         Ok(Session { wires, project, cluster: None, opened: None, color, out, err })
@@ -127,8 +127,8 @@ pub fn stdout() -> std::io::BufWriter<std::io::Stdout> {
 
 pub fn perform(session: &Session, arguments: Arguments) -> Done {
     if arguments.local && arguments.on.is_some() {
-        let problem = Problem::new(Code::Usage, "--local and --on contradict each other");
-        return Err(problem.try_this("the same with only one of them").into());
+        let error = Error::new(Code::Usage, "--local and --on contradict each other");
+        return Err(error.with_help("the same with only one of them").into());
     }
     let cluster = cluster(&arguments)?;
     if cluster.is_none() && uses_runs(arguments.command.as_ref()) {
@@ -228,7 +228,7 @@ fn of_history(session: &Session, command: &HistoryCommand) -> Done {
     }
 }
 
-fn done(result: Result<(), Problem>) -> Done {
+fn done(result: Result<(), Error>) -> Done {
     Ok(result.map(|()| Exit::Success)?)
 }
 
@@ -260,7 +260,7 @@ fn uses_runs(command: Option<&Command>) -> bool {
 }
 
 /// Connects to the coordinator that the command is about, if it is about one.
-fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Problem> {
+fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Error> {
     use Command::{
         Approve, Cancel, Diff, Doctor, Graph, Logs, Ls, Rerun, Resume, Retry, Rm, Run, Show,
         Timeline, Top, Ui, Wait, Watch, Why,
@@ -286,7 +286,7 @@ fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Problem> {
 }
 
 /// Connects to the coordinator at `on`; without an address, to the one on this machine.
-fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Problem> {
+fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Error> {
     let usual = format!("127.0.0.1:{PORT}");
     let (places, credentials) = contexts::find(on.unwrap_or(&usual), token_file)?;
     let client = Client::join(&places, &credentials)?;

@@ -5,8 +5,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem, shell_word};
 
 use crate::arguments::{Arguments, Command, OpenArguments, UiArguments};
 use crate::exit::Exit;
@@ -20,11 +20,11 @@ use super::{Session, cancel, logs, ls, parcel, picture, show, ui, why};
 pub struct Aside(PathBuf);
 
 impl Aside {
-    pub fn make() -> Result<Self, Problem> {
+    pub fn make() -> Result<Self, Error> {
         let name = format!("dagmar-open-{:032x}", cancel::request()?.0);
         let place = std::env::temp_dir().join(name);
         let made = DirBuilder::new().mode(0o700).create(&place);
-        made.map_err(|error| Problem::storage("make", &place, &error))?;
+        made.map_err(|error| Error::storage("make", &place, &error))?;
         Ok(Aside(place))
     }
 
@@ -85,9 +85,9 @@ pub fn reword(lines: &mut [String], file: &str) {
 }
 
 /// The answer to a command that would change a run of an opened file.
-pub fn only_shown(file: &str) -> Problem {
+pub fn only_shown(file: &str) -> Error {
     let file = shell_word(file);
-    Problem::new(Code::Usage, format!("the runs in {file} are only shown"))
-        .because("ui, ls, show, logs, why, graph and timeline look at them")
-        .try_this(format!("dagmar import {file}    and then the same command"))
+    Error::new(Code::Usage, format!("the runs in {file} are only shown"))
+        .with_detail("ui, ls, show, logs, why, graph and timeline look at them")
+        .with_help(format!("dagmar import {file}    and then the same command"))
 }

@@ -5,11 +5,11 @@ use std::io::{ErrorKind, Write};
 use crossbeam_channel::Receiver;
 use serde_json::json;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::Change;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::OutputFormat;
 use crate::exit::Exit;
@@ -30,11 +30,11 @@ use super::{Session, finish, ls, pause, retry, run, show, signals, stdout};
 const SUFFIXES_MAX: u32 = 1_000;
 
 /// Claims a live directory, under the requested name or a free generated one.
-pub fn claim(project: &Project, asked: Option<RunId>) -> Result<Live, Problem> {
+pub fn claim(project: &Project, asked: Option<RunId>) -> Result<Live, Error> {
     if let Some(run) = asked {
         return Live::claim(project, &run)?.ok_or_else(|| {
-            Problem::new(Code::RunIdTaken, format!("there is already a run {run}"))
-                .try_this(format!("dagmar show {run}    or another --run-id, or none"))
+            Error::new(Code::RunIdTaken, format!("there is already a run {run}"))
+                .with_help(format!("dagmar show {run}    or another --run-id, or none"))
         });
     }
     let run = names::generate();
@@ -43,8 +43,8 @@ pub fn claim(project: &Project, asked: Option<RunId>) -> Result<Live, Problem> {
             return Ok(live);
         }
     }
-    Err(Problem::new(Code::RunIdTaken, format!("{run} and {SUFFIXES_MAX} names like it are taken"))
-        .try_this("dagmar run --run-id ID"))
+    Err(Error::new(Code::RunIdTaken, format!("{run} and {SUFFIXES_MAX} names like it are taken"))
+        .with_help("dagmar run --run-id ID"))
 }
 
 /// The first command of an engine.
@@ -76,15 +76,15 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
     let looking = git::begin(session.project.root(), Some(live.dir()), ls::now());
     let (engine, changes) = match begin(session, &live, first, verbosity) {
         Ok(begun) => begun,
-        Err(problem) => {
+        Err(error) => {
             // An interrupted run stays as it was.
             if opening != Opening::New {
-                return Err(problem.into());
+                return Err(error.into());
             }
             // A run that never began leaves nothing; if the removal fails, the next run here
             // repeats it.
             let _ = live.remove();
-            return Err(problem.because("nothing was submitted").into());
+            return Err(error.with_detail("nothing was submitted").into());
         }
     };
     let run = live.run().clone();
@@ -93,7 +93,7 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
         return Err(never_accepted(live).into());
     }
     if opening == Opening::Resume && verbosity != Verbosity::Quiet {
-        let context = engine.runs().story(&run)?.record.context.to_json();
+        let context = engine.runs().run_log(&run)?.record.context.to_json();
         if let Some(changed) = changed_file(session, &context) {
             changed.tell(session, &run);
         }
@@ -101,14 +101,14 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
     note(&live, &*engine.runs());
     // Other terminals need the socket, the run does not: without one it continues.
     let socket = OwnerSocket::open(&live, engine.runs())
-        .inspect_err(|problem| session.hint(&format!("warning: {problem}")));
+        .inspect_err(|error| session.hint(&format!("warning: {error}")));
     let followed = follow::until_end(session, &*engine, &run, &changes, &interrupts, view);
     let lost_output = engine.lost_output();
     let ending = followed.and_then(|_| {
-        let story = engine.runs().story(live.run());
+        let run_log = engine.runs().run_log(live.run());
         let archived =
-            story.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
-        archived.map_err(|problem| not_archived(&live, problem).into())
+            run_log.and_then(|it| finish::archive_run(&session.project, &live, it, looking));
+        archived.map_err(|error| not_archived(&live, error).into())
     });
     drop(socket);
     engine.close();
@@ -124,9 +124,9 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
     });
     let copied = ending.copied.clone();
     let done = tell(session, ending, view);
-    if let Err(problem) = copied {
+    if let Err(error) = copied {
         session
-            .hint(&format!("warning: the run has ended, but its copies are incomplete: {problem}"));
+            .hint(&format!("warning: the run has ended, but its copies are incomplete: {error}"));
     }
     if let Some(why) = lost_output {
         session.hint(&format!("warning: some output of its steps is lost: {why}"));
@@ -136,36 +136,36 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
 
 /// Writes down what later commands ask for: the pipeline's name, and the files that its steps read.
 /// Without these notes a run is listed without the name, and has no results for other runs.
-pub fn note(live: &Live, runs: &dyn Runs) {
+pub fn note(live: &Live, runs: &dyn RunService) {
     let noted = runs.list().and_then(|runs| match runs.first() {
         Some(run) => live.note_pipeline(&run.pipeline),
         None => Ok(()),
     });
     let noted = noted.and_then(|()| {
-        let story = runs.story(live.run())?;
-        match story.record.context.to_json()[run::CODE].is_string() {
+        let run_log = runs.run_log(live.run())?;
+        match run_log.record.context.to_json()[run::CODE].is_string() {
             true => Ok(()),
-            false => sources::begin(live, &story.decode_graph()?, &story.record),
+            false => sources::begin(live, &run_log.decode_graph()?, &run_log.record),
         }
     });
-    let _ = noted.inspect_err(|problem| tracing::warn!(%problem, "no notes on the run"));
+    let _ = noted.inspect_err(|error| tracing::warn!(%error, "no notes on the run"));
 }
 
-fn not_archived(live: &Live, problem: Problem) -> Problem {
+fn not_archived(live: &Live, error: Error) -> Error {
     let run = live.run();
     if !live.dir().exists() {
-        return problem
-            .because(format!(
+        return error
+            .with_detail(format!(
                 "somebody removed that directory while {run} went on: its steps have ended as \
                  told above, and no record of them is left"
             ))
-            .try_this("leave .dagmar where it is until its runs have ended");
+            .with_help("leave .dagmar where it is until its runs have ended");
     }
-    problem
-        .because(format!(
+    error
+        .with_detail(format!(
             "{run} has ended and no result is lost, but its archive could not be written"
         ))
-        .try_this(format!("dagmar resume {run}    to write it; no step runs again"))
+        .with_help(format!("dagmar resume {run}    to write it; no step runs again"))
 }
 
 /// Opens the engine, subscribes to all changes, then gives the first command.
@@ -174,7 +174,7 @@ fn begin(
     live: &Live,
     first: First,
     verbosity: Verbosity,
-) -> Result<(Box<dyn Engine>, Receiver<Change>), Problem> {
+) -> Result<(Box<dyn Engine>, Receiver<Change>), Error> {
     let engine = session.wires.open(live, first.opening())?;
     let begun = engine.follow(verbosity.detail()).and_then(|changes| {
         match first {
@@ -188,7 +188,7 @@ fn begin(
             First::Cancel { reason } => match engine.runs().cancel(live.run(), request()?, &reason)
             {
                 // Only its archive is missing.
-                Err(problem) if problem.code == Code::RunEnded => {}
+                Err(error) if error.code == Code::RunEnded => {}
                 cancelled => cancelled?,
             },
         }
@@ -196,9 +196,9 @@ fn begin(
     });
     match begun {
         Ok(changes) => Ok((engine, changes)),
-        Err(problem) => {
+        Err(error) => {
             engine.close();
-            Err(problem)
+            Err(error)
         }
     }
 }

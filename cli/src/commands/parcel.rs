@@ -8,8 +8,8 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
@@ -64,21 +64,16 @@ pub fn export(session: &Session, arguments: &ExportArguments) -> Done {
 }
 
 /// The refusal to import runs into a cluster.
-pub fn not_into(address: &str) -> Problem {
-    Problem::new(Code::Usage, format!("runs are imported into a directory, not into {address}"))
-        .try_this("env -u DAGMAR_ADDR dagmar import FILE    without --on, imports them here")
+pub fn not_into(address: &str) -> Error {
+    Error::new(Code::Usage, format!("runs are imported into a directory, not into {address}"))
+        .with_help("env -u DAGMAR_ADDR dagmar import FILE    without --on, imports them here")
 }
 
-fn unwritten(path: &Path, error: &std::io::Error) -> Problem {
-    Problem::storage("write", path, error)
+fn unwritten(path: &Path, error: &std::io::Error) -> Error {
+    Error::storage("write", path, error)
 }
 
-fn write(
-    session: &Session,
-    mut newest: Archive,
-    has_files: bool,
-    to: &Path,
-) -> Result<(), Problem> {
+fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> Result<(), Error> {
     if has_files {
         add_project(session, &mut newest)?;
     }
@@ -109,7 +104,7 @@ fn write(
         }
         if let Some(store) = &store {
             let read = |blob| store.content(blob);
-            blobs::each(archive.story()?, &read, &mut |blob| _ = named.insert(blob))?;
+            blobs::each(archive.run_log()?, &read, &mut |blob| _ = named.insert(blob))?;
         }
     }
     if let Some(store) = &store {
@@ -131,7 +126,7 @@ fn write(
 }
 
 /// Lets the files of this directory travel with a run that has used them in place, and kept none.
-fn add_project(session: &Session, archive: &mut Archive) -> Result<(), Problem> {
+fn add_project(session: &Session, archive: &mut Archive) -> Result<(), Error> {
     let mut context = archive.manifest.record.context.to_json();
     let is_elsewhere = || !own::is_project_of(session, &context);
     if blobs::manifest_of(&context).is_some()
@@ -142,9 +137,9 @@ fn add_project(session: &Session, archive: &mut Archive) -> Result<(), Problem> 
     match run::copy_project(session, &archive.graph()?, Verbosity::Quiet) {
         Ok(project) => {
             context[blobs::EXPORTED] = project.to_string().into();
-            causes::tell_changed(session, archive.story()?, Some(project))?;
+            causes::tell_changed(session, archive.run_log()?, Some(project))?;
         }
-        Err(problem) => session.hint(&format!("  without the files of its project: {problem}")),
+        Err(error) => session.hint(&format!("  without the files of its project: {error}")),
     }
     archive.manifest.record.context = Value::from_json(&context);
     Ok(())
@@ -165,18 +160,18 @@ pub fn import(session: &Session, arguments: &ImportArguments) -> Done {
 }
 
 /// Unpacks the runs in a file, without the files that their steps have handed on.
-pub fn look_into(session: &Session, file: &Path) -> Result<Vec<RunId>, Problem> {
+pub fn look_into(session: &Session, file: &Path) -> Result<Vec<RunId>, Error> {
     session.project.prepare()?;
     let aside = session.project.live().join("opened");
     read(None, file, &aside).and_then(|()| adopt(session, &aside))
 }
 
 /// Unpacks the archives into `aside`, and the files into the catalog.
-fn read(catalog: Option<&Store>, from: &Path, aside: &Path) -> Result<(), Problem> {
-    let fault = |error| Problem::storage("read", from, &error);
+fn read(catalog: Option<&Store>, from: &Path, aside: &Path) -> Result<(), Error> {
+    let fault = |error| Error::storage("read", from, &error);
     let mut tar = tar::Archive::new(BufReader::new(File::open(from).map_err(fault)?));
     let mut intake = catalog.map(Store::intake).transpose()?;
-    fs::create_dir_all(aside).map_err(|error| Problem::storage("make", aside, &error))?;
+    fs::create_dir_all(aside).map_err(|error| Error::storage("make", aside, &error))?;
     // A pipe cannot be searched, but everything in it is needed.
     let entries = if catalog.is_some() { tar.entries() } else { tar.entries_with_seek() };
     for entry in entries.map_err(|error| no_run(from, &error))? {
@@ -193,7 +188,7 @@ fn read(catalog: Option<&Store>, from: &Path, aside: &Path) -> Result<(), Proble
             let Some((intake, blob)) = intake.as_mut().zip(blob) else { continue };
             take(intake, blob, &mut entry, from)?;
         } else if path.starts_with(RUNS) {
-            entry.unpack_in(aside).map_err(|error| Problem::storage("write", aside, &error))?;
+            entry.unpack_in(aside).map_err(|error| Error::storage("write", aside, &error))?;
         }
     }
     intake.map_or(Ok(()), |intake| intake.keep_durably())
@@ -205,12 +200,12 @@ fn take(
     blob: Digest,
     file: &mut impl Read,
     from: &Path,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let mut piece = Vec::with_capacity(PIECE_BYTES);
     loop {
         piece.clear();
         let read = file.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece);
-        let read = read.map_err(|error| Problem::storage("read", from, &error))?;
+        let read = read.map_err(|error| Error::storage("read", from, &error))?;
         intake.take(blob, &piece, read < PIECE_BYTES)?;
         if read < PIECE_BYTES {
             return Ok(());
@@ -218,14 +213,14 @@ fn take(
     }
 }
 
-fn no_run(file: &Path, why: &impl std::fmt::Display) -> Problem {
-    Problem::new(Code::Damaged, format!("{} holds no run", file.display()))
-        .because(why.to_string())
-        .try_this("dagmar export RUN    writes such a file")
+fn no_run(file: &Path, why: &impl std::fmt::Display) -> Error {
+    Error::new(Code::Damaged, format!("{} holds no run", file.display()))
+        .with_detail(why.to_string())
+        .with_help("dagmar export RUN    writes such a file")
 }
 
 /// Gives checked archives their place among the ended runs.
-fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Problem> {
+fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Error> {
     let (history, mut runs) = (session.project.history(), Vec::new());
     for name in names(&aside.join(RUNS))? {
         let run = check_run_id(&name)?;
@@ -234,8 +229,8 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Problem> {
             && live::look(&session.project, &run)?.is_some()
         {
             let message = format!("a run {run} goes on in this directory");
-            return Err(Problem::new(Code::RunIdTaken, message)
-                .try_this(format!("dagmar wait {run}    and import it then")));
+            return Err(Error::new(Code::RunIdTaken, message)
+                .with_help(format!("dagmar wait {run}    and import it then")));
         }
         let from = aside.join(RUNS).join(&name);
         let mut has_changed = false;
@@ -253,12 +248,12 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Problem> {
                 if blobs::exported(&archive.manifest.record.context.to_json()).is_some() {
                     // The first file may have come without the project.
                     fs::rename(new.join(MANIFEST), place.join(MANIFEST))
-                        .map_err(|error| Problem::storage("write", &place, &error))?;
+                        .map_err(|error| Error::storage("write", &place, &error))?;
                 }
                 continue;
             }
-            fs::create_dir_all(&home).map_err(|error| Problem::storage("make", &home, &error))?;
-            fs::rename(&new, &place).map_err(|error| Problem::storage("name", &place, &error))?;
+            fs::create_dir_all(&home).map_err(|error| Error::storage("make", &home, &error))?;
+            fs::rename(&new, &place).map_err(|error| Error::storage("name", &place, &error))?;
             has_changed = true;
         }
         if let Some(archive) = Archive::newest(&history, &run)?.filter(|_| has_changed) {
@@ -271,8 +266,8 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Problem> {
 }
 
 /// Refuses another run of the same name.
-fn check_same(run: &RunId, new: &Path, place: &Path) -> Result<(), Problem> {
-    let manifest = |dir: &Path| -> Result<Result<Manifest, Vec<u8>>, Problem> {
+fn check_same(run: &RunId, new: &Path, place: &Path) -> Result<(), Error> {
+    let manifest = |dir: &Path| -> Result<Result<Manifest, Vec<u8>>, Error> {
         let bytes = files::read_if_there(&dir.join(MANIFEST))?.unwrap_or_default();
         let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(Err(bytes)) };
         let mut context = manifest.record.context.to_json();
@@ -283,14 +278,14 @@ fn check_same(run: &RunId, new: &Path, place: &Path) -> Result<(), Problem> {
     if manifest(new)? == manifest(place)? {
         return Ok(());
     }
-    Err(Problem::new(Code::RunIdTaken, format!("there is another run {run} here")).try_this(
+    Err(Error::new(Code::RunIdTaken, format!("there is another run {run} here")).with_help(
         format!("dagmar rm {}    removes it, and then import again", shell_word(run.as_str())),
     ))
 }
 
 /// The names in a folder, in order.
-fn names(folder: &Path) -> Result<Vec<String>, Problem> {
-    let fault = |error| Problem::storage("read", folder, &error);
+fn names(folder: &Path) -> Result<Vec<String>, Error> {
+    let fault = |error| Error::storage("read", folder, &error);
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).map_err(fault)? {
         names.push(entry.map_err(fault)?.file_name().to_string_lossy().into_owned());

@@ -2,13 +2,13 @@
 
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::Detail;
 use dagmar_common::record::words::PAUSED;
-use dagmar_common::record::{AttemptStatus, RunStatus, StoryEntry};
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
 use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::PauseArguments;
 use crate::exit::Exit;
@@ -26,8 +26,8 @@ pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
     let run = &found.run;
     if found.is_interrupted {
         let message = format!("{run} is interrupted, so none of its steps begins");
-        return Err(Problem::new(Code::Interrupted, message)
-            .try_this(format!("dagmar resume {run}    continues it"))
+        return Err(Error::new(Code::Interrupted, message)
+            .with_help(format!("dagmar resume {run}    continues it"))
             .into());
     }
     let user = std::env::var("USER").unwrap_or_default();
@@ -38,7 +38,7 @@ pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn is_paused(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
+fn is_paused(runs: &dyn RunService, run: &RunId) -> Result<bool, Error> {
     let now = runs.progress(run, 0)?.summary;
     Ok(now.status == RunStatus::Running && now.reason.starts_with(PAUSED))
 }
@@ -48,21 +48,21 @@ fn is_paused(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
 /// in the way that `how` says.
 pub fn cancel(
     session: &Session,
-    runs: &dyn Runs,
+    runs: &dyn RunService,
     run: &RunId,
     how: &str,
-    check: &dyn Fn() -> Result<(), Problem>,
-) -> Result<(), Problem> {
+    check: &dyn Fn() -> Result<(), Error>,
+) -> Result<(), Error> {
     if !is_paused(runs, run)? {
         return Ok(());
     }
-    for entry in runs.story(run)?.entries {
-        let StoryEntry::Node(node) = entry? else { continue };
+    for entry in runs.run_log(run)?.entries {
+        let RunLogEntry::Node(node) = entry? else { continue };
         if node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running) {
             let step = format!("{run}/{}", bracketed(&node.path));
-            return Err(Problem::new(Code::StillRunning, format!("{step} still runs"))
-                .try_this(format!("dagmar why {run}    says when it has ended"))
-                .try_this(format!("dagmar cancel {run}    ends it now")));
+            return Err(Error::new(Code::StillRunning, format!("{step} still runs"))
+                .with_help(format!("dagmar why {run}    says when it has ended"))
+                .with_help(format!("dagmar cancel {run}    ends it now")));
         }
     }
     check()?;
@@ -74,14 +74,14 @@ pub fn cancel(
 }
 
 /// The archive that a paused run of this directory would leave.
-pub fn draft(project: &Project, runs: &dyn Runs, run: &RunId) -> Result<Archive, Problem> {
-    let (story, live) = (runs.story(run)?, project.live().join(run.as_str()));
-    let sources = sources::end([project.root(), &live], &story.decode_graph()?, &story.record)?;
-    Archive::draft(&project.history(), story, sources)
+pub fn draft(project: &Project, runs: &dyn RunService, run: &RunId) -> Result<Archive, Error> {
+    let (run_log, live) = (runs.run_log(run)?, project.live().join(run.as_str()));
+    let sources = sources::end([project.root(), &live], &run_log.decode_graph()?, &run_log.record)?;
+    Archive::draft(&project.history(), run_log, sources)
 }
 
 /// Lets a paused run go on; false if it is not paused.
-pub fn end(runs: &dyn Runs, run: &RunId) -> Result<bool, Problem> {
+pub fn end(runs: &dyn RunService, run: &RunId) -> Result<bool, Error> {
     let is_paused = is_paused(runs, run)?;
     if is_paused {
         runs.pause(run, request()?, None)?;

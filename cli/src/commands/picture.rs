@@ -3,8 +3,8 @@
 use std::io::{IsTerminal as _, Write};
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, decode, encode};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::LogQuestion;
 use dagmar_common::record::timeline::{Row, TimelineQuestion};
 use dagmar_common::record::{NodeStatus, RunSummary};
@@ -37,7 +37,7 @@ pub fn graph(session: &Session, arguments: &GraphArguments) -> Done {
         let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
         source.is_for_later = true;
         let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
-        let fault = |error| Problem::new(Code::Internal, format!("the graph is damaged: {error}"));
+        let fault = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(fault)?;
         write(&mut out, &graph, Box::new(std::iter::empty()), arguments)?;
     } else {
@@ -45,8 +45,8 @@ pub fn graph(session: &Session, arguments: &GraphArguments) -> Done {
         if arguments.output == GraphFormat::Html {
             whole(&found, &mut out)?;
         } else {
-            let story = found.runs.story(&found.run)?;
-            write(&mut out, &story.decode_graph()?, story.entries, arguments)?;
+            let run_log = found.runs.run_log(&found.run)?;
+            write(&mut out, &run_log.decode_graph()?, run_log.entries, arguments)?;
         }
     }
     out.flush()?;
@@ -74,8 +74,8 @@ fn write(
         }
         GraphFormat::Json => writeln!(out, "{:#}", json(graph, &States::read(graph, entries)?))?,
         GraphFormat::Proto if std::io::stdout().is_terminal() => {
-            return Err(Problem::new(Code::Usage, "a message is no text for a terminal")
-                .try_this("dagmar graph FILE -o proto > graph.pb")
+            return Err(Error::new(Code::Usage, "a message is no text for a terminal")
+                .with_help("dagmar graph FILE -o proto > graph.pb")
                 .into());
         }
         GraphFormat::Proto => out.write_all(&encode(graph))?,
@@ -98,7 +98,7 @@ pub fn timeline(session: &Session, arguments: &TimelineArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String, Problem> {
+fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String, Error> {
     let question = TimelineQuestion { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
     let mut rows = found.runs.timeline(&found.run, &question)?.rows;
     if rows.is_empty() && !path.is_empty() {
@@ -118,7 +118,7 @@ fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String
 }
 
 /// Adds inner rows below their parts: first to failed parts, then to the outermost.
-fn open_parts(found: &Found, rows: &mut Vec<Row>, most: u64) -> Result<(), Problem> {
+fn open_parts(found: &Found, rows: &mut Vec<Row>, most: u64) -> Result<(), Error> {
     let mut opened = Vec::new();
     for _ in 0..most {
         let is_closed = |row: &Row| row.counts.all() > 0 && !opened.contains(&row.path);
@@ -143,14 +143,14 @@ fn open_parts(found: &Found, rows: &mut Vec<Row>, most: u64) -> Result<(), Probl
 /// Writes everything about a run as one page.
 fn whole(found: &Found, out: &mut impl Write) -> Result<(), Failure> {
     let summary = found.runs.progress(&found.run, 0)?.summary;
-    let story = found.runs.story(&found.run)?;
-    let graph = story.decode_graph()?;
+    let run_log = found.runs.run_log(&found.run)?;
+    let graph = run_log.decode_graph()?;
     report::begin(out, found.run.as_str())?;
-    report::facts(out, &summary, &story.record)?;
+    report::facts(out, &summary, &run_log.record)?;
     report::reasons(out, &found.runs.why(&found.run, None)?)?;
     report::picture(out, "Timeline", &timeline_of(found, &summary, "")?)?;
     // Large graphs have no picture; the rest of the page says enough.
-    if let Ok(graph) = draw(&graph, story.entries, Links::None) {
+    if let Ok(graph) = draw(&graph, run_log.entries, Links::None) {
         report::picture(out, "Steps", &graph)?;
     }
     output(found, out)?;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::{Earlier, StepPlan};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 use dagmar_proto::v1::{self, WorkerStatus};
 use serde_json::json;
 
@@ -104,10 +104,7 @@ impl fmt::Display for Places {
     }
 }
 
-fn places(
-    graph: &[u8],
-    workers: &[v1::WorkerSummary],
-) -> Result<BTreeMap<String, Places>, Problem> {
+fn places(graph: &[u8], workers: &[v1::WorkerSummary]) -> Result<BTreeMap<String, Places>, Error> {
     let gets_steps =
         |worker: &&v1::WorkerSummary| !worker.drains && worker.status() != WorkerStatus::Lost;
     let offer = |worker: &v1::WorkerSummary| {
@@ -128,19 +125,19 @@ fn places(
     Ok(all)
 }
 
-fn decoded(graph: &[u8]) -> Result<Graph, Problem> {
-    graph::decode(graph).map_err(|error| Problem::new(Code::Internal, error.to_string()))
+fn decoded(graph: &[u8]) -> Result<Graph, Error> {
+    graph::decode(graph).map_err(|error| Error::new(Code::Internal, error.to_string()))
 }
 
 /// All tasks of a pipeline that names no earlier run.
-fn all(session: &Session, submission: &Submission) -> Result<Vec<StepPlan>, Problem> {
+fn all(session: &Session, submission: &Submission) -> Result<Vec<StepPlan>, Error> {
     let graph = decoded(&submission.graph)?;
     let mut known = match &session.cluster {
         _ if !graph.tasks.iter().any(|task| task.cache) => Fates::new(),
         None => foresight::here(&session.project, submission, &graph),
         // A viewer may not send files, and gets the rest of the plan.
         Some(cluster) => foresight::elsewhere(session, cluster, submission, &graph)
-            .inspect_err(|problem| session.hint(&format!("no results are compared: {problem}")))
+            .inspect_err(|error| session.hint(&format!("no results are compared: {error}")))
             .unwrap_or_default(),
     };
     let step = |(path, task): (String, &Task)| {

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::{RunSummary, pipeline_of};
 use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{submit_request, wall_time};
@@ -38,10 +38,10 @@ pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> 
             if matches!(named(cluster, name), Ok(Some(_))) =>
         {
             let message = format!("{name} is a schedule of the cluster, which keeps to its times");
-            Err(Problem::new(Code::Usage, message)
-                .because("`schedule start` is for schedules of this machine")
-                .try_this("dagmar run FILE    runs a pipeline on the cluster now")
-                .try_this("dagmar rerun RUN    repeats a run of the schedule")
+            Err(Error::new(Code::Usage, message)
+                .with_detail("`schedule start` is for schedules of this machine")
+                .with_help("dagmar run FILE    runs a pipeline on the cluster now")
+                .with_help("dagmar rerun RUN    repeats a run of the schedule")
                 .into())
         }
         ScheduleAction::Install { .. } | ScheduleAction::Start { .. } => return None,
@@ -59,8 +59,9 @@ fn add(
     let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_word(&source.file.display().to_string());
     let schedule = compiled.schedule.clone().ok_or_else(|| {
-        Problem::new(Code::Usage, format!("{shown} does not say when it runs"))
-            .try_this("schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days")
+        Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
+            "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",
+        )
     })?;
     let stem = source.file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let name = if wanted.name.is_empty() { stem } else { wanted.name.clone() };
@@ -106,15 +107,15 @@ fn within_project(session: &Session, file: &Path) -> PathBuf {
     inside.unwrap_or_else(|| file.to_owned())
 }
 
-fn named(cluster: &Client, name: &str) -> Result<Option<v1::ScheduleSummary>, Problem> {
+fn named(cluster: &Client, name: &str) -> Result<Option<v1::ScheduleSummary>, Error> {
     Ok(cluster.schedules()?.into_iter().find(|schedule| schedule.name == name))
 }
 
-fn taken(other: &v1::ScheduleSummary, file: &str) -> Problem {
+fn taken(other: &v1::ScheduleSummary, file: &str) -> Error {
     let (name, pipeline) = (&other.name, pipeline(other));
-    Problem::new(Code::Usage, format!("the schedule {name} runs another pipeline: {pipeline}"))
-        .try_this(format!("dagmar schedule add {file} --name OTHER    keeps both"))
-        .try_this(format!("dagmar schedule add {file} --name {name}    replaces that schedule"))
+    Error::new(Code::Usage, format!("the schedule {name} runs another pipeline: {pipeline}"))
+        .with_help(format!("dagmar schedule add {file} --name OTHER    keeps both"))
+        .with_help(format!("dagmar schedule add {file} --name {name}    replaces that schedule"))
 }
 
 /// The pipeline of a schedule, with its project.
@@ -172,7 +173,7 @@ fn remove(session: &Session, cluster: &Client, schedule: &Path) -> Done {
 }
 
 /// The schedule that runs a file of this project; of several, the one with the name of the file.
-fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, Problem> {
+fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, Error> {
     let project = git::project_name(session.project.root());
     let all = cluster.schedules()?;
     let own = all.iter().filter(|it| it.project == project && Path::new(&it.file) == file);
@@ -184,8 +185,8 @@ fn name_for(session: &Session, cluster: &Client, file: &Path) -> Result<String, 
         _ if names.contains(&&*stem) => return Ok(stem.into_owned()),
         _ => (Code::Usage, format!("several schedules run {file}: {}", names.join(", "))),
     };
-    Err(Problem::new(code, message)
-        .try_this("dagmar schedule rm NAME    with a name from `dagmar schedule ls`"))
+    Err(Error::new(code, message)
+        .with_help("dagmar schedule rm NAME    with a name from `dagmar schedule ls`"))
 }
 
 /// A moment by the clock of this machine.

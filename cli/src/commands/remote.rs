@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::{RunSummary, Submission};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::RunArguments;
 use crate::exit::Exit;
@@ -74,13 +74,13 @@ pub fn watch(
 }
 
 /// Reports how a run has ended.
-pub fn tell_end(session: &Session, runs: &dyn Runs, run: &RunId, view: View) -> Done {
-    let story = runs.story(run)?;
-    let context = story.record.context.to_json();
+pub fn tell_end(session: &Session, runs: &dyn RunService, run: &RunId, view: View) -> Done {
+    let run_log = runs.run_log(run)?;
+    let context = run_log.record.context.to_json();
     let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-    let summary = RunSummary::of(&story.record, pipeline);
+    let summary = RunSummary::of(&run_log.record, pipeline);
     let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
-    for entry in story.entries {
+    for entry in run_log.entries {
         let entry = entry?;
         failures.take(&entry);
         left.take(&entry);
@@ -111,7 +111,7 @@ struct Elsewhere {
 }
 
 impl Engine for Elsewhere {
-    fn runs(&self) -> Arc<dyn Runs> {
+    fn runs(&self) -> Arc<dyn RunService> {
         self.cluster.clone()
     }
 
@@ -120,11 +120,11 @@ impl Engine for Elsewhere {
         _submission: &Submission,
         _generation: u32,
         _steps: &[u8],
-    ) -> Result<RunId, Problem> {
-        Err(Problem::new(Code::Internal, "the coordinator itself begins a retry"))
+    ) -> Result<RunId, Error> {
+        Err(Error::new(Code::Internal, "the coordinator itself begins a retry"))
     }
 
-    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error> {
         self.cluster.watch(&self.run, detail)
     }
 

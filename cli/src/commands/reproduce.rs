@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::compare::{Output, Side, outputs};
 use dagmar_common::record::{RunStatus, Submission, words};
 use dagmar_common::value::Value;
@@ -35,16 +35,16 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
     Reference::parse_run("reproduce", &arguments.run)?;
     let found = find(session, &arguments.run)?;
     let earlier = found.run.clone();
-    let story = images::pinned_story(&found)?;
-    if story.record.status == RunStatus::Running {
-        return Err(Problem::new(Code::StillRunning, format!("{earlier} has not ended yet"))
-            .try_this(format!("dagmar wait {earlier}"))
+    let run_log = images::pinned_story(&found)?;
+    if run_log.record.status == RunStatus::Running {
+        return Err(Error::new(Code::StillRunning, format!("{earlier} has not ended yet"))
+            .with_help(format!("dagmar wait {earlier}"))
             .into());
     }
-    let is_mended = story.record.generation > 0;
+    let is_mended = run_log.record.generation > 0;
     let mut again =
-        Submission::again(story.record.clone(), story.graph.clone(), cancel::request()?);
-    if mended::pin(&mut again, story)? {
+        Submission::again(run_log.record.clone(), run_log.graph.clone(), cancel::request()?);
+    if mended::pin(&mut again, run_log)? {
         session.hint(&format!("{earlier} was mended: each step gets the files that it had"));
     } else if is_mended {
         session.hint(&format!("{earlier} was mended: all steps get the files of its last part"));
@@ -96,7 +96,7 @@ fn here(session: &Session, asked: Option<RunId>, mut again: Submission) -> Resul
 }
 
 /// Refuses a run whose steps need copies of files that are not here.
-pub fn check_copies(session: &Session, run: &RunId, manifest: Digest) -> Result<(), Problem> {
+pub fn check_copies(session: &Session, run: &RunId, manifest: Digest) -> Result<(), Error> {
     let store = Store::open(&session.project.catalog())?;
     let mut missing = 0;
     let mut look = |blob| missing += u32::from(!store.has(blob));
@@ -105,9 +105,9 @@ pub fn check_copies(session: &Session, run: &RunId, manifest: Digest) -> Result<
         return Ok(());
     }
     let message = format!("the files of the project of {run} are not here");
-    Err(Problem::new(Code::FilesMissing, message)
-        .because("it was imported without its files")
-        .try_this(format!("dagmar export {run}    where it ran; then import that file here")))
+    Err(Error::new(Code::FilesMissing, message)
+        .with_detail("it was imported without its files")
+        .with_help(format!("dagmar export {run}    where it ran; then import that file here")))
 }
 
 /// Refuses a run whose steps read files that have changed. It ran in place, so nothing has kept
@@ -116,13 +116,13 @@ fn check_files(
     session: &Session,
     again: &Submission,
     exported: Option<Digest>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let Some(archive) = Archive::newest(&session.project.history(), &again.run)? else {
         return Ok(());
     };
     let then = archive.sources()?;
     let graph = graph::decode(&again.graph);
-    let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let places = [session.project.root(), session.project.dagmar()];
     let record = &archive.manifest.record;
     let values = again.parameters.iter().chain(&record.parameters_at_end);
@@ -157,10 +157,10 @@ fn check_files(
     }
     let Some(file) = changed.pop_first() else { return Ok(()) };
     let message = format!("{file} is not as {} found it", again.run);
-    Err(Problem::new(Code::BadProject, message)
-        .because("the run used the files of this directory, and kept no copies of them")
-        .try_this("bring back what has changed; git can do so for files")
-        .try_this("dagmar run --isolated    keeps the files of a run from now on"))
+    Err(Error::new(Code::BadProject, message)
+        .with_detail("the run used the files of this directory, and kept no copies of them")
+        .with_help("bring back what has changed; git can do so for files")
+        .with_help("dagmar run --isolated    keeps the files of a run from now on"))
 }
 
 fn compare([one, other]: &[Side; 2], is_verbose: bool) -> Done {

@@ -16,9 +16,9 @@ pub fn perform(session: &Session, arguments: &RerunArguments) -> Done {
     Reference::parse_run("rerun", &arguments.run)?;
     let earlier = find(session, &arguments.run)?;
     let asked = arguments.run_id.as_deref().map(check_run_id).transpose()?;
-    let story = earlier.runs.story(&earlier.run)?;
-    let (context, jobs) = (story.record.context.to_json(), run::jobs(&story.record));
-    let mut submission = Submission::again(story.record, story.graph, cancel::request()?);
+    let run_log = earlier.runs.run_log(&earlier.run)?;
+    let (context, jobs) = (run_log.record.context.to_json(), run::jobs(&run_log.record));
+    let mut submission = Submission::again(run_log.record, run_log.graph, cancel::request()?);
     if let Some(cluster) = &session.cluster {
         let follow = RunArguments { amount: arguments.amount, ..RunArguments::default() };
         return remote::run(session, cluster, asked, submission, &follow);

@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 
 use crate::arguments::ResumeArguments;
 use crate::exit::Exit;
@@ -22,9 +22,9 @@ pub fn perform(session: &Session, arguments: &ResumeArguments) -> Done {
         let found = find(session, &arguments.run)?;
         return match pause::end(&*found.runs, &found.run)? {
             true => goes_on(&found.run),
-            false => Err(Problem::new(Code::Usage, format!("{} is not paused", found.run))
-                .because("runs on a cluster go on by themselves")
-                .try_this(format!("dagmar why {}    says what it waits for", found.run))
+            false => Err(Error::new(Code::Usage, format!("{} is not paused", found.run))
+                .with_detail("runs on a cluster go on by themselves")
+                .with_help(format!("dagmar why {}    says what it waits for", found.run))
                 .into()),
         };
     }
@@ -37,11 +37,11 @@ pub fn perform(session: &Session, arguments: &ResumeArguments) -> Done {
                 return goes_on(&run);
             }
             let pid = owner.pid;
-            let problem = Problem::new(
+            let error = Error::new(
                 Code::StillRunning,
                 format!("{run} is neither paused nor interrupted: process {pid} works on it"),
             );
-            return Err(problem.try_this(format!("dagmar logs -f {run}")).into());
+            return Err(error.with_help(format!("dagmar logs -f {run}")).into());
         }
         Some(Standing::Ended) | None => return Err(ended(&run).into()),
     }
@@ -59,10 +59,10 @@ fn goes_on(run: &RunId) -> Done {
     Ok(Exit::Success)
 }
 
-fn ended(run: &RunId) -> Problem {
-    Problem::new(
+fn ended(run: &RunId) -> Error {
+    Error::new(
         Code::RunEnded,
         format!("{run} has ended; only paused and interrupted runs can be resumed"),
     )
-    .try_this(format!("dagmar show {run}"))
+    .with_help(format!("dagmar show {run}"))
 }

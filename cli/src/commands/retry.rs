@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Graph, NodeKind};
 use dagmar_common::ids::{Digest, RunId, SectionNo};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::{check_files, plan, refusal, steps};
 use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::{NewCode, Runs};
-use dagmar_coordinator_core::retry::{NoRetry, Plan, Wanted};
+use dagmar_coordinator::services::{NewCode, RunService};
+use dagmar_coordinator_core::retry::{NoRetry, Plan, RetrySelection};
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_storage::Store;
 
@@ -41,13 +41,13 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     match settled(&session.project, &run)? {
         Some(Standing::Owned(_)) if names_steps => {
             let found = find(session, run.as_str())?;
-            let story = found.runs.story(&run)?;
-            let graph = story.decode_graph()?;
+            let run_log = found.runs.run_log(&run)?;
+            let graph = run_log.decode_graph()?;
             let wanted = wanted(arguments, &run, &graph)?;
-            if !story.record.context.to_json()[run::CODE].is_string() {
-                edited::check_live(&session.project, &run, (&graph, story.entries), &wanted)?;
+            if !run_log.record.context.to_json()[run::CODE].is_string() {
+                edited::check_live(&session.project, &run, (&graph, run_log.entries), &wanted)?;
             }
-            return beside(&*found.runs, &story.record, wanted);
+            return beside(&*found.runs, &run_log.record, wanted);
         }
         standing => check_has_ended(session, &run, standing)?,
     }
@@ -82,7 +82,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     mended::note(&mut submission, &record);
     live.note_jobs(run::jobs(&record))?;
     if verbosity != Verbosity::Quiet {
-        causes::tell_changed(session, archive.story()?, code)?;
+        causes::tell_changed(session, archive.run_log()?, code)?;
     }
     let first = First::Import { submission, generation, steps: steps(&plan, LEVEL)? };
     own::run_to_end(session, live, first, View { answer: arguments.output, ..View::of(verbosity) })
@@ -94,7 +94,7 @@ pub fn choose_project(
     session: &Session,
     again: &mut Submission,
     verbosity: Verbosity,
-) -> Result<Option<Digest>, Problem> {
+) -> Result<Option<Digest>, Error> {
     let (run, mut context) = (&again.run, again.context.to_json());
     let is_here = own::is_project_of(session, &context);
     let kept = code_of(&context).or(blobs::exported(&context)).filter(|_| !is_here);
@@ -116,12 +116,12 @@ pub fn choose_project(
 pub fn planned(
     session: &Session,
     archive: &Archive,
-    wanted: impl FnOnce(&Graph) -> Result<Wanted, Problem>,
-) -> Result<Plan, Problem> {
+    wanted: impl FnOnce(&Graph) -> Result<RetrySelection, Error>,
+) -> Result<Plan, Error> {
     let record = &archive.manifest.record;
     let run = &record.run_id;
     let graph = graph::decode(&archive.graph()?)
-        .map_err(|error| Problem::new(Code::Damaged, format!("the graph of {run} {error}")))?;
+        .map_err(|error| Error::new(Code::Damaged, format!("the graph of {run} {error}")))?;
     let plan = plan(archive, &graph, wanted(&graph)?)?.map_err(|why| match why {
         NoRetry::NoSuchStep { path } => no_such_step(run, &path),
         why => refusal(record, why),
@@ -132,7 +132,7 @@ pub fn planned(
 
 /// Gives the next generation what the last one noted: the output of attempts, and the identity of
 /// their code.
-pub fn hand_on(archive: &Archive, live: &Live) -> Result<(), Problem> {
+pub fn hand_on(archive: &Archive, live: &Live) -> Result<(), Error> {
     archive.link_logs_into(&live.logs())?;
     for code in &archive.manifest.code {
         git::remember(live.dir(), code)?;
@@ -143,18 +143,18 @@ pub fn hand_on(archive: &Archive, live: &Live) -> Result<(), Problem> {
 /// Retries a run on a cluster, with the files that are here now if this is its project.
 fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArguments) -> Done {
     let found = find(session, &arguments.run)?;
-    let story = cluster.story(&found.run)?;
-    let wanted = wanted(arguments, &found.run, &story.decode_graph()?)?;
-    if story.record.status == RunStatus::Running {
-        return beside(&**cluster, &story.record, wanted);
+    let run_log = cluster.run_log(&found.run)?;
+    let wanted = wanted(arguments, &found.run, &run_log.decode_graph()?)?;
+    if run_log.record.status == RunStatus::Running {
+        return beside(&**cluster, &run_log.record, wanted);
     }
     let verbosity = Verbosity::of(arguments.amount);
-    let context = story.record.context.to_json();
+    let context = run_log.record.context.to_json();
     let changed = own::changed_file(session, &context);
     let is_here = own::is_project_of(session, &context);
     let code = match code_of(&context).filter(|_| is_here) {
         Some(then) => {
-            Some(run::copy_project(session, &story.graph, verbosity)?).filter(|now| *now != then)
+            Some(run::copy_project(session, &run_log.graph, verbosity)?).filter(|now| *now != then)
         }
         None => None,
     };
@@ -170,7 +170,7 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
             session.hint(&format!("  dagmar amend {run}    continues it with those that are here"));
         }
         if code.is_some() {
-            causes::tell_changed(session, story, code)?;
+            causes::tell_changed(session, run_log, code)?;
         }
     }
     let view = View { answer: arguments.output, ..View::of(verbosity) };
@@ -179,10 +179,10 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
 }
 
 /// Lets named steps run again while their run goes on elsewhere, and does not wait for them.
-fn beside(runs: &dyn Runs, record: &RunRecord, wanted: Wanted) -> Done {
+fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> Done {
     let names: Vec<String> = match &wanted {
-        Wanted::Named(steps) => steps.iter().map(|step| bracketed(step)).collect(),
-        Wanted::Failed | Wanted::AllFailed => Vec::new(),
+        RetrySelection::Named(steps) => steps.iter().map(|step| bracketed(step)).collect(),
+        RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
     };
     let run = &record.run_id;
     runs.retry(run, cancel::request()?, wanted, None)?;
@@ -222,16 +222,18 @@ fn check_has_ended(
     session: &Session,
     run: &RunId,
     standing: Option<Standing>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     match standing {
         Some(Standing::Ended) => Ok(()),
         Some(Standing::Owned(owner)) => {
             let pid = owner.pid;
             let message = format!("{run} is still running: process {pid} works on it");
-            Err(Problem::new(Code::StillRunning, message)
-                .try_this(format!("dagmar logs -f {run}    and retry it when it has ended"))
-                .try_this(format!("dagmar retry {run} --step NAME    runs a failed step again now"))
-                .try_this(format!("dagmar cancel {run}")))
+            Err(Error::new(Code::StillRunning, message)
+                .with_help(format!("dagmar logs -f {run}    and retry it when it has ended"))
+                .with_help(format!(
+                    "dagmar retry {run} --step NAME    runs a failed step again now"
+                ))
+                .with_help(format!("dagmar cancel {run}")))
         }
         // A look at the run removes the remains of a retry that was never accepted.
         Some(Standing::Interrupted) if !find(session, run.as_str())?.is_interrupted => Ok(()),
@@ -241,7 +243,7 @@ fn check_has_ended(
 }
 
 /// The steps that the command line asks for.
-fn wanted(arguments: &RetryArguments, run: &RunId, graph: &Graph) -> Result<Wanted, Problem> {
+fn wanted(arguments: &RetryArguments, run: &RunId, graph: &Graph) -> Result<RetrySelection, Error> {
     let mut steps = BTreeSet::new();
     for step in &arguments.step {
         let Some(path) = dotted(step) else { return Err(no_such_step(run, step)) };
@@ -253,32 +255,32 @@ fn wanted(arguments: &RetryArguments, run: &RunId, graph: &Graph) -> Result<Want
             (None, _) => only_map(graph)?,
             (Some(_), false) => {
                 let message = "--item goes with one --step, which names its map";
-                return Err(Problem::new(Code::Usage, message)
-                    .try_this(format!("dagmar retry {run} --step MAP --item 3"))
-                    .try_this(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
+                return Err(Error::new(Code::Usage, message)
+                    .with_help(format!("dagmar retry {run} --step MAP --item 3"))
+                    .with_help(format!("dagmar retry {run} --step 'MAP[3]' --step OTHER")));
             }
         };
         steps = arguments.item.iter().map(|item| format!("{map}.{item}")).collect();
     }
     Ok(match (steps.is_empty(), arguments.all_failed) {
-        (false, _) => Wanted::Named(steps),
-        (true, true) => Wanted::AllFailed,
-        (true, false) => Wanted::Failed,
+        (false, _) => RetrySelection::Named(steps),
+        (true, true) => RetrySelection::AllFailed,
+        (true, false) => RetrySelection::Failed,
     })
 }
 
 /// The only map of a pipeline, which `--item` then means.
-fn only_map(graph: &Graph) -> Result<String, Problem> {
+fn only_map(graph: &Graph) -> Result<String, Error> {
     let mut maps = Vec::new();
     find_maps(graph, SectionNo(0), "", &mut maps);
     match &mut maps[..] {
         [map] => Ok(std::mem::take(map)),
-        [] => Err(Problem::new(Code::Usage, "the pipeline has no map, so it has no items")
-            .try_this("--step NAME instead of --item")),
+        [] => Err(Error::new(Code::Usage, "the pipeline has no map, so it has no items")
+            .with_help("--step NAME instead of --item")),
         _ => {
             let names: Vec<String> = maps.iter().map(|map| bracketed(map)).collect();
-            Err(Problem::new(Code::Usage, format!("several maps have items: {}", names.join(", ")))
-                .try_this("--step MAP --item N"))
+            Err(Error::new(Code::Usage, format!("several maps have items: {}", names.join(", ")))
+                .with_help("--step MAP --item N"))
         }
     }
 }
@@ -302,13 +304,13 @@ fn find_maps(graph: &Graph, section: SectionNo, around: &str, maps: &mut Vec<Str
 }
 
 /// `file` is the pipeline itself, or one that it nests.
-fn changed(record: &RunRecord, file: &str) -> Problem {
+fn changed(record: &RunRecord, file: &str) -> Error {
     let (run, context) = (&record.run_id, record.context.to_json());
     let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
     let message = format!("{file} has changed since {run} was submitted");
-    Problem::new(Code::PipelineChanged, message)
-        .because("a retry runs the pipeline that was submitted, and would ignore the change")
-        .try_this(format!("dagmar amend {run}    continues it with the change"))
-        .try_this(format!("undo the change, then dagmar retry {run}"))
-        .try_this(format!("dagmar run {pipeline}    starts a new run with the change"))
+    Error::new(Code::PipelineChanged, message)
+        .with_detail("a retry runs the pipeline that was submitted, and would ignore the change")
+        .with_help(format!("dagmar amend {run}    continues it with the change"))
+        .with_help(format!("undo the change, then dagmar retry {run}"))
+        .with_help(format!("dagmar run {pipeline}    starts a new run with the change"))
 }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::again::{Earlier, StepPlan};
 use dagmar_common::record::{Submission, words};
 use dagmar_common::value::Value;
@@ -34,15 +34,17 @@ const NAMED_MAX: usize = 10;
 pub const SKIPPED: &str = "is skipped: ";
 
 /// The archive of a run that has ended.
-pub fn ended(session: &Session, verb: &str, text: &str) -> Result<Archive, Problem> {
+pub fn ended(session: &Session, verb: &str, text: &str) -> Result<Archive, Error> {
     let run = choose(session, &Reference::parse_run(verb, text)?)?;
     match settled(&session.project, &run)? {
         Some(Standing::Owned(_)) => {
-            return Err(Problem::new(Code::StillRunning, format!("{run} is still running"))
-                .try_this(format!("dagmar wait {run}")));
+            return Err(Error::new(Code::StillRunning, format!("{run} is still running"))
+                .with_help(format!("dagmar wait {run}")));
         }
         Some(Standing::Interrupted) => {
-            return Err(interrupted(&run).try_this(format!("dagmar cancel {run}    ends it there")));
+            return Err(
+                interrupted(&run).with_help(format!("dagmar cancel {run}    ends it there"))
+            );
         }
         Some(Standing::Ended) | None => {}
     }
@@ -50,7 +52,7 @@ pub fn ended(session: &Session, verb: &str, text: &str) -> Result<Archive, Probl
 }
 
 /// The ended run of a cluster whose results are asked for.
-pub fn earlier(session: &Session, verb: &str, text: &str) -> Result<Earlier, Problem> {
+pub fn earlier(session: &Session, verb: &str, text: &str) -> Result<Earlier, Error> {
     let run = choose(session, &Reference::parse_run(verb, text)?)?;
     Ok(Earlier { run, goes_on: false, only_plan: false })
 }
@@ -70,9 +72,9 @@ pub fn plan(
     archive: &Archive,
     submission: &Submission,
     is_new: bool,
-) -> Result<Plan, Problem> {
+) -> Result<Plan, Error> {
     let decoded = graph::decode(&submission.graph);
-    let changed = decoded.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let changed = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let store = Store::open(&session.project.catalog())?;
     // Runs of a cluster have noted nothing but the files of their project.
     let has_noted = !archive.sources()?.is_empty();
@@ -118,7 +120,7 @@ pub fn plan_to_begin(
     archive: &Archive,
     submission: &Submission,
     is_new: bool,
-) -> Result<Plan, Problem> {
+) -> Result<Plan, Error> {
     let plan = plan(session, archive, submission, is_new)?;
     let files = restored(session, submission, &plan)?;
     edited::check_restored(&session.project, archive, &files)?;
@@ -126,7 +128,7 @@ pub fn plan_to_begin(
 }
 
 /// The files with which the steps of an ended run got their results.
-pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Problem> {
+pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Error> {
     let read = |context: &Value| Ok(project(context, store)?.unwrap_or_default());
     let mut then = Projects::of(archive, &read)?;
     // Steps without copies have noted their files themselves, those of all generations.
@@ -134,7 +136,7 @@ pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Problem> {
     Ok(then)
 }
 
-fn project(context: &Value, store: &Store) -> Result<Option<Sources>, Problem> {
+fn project(context: &Value, store: &Store) -> Result<Option<Sources>, Error> {
     blobs::project(&context.to_json(), &|blob| store.content(blob))
 }
 
@@ -144,13 +146,13 @@ pub fn begin(
     submission: Submission,
     generation: u32,
     plan: &Plan,
-) -> Result<First, Problem> {
+) -> Result<First, Error> {
     restore(session, &submission, plan)?;
     Ok(First::Import { submission, generation, steps: steps(plan, LEVEL)? })
 }
 
 /// Puts the files of kept steps where these have left them, as a fresh run would.
-pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Result<(), Problem> {
+pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Result<(), Error> {
     let store = Store::open(&session.project.catalog())?;
     let files = restored(session, submission, plan)?;
     if files.is_empty() {
@@ -170,13 +172,13 @@ fn restored<'p>(
     session: &Session,
     submission: &Submission,
     plan: &'p Plan,
-) -> Result<Vec<(&'p DataFile, PathBuf)>, Problem> {
+) -> Result<Vec<(&'p DataFile, PathBuf)>, Error> {
     let files = plan.files();
     if files.is_empty() || submission.context.to_json()[run::CODE].is_string() {
         return Ok(Vec::new());
     }
     let graph = graph::decode(&submission.graph);
-    let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let files = files.into_iter().map(|(step, file)| {
         let own = task_at(&graph, step).and_then(|task| task.surroundings.working_dir.as_deref());
         (file, session.project.root().join(own.unwrap_or_default()))

@@ -7,8 +7,8 @@ use std::io::Write;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{RunStatus, RunSummary, words};
 use dagmar_coordinator::clock;
 use dagmar_coordinator::history::archive::Archive;
@@ -58,16 +58,16 @@ pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
 }
 
 /// Removes runs of this directory, and returns the number of files that went with them.
-pub fn remove(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<u64, Problem> {
+pub fn remove(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<u64, Error> {
     let left = Left::of(session, known, chosen);
     session.project.history().remove(chosen)?;
     chosen.iter().for_each(|run| live::forget_kept(&session.project, run));
     let results = Notes::beside(&session.project.catalog());
     results
         .forget(|run| chosen.contains(run))
-        .map_err(|error| Problem::storage("remove results in", &results.path(""), &error))?;
-    Ok(left.and_then(|left| left.remove(session)).unwrap_or_else(|problem| {
-        session.hint(&format!("warning: the files of these runs stay: {problem}"));
+        .map_err(|error| Error::storage("remove results in", &results.path(""), &error))?;
+    Ok(left.and_then(|left| left.remove(session)).unwrap_or_else(|error| {
+        session.hint(&format!("warning: the files of these runs stay: {error}"));
         0
     }))
 }
@@ -77,7 +77,7 @@ fn chosen(
     session: &Session,
     known: &Known,
     arguments: &RemoveArguments,
-) -> Result<BTreeSet<RunId>, Problem> {
+) -> Result<BTreeSet<RunId>, Error> {
     let is_live = |run: &RunId| {
         let mut runs = known.runs.iter();
         runs.any(|known| known.run_id == *run && known.status == RunStatus::Running)
@@ -86,8 +86,8 @@ fn chosen(
         let name = |text: &String| {
             let run = Reference::parse_run("rm", text)?.choose(&known.runs)?;
             match is_live(&run) {
-                true => Err(Problem::new(Code::StillRunning, format!("{run} has not ended"))
-                    .try_this(format!("dagmar cancel {run}    and remove it then"))),
+                true => Err(Error::new(Code::StillRunning, format!("{run} has not ended"))
+                    .with_help(format!("dagmar cancel {run}    and remove it then"))),
                 false => Ok(run),
             }
         };
@@ -95,11 +95,11 @@ fn chosen(
     }
     let has_bound = arguments.keep.is_some() || arguments.keep_size.is_some();
     if arguments.filter.is_empty() && arguments.before.is_none() && !has_bound {
-        return Err(Problem::new(Code::Usage, "no run is named")
-            .try_this("dagmar rm RUN")
-            .try_this("dagmar rm --before 30d    removes all that ended more than 30 days ago")
-            .try_this("dagmar rm --pipeline night --keep 30    keeps the newest 30 of a pipeline")
-            .try_this("dagmar rm --keep-size 20GB    keeps the newest that fit in 20 GB"));
+        return Err(Error::new(Code::Usage, "no run is named")
+            .with_help("dagmar rm RUN")
+            .with_help("dagmar rm --before 30d    removes all that ended more than 30 days ago")
+            .with_help("dagmar rm --pipeline night --keep 30    keeps the newest 30 of a pipeline")
+            .with_help("dagmar rm --keep-size 20GB    keeps the newest that fit in 20 GB"));
     }
     let is_old = |run: &RunSummary| {
         arguments.before.is_none_or(|before| run.ended.is_some_and(|ended| ended < before))
@@ -113,10 +113,10 @@ fn chosen(
         let run = &newest.run_id;
         let message =
             format!("nothing is removed: the newest run, {run}, is larger than --keep-size");
-        return Err(Problem::new(Code::Usage, message)
-            .because("all runs would go")
-            .try_this(format!("dagmar rm {run}    removes only that run"))
-            .try_this("add --keep 1    keeps the newest run, whatever its size"));
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("all runs would go")
+            .with_help(format!("dagmar rm {run}    removes only that run"))
+            .with_help("add --keep 1    keeps the newest run, whatever its size"));
     }
     let kept = fitting.max(arguments.keep).unwrap_or(0);
     let chosen = newest_first.into_iter().skip(kept).filter(|run| is_old(run));
@@ -129,7 +129,7 @@ fn how_many_fit(
     known: &Known,
     runs: &[&RunSummary],
     most: u64,
-) -> Result<usize, Problem> {
+) -> Result<usize, Error> {
     if let Some(cluster) = &session.cluster {
         return cluster.how_many_fit(runs, most);
     }
@@ -167,7 +167,7 @@ struct Left {
 
 impl Left {
     /// The files of the chosen runs, and old ones, without those that other runs name.
-    fn of(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<Left, Problem> {
+    fn of(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Result<Left, Error> {
         let before = began(known).unwrap_or(SystemTime::now());
         let mut left = Left { blobs: HashSet::new(), before };
         if !session.project.catalog().is_dir() {
@@ -180,7 +180,7 @@ impl Left {
             for archive in Archive::all(&session.project.history(), run)? {
                 let record = &archive.manifest.record;
                 times.extend([Some(record.submitted), record.ended].into_iter().flatten());
-                blobs::each(archive.story()?, &read, &mut |blob| _ = left.blobs.insert(blob))?;
+                blobs::each(archive.run_log()?, &read, &mut |blob| _ = left.blobs.insert(blob))?;
             }
             each_kept(session, &store, run, &mut |blob| _ = left.blobs.insert(blob))?;
         }
@@ -202,7 +202,7 @@ impl Left {
     }
 
     /// Returns the number of removed files.
-    fn remove(&self, session: &Session) -> Result<u64, Problem> {
+    fn remove(&self, session: &Session) -> Result<u64, Error> {
         if self.blobs.is_empty() {
             return Ok(0);
         }
@@ -234,14 +234,14 @@ pub fn each_blob(
     store: &Store,
     run: &RunId,
     visit: &mut dyn FnMut(Digest),
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let read = |blob| store.content(blob);
     if known.standings.contains_key(run) {
-        blobs::each(find(session, run.as_str())?.runs.story(run)?, &read, visit)?;
+        blobs::each(find(session, run.as_str())?.runs.run_log(run)?, &read, visit)?;
     }
     each_kept(session, store, run, visit)?;
     let archives = Archive::all(&session.project.history(), run)?;
-    archives.iter().try_for_each(|archive| blobs::each(archive.story()?, &read, visit))
+    archives.iter().try_for_each(|archive| blobs::each(archive.run_log()?, &read, visit))
 }
 
 /// Visits the files that the steps of a run keep for their next attempts.
@@ -250,7 +250,7 @@ fn each_kept(
     store: &Store,
     run: &RunId,
     visit: &mut dyn FnMut(Digest),
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     // Without its list a step begins anew.
     let lists = live::kept_lists(&session.project, run).into_iter().map(|(_, list)| list);
     for list in lists.filter(|it| store.has(*it)) {

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value as Json, json};
 
 use bytes::Bytes;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::{RunRecord, Submission, words};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
@@ -94,7 +94,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
         None => (live, First::Submit(submission)),
         Some(earlier) => match take_over(session, &earlier, submission, verbosity) {
             Ok(first) => (live, first),
-            Err(problem) => return Err(live.remove().err().unwrap_or(problem).into()),
+            Err(error) => return Err(live.remove().err().unwrap_or(error).into()),
         },
     };
     if verbosity == Verbosity::Normal && session.err.is_live {
@@ -112,10 +112,10 @@ pub fn jobs(record: &RunRecord) -> Option<u32> {
     record.context.to_json()[JOBS].as_u64().and_then(|jobs| jobs.try_into().ok())
 }
 
-fn no_jobs() -> Problem {
-    Problem::new(Code::Usage, "--jobs is for runs on this machine")
-        .because("on a cluster, each worker has its own number of cpus")
-        .try_this("max_parallel: N on a step that holds others")
+fn no_jobs() -> Error {
+    Error::new(Code::Usage, "--jobs is for runs on this machine")
+        .with_detail("on a cluster, each worker has its own number of cpus")
+        .with_help("max_parallel: N on a step that holds others")
 }
 
 /// Begins a run with the results of an earlier one.
@@ -124,7 +124,7 @@ fn take_over(
     archive: &Archive,
     mut submission: Submission,
     verbosity: Verbosity,
-) -> Result<First, Problem> {
+) -> Result<First, Error> {
     let earlier = &archive.manifest.record.run_id;
     reuse::note(&mut submission, earlier);
     let plan = reuse::plan_to_begin(session, archive, &submission, true)?;
@@ -154,7 +154,7 @@ fn copy_for(
     session: &Session,
     (source, compiled): (&PipelineSource, &Compiled),
     verbosity: Verbosity,
-) -> Result<Digest, Problem> {
+) -> Result<Digest, Error> {
     // Only a program can have its modules elsewhere.
     if source.text.is_some() {
         code::check_modules(&session.project, &compiled.graph)?;
@@ -171,7 +171,7 @@ pub fn copy_project(
     session: &Session,
     graph: &[u8],
     verbosity: Verbosity,
-) -> Result<Digest, Problem> {
+) -> Result<Digest, Error> {
     let secrets = code::secrets(&session.project, graph)?;
     let mut code = CodeSnapshot::take(&session.project, &secrets)?;
     if let Some(left_out) = code.left_out().filter(|_| verbosity != Verbosity::Quiet) {
@@ -184,7 +184,7 @@ pub fn copy_project(
     for _ in 1..SNAPSHOTS_MAX {
         match cluster.send_code(session.project.root(), &code.manifest) {
             // A file was written meanwhile.
-            Err(problem) if problem.code == Code::BadProject => {
+            Err(error) if error.code == Code::BadProject => {
                 code = CodeSnapshot::take(&session.project, &secrets)?;
             }
             sent => return sent,
@@ -201,7 +201,7 @@ pub fn submission(
     name: &Option<RunId>,
     arguments: &RunArguments,
     code: Option<Digest>,
-) -> Result<Submission, Problem> {
+) -> Result<Submission, Error> {
     let mut context = context(source, &compiled);
     if let Some(jobs) = arguments.jobs {
         context[JOBS] = jobs.into();
@@ -216,7 +216,7 @@ pub fn submission(
     match track::begin(&mut context, &arguments.tag, name) {
         Ok(variables) => add_variables(&mut compiled.graph, &variables)?,
         // The metrics are told when the run has ended.
-        Err(problem) => session.hint(&format!("warning: {problem}")),
+        Err(error) => session.hint(&format!("warning: {error}")),
     }
     if session.cluster.is_some() {
         images::note(&mut context, &compiled.graph)?;
@@ -239,7 +239,7 @@ pub fn submission(
 }
 
 /// Adds variables to the environment of all steps. Those that a step sets itself stay.
-fn add_variables(encoded: &mut Bytes, variables: &[(String, String)]) -> Result<(), Problem> {
+fn add_variables(encoded: &mut Bytes, variables: &[(String, String)]) -> Result<(), Error> {
     if variables.is_empty() {
         return Ok(());
     }
@@ -256,9 +256,9 @@ fn add_variables(encoded: &mut Bytes, variables: &[(String, String)]) -> Result<
 }
 
 /// Changes an encoded graph.
-pub fn change(encoded: &mut Bytes, change: impl FnOnce(&mut Graph)) -> Result<(), Problem> {
+pub fn change(encoded: &mut Bytes, change: impl FnOnce(&mut Graph)) -> Result<(), Error> {
     let mut graph = graph::decode(encoded)
-        .map_err(|error| Problem::new(Code::Internal, format!("the graph {error}")))?;
+        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
     change(&mut graph);
     *encoded = graph::encode(&graph).into();
     Ok(())

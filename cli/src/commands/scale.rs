@@ -6,8 +6,8 @@ use std::path::Path;
 
 use crossbeam_channel::RecvTimeoutError;
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::SecretPlace;
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::words::{format_needs, format_span_short};
 use dagmar_coordinator::clock;
 use dagmar_proto::client::Address;
@@ -47,14 +47,14 @@ pub fn perform(
     }
     let signals = signals::listen();
     loop {
-        let mut problems = scale.look().unwrap_or_else(|problem| vec![problem]);
+        let mut errors = scale.look().unwrap_or_else(|error| vec![error]);
         // Without `--once`, the coordinator or the other scheduler may be back at the next look.
-        let last = if arguments.once { problems.pop() } else { None };
-        for problem in problems {
-            session.hint(&problem.report());
+        let last = if arguments.once { errors.pop() } else { None };
+        for error in errors {
+            session.hint(&error.report());
         }
-        if let Some(problem) = last {
-            return Err(problem.into());
+        if let Some(error) = last {
+            return Err(error.into());
         }
         if arguments.once
             || signals.recv_timeout(arguments.every.as_std()) != Err(RecvTimeoutError::Timeout)
@@ -76,7 +76,7 @@ struct Scale<'a> {
 
 impl Scale<'_> {
     /// Submits jobs for what waits now. Returns the problems of single jobs, which stop no others.
-    fn look(&mut self) -> Result<Vec<Problem>, Problem> {
+    fn look(&mut self) -> Result<Vec<Error>, Error> {
         let pool = &self.arguments.pool;
         // Jobs come first: a worker that has joined without a job in this list has lost it.
         let jobs = self.manager().jobs(pool, &self.arguments.more)?;
@@ -84,31 +84,31 @@ impl Scale<'_> {
         self.clean(&jobs, &workers)?;
         let workers = workers.into_iter().map(joined).collect();
         let mut seen = Look { waiting: self.waiting()?, jobs, workers };
-        let mut problems = Vec::new();
+        let mut errors = Vec::new();
         for (job, why) in self.review(&seen) {
             match self.give_back(&job, why.as_deref()) {
                 Ok(()) => drop(seen.jobs.remove(&job)),
-                Err(problem) => problems.push(problem),
+                Err(error) => errors.push(error),
             }
         }
         let ScaleArguments { with, more, .. } = self.arguments;
         self.scaler.start(clock::boot(), &seen, random()?, &mut |job| {
-            let Err(mut problem) = with.submit(job, &self.worker, more) else {
+            let Err(mut error) = with.submit(job, &self.worker, more) else {
                 self.session.hint(&format!("{} is submitted: {}", job.name, told(job)));
                 return true;
             };
-            problem.message = format!("a job with {} is refused: {}", told(job), problem.message);
-            problems.push(problem.try_this("dagmar queue    lists what waits"));
+            error.message = format!("a job with {} is refused: {}", told(job), error.message);
+            errors.push(error.with_help("dagmar queue    lists what waits"));
             false
         });
-        Ok(problems)
+        Ok(errors)
     }
 
     /// Ends a job that does not begin, so that others have its place.
-    fn give_back(&mut self, job: &str, why: Option<&str>) -> Result<(), Problem> {
-        if let Err(problem) = self.manager().give_back(job, &self.arguments.more) {
+    fn give_back(&mut self, job: &str, why: Option<&str>) -> Result<(), Error> {
+        if let Err(error) = self.manager().give_back(job, &self.arguments.more) {
             self.scaler.stays(clock::boot(), job);
-            return Err(problem);
+            return Err(error);
         }
         let within = self.arguments.start_within.map(format_span_short).unwrap_or_default();
         self.session.hint(&match why {
@@ -119,7 +119,7 @@ impl Scale<'_> {
     }
 
     /// Removes workers whose jobs have ended, so that steps that died with them run again at once.
-    fn clean(&self, jobs: &Jobs, workers: &[v1::WorkerSummary]) -> Result<(), Problem> {
+    fn clean(&self, jobs: &Jobs, workers: &[v1::WorkerSummary]) -> Result<(), Error> {
         let gone = workers.iter().filter(|worker| {
             is_of_pool(&self.arguments.pool, &worker.name)
                 && !jobs.contains_key(&worker.name)
@@ -170,7 +170,7 @@ impl Scale<'_> {
         review.hopeless
     }
 
-    fn waiting(&self) -> Result<Vec<Waiting>, Problem> {
+    fn waiting(&self) -> Result<Vec<Waiting>, Error> {
         let kinds = self.client.queue_by(true)?;
         let kinds = kinds.iter().map(|kind| Waiting {
             steps: kind.steps,
@@ -192,10 +192,10 @@ fn joined(worker: v1::WorkerSummary) -> (String, Joined) {
     (worker.name, Joined { labels, ends_in, is_idle: worker.leases == 0 })
 }
 
-fn random() -> Result<u32, Problem> {
+fn random() -> Result<u32, Error> {
     let mut bytes = [0; 4];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Problem::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
     })?;
     Ok(u32::from_be_bytes(bytes))
 }
@@ -231,11 +231,11 @@ fn worker(
     session: &Session,
     arguments: &ScaleArguments,
     coordinator: &Address,
-) -> Result<Worker, Problem> {
+) -> Result<Worker, Error> {
     // Not left to the parser of arguments, whose message would repeat a value.
     if arguments.secret.iter().any(|name| name.contains(['=', ','])) {
         let message = "`--secret` takes the name of one secret, without a value";
-        return Err(Problem::new(Code::Usage, message));
+        return Err(Error::new(Code::Usage, message));
     }
     let join = arguments.join.clone().unwrap_or_else(|| coordinator.to_string());
     if Address::parse(&join).is_ok_and(|address| address.is_loopback()) {
@@ -243,8 +243,8 @@ fn worker(
             .hint(&format!("only workers on this host reach {join}; --join names another address"));
     }
     let here = std::env::current_exe().map_err(|error| {
-        Problem::new(Code::Internal, format!("this program has no path: {error}"))
-            .try_this("--program FILE")
+        Error::new(Code::Internal, format!("this program has no path: {error}"))
+            .with_help("--program FILE")
     });
     let program = match &arguments.program {
         Some(program) => program.clone(),

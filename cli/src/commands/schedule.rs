@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::RunSummary;
 use dagmar_coordinator::history::index;
 use jiff::Zoned;
@@ -34,9 +34,9 @@ pub fn perform(session: &Session, action: &ScheduleAction) -> Done {
     }
     match action {
         ScheduleAction::Add { .. } => {
-            Err(Problem::new(Code::Usage, "`schedule add` is for a cluster")
-                .try_this("dagmar schedule add FILE --on ADDRESS")
-                .try_this("dagmar schedule install FILE    for this machine")
+            Err(Error::new(Code::Usage, "`schedule add` is for a cluster")
+                .with_help("dagmar schedule add FILE --on ADDRESS")
+                .with_help("dagmar schedule install FILE    for this machine")
                 .into())
         }
         ScheduleAction::Install { file, parameters } => {
@@ -55,8 +55,9 @@ fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArgumen
     let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_word(&source.file.display().to_string());
     let schedule = compiled.schedule.ok_or_else(|| {
-        Problem::new(Code::Usage, format!("{shown} does not say when it runs"))
-            .try_this("schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days")
+        Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
+            "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",
+        )
     })?;
     let kept = KEPT.iter().filter_map(|name| {
         let value = std::env::var(name).ok().filter(|value| !value.is_empty())?;
@@ -129,8 +130,8 @@ fn remove(session: &Session, schedule: &Path) -> Done {
     let by_file = name_of(session.project.root(), schedule);
     let text = schedule.display().to_string();
     if !schedules::remove(&by_file)? && !schedules::remove(&text)? {
-        return Err(Problem::new(Code::NotFound, format!("{text} has no schedule"))
-            .try_this("dagmar schedule ls")
+        return Err(Error::new(Code::NotFound, format!("{text} has no schedule"))
+            .with_help("dagmar schedule ls")
             .into());
     }
     let mut out = stdout();
@@ -149,5 +150,5 @@ fn start(name: &str, if_due: bool) -> Done {
     run.args(["run", "--tag", TAG]).args(&note.arguments).arg(&note.file);
     let error = run.current_dir(&note.directory).envs(&note.environment).exec();
     let message = format!("cannot run {} in {}", note.file.display(), note.directory.display());
-    Err(Problem::new(Code::Storage, message).because(error.to_string()).into())
+    Err(Error::new(Code::Storage, message).with_detail(error.to_string()).into())
 }

@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::again::{Taken, forget_other_projects};
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, StoryEntry, Submission, spread};
+use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::retry::{EDITED, KEPT, taken};
-use dagmar_coordinator::services::Runs;
-use dagmar_coordinator_core::retry::Wanted;
+use dagmar_coordinator::services::RunService;
+use dagmar_coordinator_core::retry::RetrySelection;
 use dagmar_storage::Store;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
@@ -29,7 +29,7 @@ use super::{Session, cancel, causes, finish, ls, own, pause, remote, retry, reus
 
 pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let Some(cluster) = &session.cluster else {
-        return Err(Problem::new(Code::Usage, "no cluster is named").into());
+        return Err(Error::new(Code::Usage, "no cluster is named").into());
     };
     let here = &Session { cluster: None, ..session.clone() };
     here.project.check_state()?;
@@ -82,11 +82,11 @@ fn prepare(
     (cluster, on): (&Client, &str),
     archive: &Archive,
     verbosity: Verbosity,
-) -> Result<(Submission, Taken, u64), Problem> {
+) -> Result<(Submission, Taken, u64), Error> {
     let record = &archive.manifest.record;
     check_name(cluster, archive, on)?;
     sent::check_is_here(&here.project, &record.run_id)?;
-    let plan = retry::planned(here, archive, |_| Ok(Wanted::Failed))?;
+    let plan = retry::planned(here, archive, |_| Ok(RetrySelection::Failed))?;
     let mut context = record.context.to_json();
     let (code, store) = (
         run::copy_project(session, &archive.graph()?, verbosity)?,
@@ -122,18 +122,18 @@ fn kept_folders(
     store: &Store,
     archive: &Archive,
     code: Digest,
-) -> Result<Vec<(Digest, Digest)>, Problem> {
-    let story = archive.story()?;
-    let (graph, run) = (story.decode_graph()?, &story.record.run_id);
-    if story.record.context.to_json()[run::CODE].is_string() {
+) -> Result<Vec<(Digest, Digest)>, Error> {
+    let run_log = archive.run_log()?;
+    let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
+    if run_log.record.context.to_json()[run::CODE].is_string() {
         let lists = live::kept_lists(project, run).into_iter();
         return Ok(lists.filter(|(_, list)| store.has(*list)).collect());
     }
     // The folders lie in this directory, and all items of a map have the same ones.
     let (mut lists, mut found) = (BTreeMap::new(), Vec::new());
-    for entry in story.entries {
+    for entry in run_log.entries {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && node.status != NodeStatus::Succeeded
                 && !node.attempts.is_empty()
                 && let Some(task) = causes::task_at(&graph, &node.path)
@@ -143,23 +143,23 @@ fn kept_folders(
                     lists.entry(task).or_insert_with(|| store_kept(store, task, project.root()));
                 found.extend(list.clone()?.map(|list| (key_of_sent(run, &node.path, code), list)));
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     Ok(found)
 }
 
 /// Refuses if the cluster has another run of this name, or a later generation of this one.
-fn check_name(cluster: &Client, archive: &Archive, on: &str) -> Result<(), Problem> {
+fn check_name(cluster: &Client, archive: &Archive, on: &str) -> Result<(), Error> {
     let record = &archive.manifest.record;
     let run = &record.run_id;
-    let there = match cluster.story(run) {
-        Err(problem) if problem.code == Code::NotFound => return Ok(()),
-        story => story?.record,
+    let there = match cluster.run_log(run) {
+        Err(error) if error.code == Code::NotFound => return Ok(()),
+        run_log => run_log?.record,
     };
     if there.status == RunStatus::Running {
-        return Err(Problem::new(Code::StillRunning, format!("{run} goes on on {on} already"))
-            .try_this(format!("dagmar logs -f {run} --on {on}")));
+        return Err(Error::new(Code::StillRunning, format!("{run} goes on on {on} already"))
+            .with_help(format!("dagmar logs -f {run} --on {on}")));
     }
     let own = archive.earlier()?.into_iter().map(|earlier| earlier.manifest.record);
     let is_same = |one: &RunRecord| {
@@ -169,7 +169,7 @@ fn check_name(cluster: &Client, archive: &Archive, on: &str) -> Result<(), Probl
     if is_same(record) || own.into_iter().any(|one| is_same(&one)) {
         return Ok(());
     }
-    Err(Problem::new(Code::RunIdTaken, format!("{on} has a run {run} that is not this one"))
-        .because("it is another run, or this one has gone on there")
-        .try_this(format!("dagmar show {run} --on {on}")))
+    Err(Error::new(Code::RunIdTaken, format!("{on} has a run {run} that is not this one"))
+        .with_detail("it is another run, or this one has gone on there")
+        .with_help(format!("dagmar show {run} --on {on}")))
 }

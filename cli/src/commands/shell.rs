@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::again::forget_other_projects;
-use dagmar_common::record::{StoryEntry, Submission, spread};
+use dagmar_common::record::{RunLogEntry, Submission, spread};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::Story;
+use dagmar_coordinator::services::RunLog;
 use dagmar_worker::container;
 use serde_json::Value as Json;
 
@@ -45,14 +45,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     let found = find(session, &arguments.step)?;
     let Some(path) = found.path.clone() else {
-        let problem = Problem::new(Code::Usage, "a shell needs a step, and this is a whole run");
-        return Err(problem.try_this(format!("dagmar shell {}/STEP", found.run)).into());
+        let error = Error::new(Code::Usage, "a shell needs a step, and this is a whole run");
+        return Err(error.with_help(format!("dagmar shell {}/STEP", found.run)).into());
     };
-    let Story { record, graph, entries } = images::pinned_story(&found)?;
+    let RunLog { record, graph, entries } = images::pinned_story(&found)?;
     let (run, mut context) = (record.run_id.clone(), record.context.to_json());
     choose_project(&found, &path, &mut context)?;
     let whole = graph::decode(&graph);
-    let whole = whole.map_err(|error| Problem::new(Code::Damaged, format!("its graph {error}")))?;
+    let whole = whole.map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
     let values = alone::seen(record.clone(), entries, (&path, found.attempt))?;
     let values = (values.1, values.0);
     let (graph, parameters) =
@@ -85,17 +85,17 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
 }
 
 /// Leaves only the project that the step had in the context of a mended run.
-fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), Problem> {
+fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), Error> {
     if mended::projects(context).len() > 1 {
-        for entry in found.runs.story(&found.run)?.entries {
+        for entry in found.runs.run_log(&found.run)?.entries {
             spread(entry?, &mut |entry| {
-                if let StoryEntry::Node(node) = entry
+                if let RunLogEntry::Node(node) = entry
                     && *node.path == *path
                     && let Some(own) = mended::other_project(context, &node, found.attempt)
                 {
                     context[run::CODE] = own.to_string().into();
                 }
-                Ok::<(), Problem>(())
+                Ok::<(), Error>(())
             })?;
         }
     }
@@ -110,7 +110,7 @@ fn code(
     (run, path): (&RunId, &str),
     graph: &[u8],
     context: &Json,
-) -> Result<Digest, Problem> {
+) -> Result<Digest, Error> {
     let exported = || blobs::exported(context).filter(|_| !own::is_project_of(here, context));
     if let Some(manifest) = blobs::manifest_of(context).or_else(exported) {
         reproduce::check_copies(here, run, manifest)?;
@@ -118,8 +118,8 @@ fn code(
         return Ok(manifest);
     }
     let step = shell_word(&format!("{run}/{}", bracketed(path)));
-    let code = run::copy_project(here, graph, Verbosity::Normal).map_err(|problem| {
-        problem.try_this(format!("dagmar shell --in-place {step}    starts it in this directory"))
+    let code = run::copy_project(here, graph, Verbosity::Normal).map_err(|error| {
+        error.with_help(format!("dagmar shell --in-place {step}    starts it in this directory"))
     })?;
     here.hint(&format!(
         "a copy of today's files, as {run} kept none; it goes when you leave (--in-place: no copy)"
@@ -129,9 +129,9 @@ fn code(
 
 /// Makes the folder to which the step writes its environment, and starts the shell once it is
 /// there.
-fn begin(live: &Live) -> Result<PathBuf, Problem> {
+fn begin(live: &Live) -> Result<PathBuf, Error> {
     let folder = live.dir().join(FOLDER);
-    let fault = |error| Problem::storage("make", &folder, &error);
+    let fault = |error| Error::storage("make", &folder, &error);
     fs::create_dir(&folder).map_err(fault)?;
     let own = folder.clone();
     let wait = move || {

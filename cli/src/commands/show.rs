@@ -5,12 +5,12 @@ use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::record::eta::Eta;
 use dagmar_common::record::json::{Names, Page, RunLogWriter};
-use dagmar_common::record::outlook::Outlook;
-use dagmar_common::record::{RunSummary, StoryEntry, spread, words};
+use dagmar_common::record::{RunLogEntry, RunSummary, spread, words};
 use dagmar_coordinator::services::{self, is_inside};
 
 use crate::arguments::{OutputFormat, ShowArguments};
@@ -39,8 +39,8 @@ pub fn perform(session: &Session, arguments: &ShowArguments) -> Done {
     };
     let mut answered = answer();
     // The owner exited while answering. In a moment its archive or its log can be read.
-    let is_gone = |it: &Problem| it.code == Code::Unreachable && !has_begun.get();
-    if matches!(&answered, Err(Failure::Problem(it)) if is_gone(it)) {
+    let is_gone = |it: &Error| it.code == Code::Unreachable && !has_begun.get();
+    if matches!(&answered, Err(Failure::Error(it)) if is_gone(it)) {
         std::thread::sleep(LOOK_AGAIN_AFTER);
         answered = answer();
     }
@@ -54,57 +54,53 @@ pub fn run_log(session: &Session, run: &RunId) -> Result<(), Failure> {
 
 /// Streams the run log as JSON without holding the run in memory.
 fn json(session: &Session, found: &Found, has_begun: &Cell<bool>) -> Result<(), Failure> {
-    let mut story = found.runs.story(&found.run)?;
+    let mut run_log = found.runs.run_log(&found.run)?;
     if found.is_interrupted {
         let live = session.project.live().join(found.run.as_str());
-        story.entries = logs::located(story.entries, live.join(live::LOGS), Arc::default());
+        run_log.entries = logs::located(run_log.entries, live.join(live::LOGS), Arc::default());
     }
-    let graph = decode(&story.graph).map_err(|error| {
-        Problem::new(Code::Damaged, format!("the graph of {} cannot be read: {error}", found.run))
+    let graph = decode(&run_log.graph).map_err(|error| {
+        Error::new(Code::Damaged, format!("the graph of {} cannot be read: {error}", found.run))
     })?;
     let page = Page {
-        record: &story.record,
+        record: &run_log.record,
         graph: &graph,
-        code: &found.code_of(&story.record),
+        code: &found.code_of(&run_log.record),
         is_interrupted: found.is_interrupted,
     };
     has_begun.set(true);
     let mut writer = RunLogWriter::begin(stdout(), page)?;
     let mut selection = Selection::of(found);
-    for entry in story.entries {
+    for entry in run_log.entries {
         selection.select(entry?, &mut |entry| writer.entry(entry).map_err(Failure::from))?;
     }
     writer.finish()?;
     selection.found(found)
 }
 
-fn outlook(
-    session: &Session,
-    found: &Found,
-    summary: &RunSummary,
-) -> Result<Option<Outlook>, Problem> {
+fn eta(session: &Session, found: &Found, summary: &RunSummary) -> Result<Option<Eta>, Error> {
     match &session.cluster {
         _ if found.is_interrupted => Ok(None),
-        Some(cluster) => services::outlook(&**cluster, summary),
-        None => services::outlook(&DirectoryRuns(session.clone()), summary),
+        Some(cluster) => services::eta(&**cluster, summary),
+        None => services::eta(&DirectoryRuns(session.clone()), summary),
     }
 }
 
 fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
-    let story = found.runs.story(&found.run)?;
-    let context = story.record.context.to_json();
+    let run_log = found.runs.run_log(&found.run)?;
+    let context = run_log.record.context.to_json();
     let pipeline = match found.pipeline.as_str() {
         "" => context["pipeline_file"].as_str().unwrap_or_default(),
         pipeline => pipeline,
     };
-    let summary = RunSummary::of(&story.record, pipeline);
+    let summary = RunSummary::of(&run_log.record, pipeline);
     let mut steps = Steps::of(found.is_interrupted, found.path.is_some());
     let (mut failures, mut metrics) = (Failures::default(), Metrics::default());
     let mut selection = Selection::of(found);
     let mut attempts = Vec::new();
-    for entry in story.entries {
+    for entry in run_log.entries {
         selection.select(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = &entry
+            if let RunLogEntry::Node(node) = &entry
                 && found.path.as_deref() == Some(&*node.path)
             {
                 attempts = table::attempts(node, &session.out);
@@ -118,15 +114,15 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     selection.found(found)?;
     let mut out = stdout();
     let origin = Origin {
-        parameters: &story.record.parameters_at_start,
-        code: &found.code_of(&story.record),
+        parameters: &run_log.record.parameters_at_start,
+        code: &found.code_of(&run_log.record),
     };
     let mut lines = table::head(&summary, found.is_interrupted, &origin, &session.out);
-    if let Some(outlook) = outlook(session, found, &summary)? {
-        lines.push(format!("  ends        {}", words::outlook(outlook, ls::now())));
+    if let Some(eta) = eta(session, found, &summary)? {
+        lines.push(format!("  ends        {}", words::eta(eta, ls::now())));
     }
     lines.push(String::new());
-    let graph = steps.has_composites().then(|| decode(&story.graph).ok()).flatten();
+    let graph = steps.has_composites().then(|| decode(&run_log.graph).ok()).flatten();
     let names = graph.as_ref().map(Names::of);
     lines.extend(steps.lines(names.as_ref(), &session.out));
     lines.extend(attempts);
@@ -165,13 +161,13 @@ impl<'a> Selection<'a> {
     /// Passes on entries at or below the path, and the frames that lead to it.
     fn select<E>(
         &mut self,
-        entry: StoryEntry,
-        take: &mut dyn FnMut(StoryEntry) -> Result<(), E>,
+        entry: RunLogEntry,
+        take: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let Some(path) = self.path else { return take(entry) };
         spread(entry, &mut |mut entry| {
             let own = match &mut entry {
-                StoryEntry::Node(node) => {
+                RunLogEntry::Node(node) => {
                     if let (true, Some(number)) = (*node.path == *path, self.attempt) {
                         let named = node.attempt(number).cloned();
                         node.attempts = named.into_iter().collect();
@@ -179,8 +175,8 @@ impl<'a> Selection<'a> {
                     }
                     node.path.clone()
                 }
-                StoryEntry::Frame(frame) => frame.path.clone(),
-                StoryEntry::Alike(_) => return Ok(()),
+                RunLogEntry::Frame(frame) => frame.path.clone(),
+                RunLogEntry::Alike(_) => return Ok(()),
             };
             self.has_step |= *own == *path;
             if is_inside(&own, path) || is_inside(path, &own) { take(entry) } else { Ok(()) }
@@ -202,7 +198,7 @@ impl<'a> Selection<'a> {
 /// Fails if the step or attempt that was asked for does not exist.
 pub fn check_is_there(found: &Found) -> Result<(), Failure> {
     let mut selection = Selection::of(found);
-    for entry in found.runs.story(&found.run)?.entries {
+    for entry in found.runs.run_log(&found.run)?.entries {
         selection.select(entry?, &mut |_| Ok::<(), Failure>(()))?;
     }
     selection.found(found)

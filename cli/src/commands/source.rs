@@ -3,9 +3,9 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::parameter::{self, PREFIXES, name_behind};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use serde_json::Value as Json;
 
 use crate::arguments::{ParameterArguments, RunArguments};
@@ -19,7 +19,7 @@ const STDIN: &str = "-";
 const USUAL: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
 
 /// The source of `dagmar run`: a file, or a pipeline of one step.
-pub fn to_run(session: &Session, arguments: &RunArguments) -> Result<PipelineSource, Problem> {
+pub fn to_run(session: &Session, arguments: &RunArguments) -> Result<PipelineSource, Error> {
     let file = arguments.file.as_deref();
     if is_on_stdin(arguments) {
         let name = arguments.stdin_filename.as_deref().unwrap_or(Path::new(STDIN));
@@ -48,14 +48,14 @@ fn from_program(
     session: &Session,
     name: &Path,
     arguments: &RunArguments,
-) -> Result<PipelineSource, Problem> {
+) -> Result<PipelineSource, Error> {
     let mut source = on_stdin(session, name, &arguments.parameters)?;
     if arguments.stdin_parameters {
         let text = source.text.take().unwrap_or_default();
         let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
         source.values = serde_json::from_str(first).map_err(|error| {
             let message = "the first line of stdin is no JSON object of parameters";
-            Problem::new(Code::Usage, message).because(error.to_string())
+            Error::new(Code::Usage, message).with_detail(error.to_string())
         })?;
         source.text = Some(pipeline.to_owned());
     }
@@ -66,15 +66,15 @@ fn on_stdin(
     session: &Session,
     name: &Path,
     parameters: &ParameterArguments,
-) -> Result<PipelineSource, Problem> {
+) -> Result<PipelineSource, Error> {
     Ok(with(session, name.to_owned(), Some(read_stdin()?), parameters))
 }
 
-fn read_stdin() -> Result<String, Problem> {
+fn read_stdin() -> Result<String, Error> {
     // The compiler refuses what is longer.
     let most = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     std::io::read_to_string(std::io::stdin().take(most)).map_err(|error| {
-        Problem::new(Code::NoPipelineFile, format!("cannot read a pipeline from stdin: {error}"))
+        Error::new(Code::NoPipelineFile, format!("cannot read a pipeline from stdin: {error}"))
     })
 }
 
@@ -92,7 +92,7 @@ pub fn of(
     verb: &str,
     file: Option<&Path>,
     parameters: &ParameterArguments,
-) -> Result<PipelineSource, Problem> {
+) -> Result<PipelineSource, Error> {
     if file == Some(Path::new(STDIN)) {
         return on_stdin(session, Path::new(STDIN), parameters);
     }
@@ -134,26 +134,26 @@ fn parameters_file() -> Option<PathBuf> {
     config::variable("PARAMETERS_FILE").map(PathBuf::from)
 }
 
-fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf, Problem> {
+fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf, Error> {
     let root = session.project.root();
     match file {
         Some(file) if file.extension().is_some_and(|it| it == "py") => {
             let name = file.display();
             let message = format!("{name} is a Python program, and this command reads YAML");
             let run = format!("python {}", shell_word(&file.to_string_lossy()));
-            Err(Problem::new(Code::Usage, message)
-                .try_this(format!("{run}    if it runs a pipeline of its own"))
-                .try_this(format!("dagmar run -- {run}    runs it as the only step")))
+            Err(Error::new(Code::Usage, message)
+                .with_help(format!("{run}    if it runs a pipeline of its own"))
+                .with_help(format!("dagmar run -- {run}    runs it as the only step")))
         }
         Some(file) if root.join(file).exists() => Ok(file.to_owned()),
         Some(file) => {
             let name = file.display();
-            let problem = Problem::new(Code::NoPipelineFile, format!("there is no file {name}"));
+            let error = Error::new(Code::NoPipelineFile, format!("there is no file {name}"));
             Err(match similar(root, file) {
-                Some(similar) => problem
-                    .because(format!("did you mean {}?", similar.display()))
-                    .try_this(format!("dagmar {verb} {}", shell_word(&similar.to_string_lossy()))),
-                None => problem.try_this(format!("dagmar {verb} path/to/file.yaml")),
+                Some(similar) => error
+                    .with_detail(format!("did you mean {}?", similar.display()))
+                    .with_help(format!("dagmar {verb} {}", shell_word(&similar.to_string_lossy()))),
+                None => error.with_help(format!("dagmar {verb} path/to/file.yaml")),
             })
         }
         None => {
@@ -161,11 +161,11 @@ fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf,
             found.map(PathBuf::from).ok_or_else(|| {
                 let looked = USUAL.join(", ");
                 let here = root.display();
-                Problem::new(
+                Error::new(
                     Code::NoPipelineFile,
                     format!("no pipeline file: looked for {looked} in {here}"),
                 )
-                .try_this(format!("dagmar {verb} path/to/file.yaml"))
+                .with_help(format!("dagmar {verb} path/to/file.yaml"))
             })
         }
     }

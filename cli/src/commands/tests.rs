@@ -7,14 +7,14 @@ use std::sync::Arc;
 use clap::Parser;
 use crossbeam_channel::{Receiver, unbounded};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail, LogText};
 use dagmar_common::record::{RunStatus, Submission};
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_coordinator::history::index;
-use dagmar_coordinator::services::{self, Logs, Runs};
+use dagmar_coordinator::services::{self, Logs, RunService};
 
 use super::*;
 use crate::arguments::BenchArguments;
@@ -41,11 +41,11 @@ impl Logs for Silent {
         &self,
         _place: &LogPlace,
         _take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         Ok(())
     }
 
-    fn live(&self, _fence: Fence, _from: u64) -> Result<Option<services::Live>, Problem> {
+    fn live(&self, _fence: Fence, _from: u64) -> Result<Option<services::Live>, Error> {
         Ok(None)
     }
 }
@@ -55,11 +55,11 @@ impl Wiring for Scripted {
         House.compile(source)
     }
 
-    fn open(&self, _live: &Live, _opening: Opening) -> Result<Box<dyn Engine>, Problem> {
+    fn open(&self, _live: &Live, _opening: Opening) -> Result<Box<dyn Engine>, Error> {
         Ok(Box::new(ScriptedEngine(Arc::default())))
     }
 
-    fn look(&self, _live_dir: &Path) -> Result<Arc<dyn Runs>, Problem> {
+    fn look(&self, _live_dir: &Path) -> Result<Arc<dyn RunService>, Error> {
         Ok(Arc::<FixedRuns>::default())
     }
 
@@ -71,13 +71,13 @@ impl Wiring for Scripted {
         None
     }
 
-    fn bench(&self, _arguments: &BenchArguments, _cluster: Option<&Client>) -> Result<(), Problem> {
+    fn bench(&self, _arguments: &BenchArguments, _cluster: Option<&Client>) -> Result<(), Error> {
         Ok(())
     }
 }
 
 impl Engine for ScriptedEngine {
-    fn runs(&self) -> Arc<dyn Runs> {
+    fn runs(&self) -> Arc<dyn RunService> {
         self.0.clone()
     }
 
@@ -86,11 +86,11 @@ impl Engine for ScriptedEngine {
         submission: &Submission,
         _generation: u32,
         _steps: &[u8],
-    ) -> Result<RunId, Problem> {
+    ) -> Result<RunId, Error> {
         Ok(submission.run.clone())
     }
 
-    fn follow(&self, _detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn follow(&self, _detail: Detail) -> Result<Receiver<Change>, Error> {
         let (sender, receiver) = unbounded();
         let ended = Change::Ended { at: NOON, status: RunStatus::Failed, reason: "".into() };
         for change in [Change::Started { at: NOON }, ended] {
@@ -128,7 +128,7 @@ fn typed(session: &Session, line: &str) -> Result<Exit, Code> {
     let words = std::iter::once("dagmar").chain(line.split_whitespace());
     let done = perform(session, Arguments::try_parse_from(words).unwrap());
     done.map_err(|failure| match failure {
-        Failure::Problem(problem) => problem.code,
+        Failure::Error(error) => error.code,
         Failure::Rejected(_) => Code::BadPipeline,
         other => panic!("{other:?}"),
     })

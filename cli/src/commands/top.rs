@@ -8,11 +8,11 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::words::format_count;
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::TopArguments;
 use crate::exit::Exit;
@@ -98,7 +98,7 @@ impl Drop for Keys {
     }
 }
 
-fn lines(session: &Session) -> Result<Vec<String>, Problem> {
+fn lines(session: &Session) -> Result<Vec<String>, Error> {
     let rows = match &session.cluster {
         None => {
             let (mut live, mut ended) = (Vec::new(), Vec::new());

@@ -17,8 +17,8 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service as _;
 
-use dagmar_common::problem::{Code, Problem, shown, system_says};
-use dagmar_coordinator::services::{Blobs, RunDoor};
+use dagmar_common::error::{Code, Error, describe_io_error, shown};
+use dagmar_coordinator::services::{Blobs, RunGrpc};
 use dagmar_coordinator::web;
 use dagmar_proto::client::{Connection, Token, private_file, runtime_directory};
 use dagmar_proto::convert::to_status;
@@ -41,8 +41,8 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
         Some(cluster) => forwarded(cluster.connection()),
         None => {
             let runs = Arc::new(DirectoryRuns(session.clone()));
-            let routes = Routes::new(RunDoor::server(runs.clone(), None));
-            let mut routes = routes.add_service(RunDoor::pictures(runs));
+            let routes = Routes::new(RunGrpc::server(runs.clone(), None));
+            let mut routes = routes.add_service(RunGrpc::pictures(runs));
             // The texts of large values.
             let catalog = session.project.catalog();
             if catalog.is_dir() {
@@ -58,9 +58,9 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     let interrupts = signals::listen();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, arguments.port));
     let cannot = |error: &std::io::Error| {
-        Problem::new(Code::Unreachable, format!("cannot listen on {address}"))
-            .because(system_says(error))
-            .try_this("dagmar ui    without --port, on a free one")
+        Error::new(Code::Unreachable, format!("cannot listen on {address}"))
+            .with_detail(describe_io_error(error))
+            .with_help("dagmar ui    without --port, on a free one")
     };
     let listener = runtime.block_on(TcpListener::bind(address)).map_err(|error| cannot(&error))?;
     let address = listener.local_addr().map_err(|error| cannot(&error))?;
@@ -91,15 +91,15 @@ async fn guard(State(token): State<Arc<Option<Token>>>, request: Request, next: 
     if web::is_page(path) || (is_known && web::is_ui_method(path)) {
         return next.run(request).await;
     }
-    let problem = if is_known {
-        Problem::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", shown(path)))
-            .because("it serves only the methods that the web UI calls")
-            .try_this("the same call at a coordinator")
+    let error = if is_known {
+        Error::new(Code::Forbidden, format!("`dagmar ui` does not serve {}", shown(path)))
+            .with_detail("it serves only the methods that the web UI calls")
+            .with_help("the same call at a coordinator")
     } else {
-        Problem::new(Code::Forbidden, "the call carries no valid token")
-            .try_this("the whole address that `dagmar ui` has printed")
+        Error::new(Code::Forbidden, "the call carries no valid token")
+            .with_help("the whole address that `dagmar ui` has printed")
     };
-    json::refusal(&problem).map(axum::body::Body::new)
+    json::refusal(&error).map(axum::body::Body::new)
 }
 
 /// Passes calls on to a cluster, with the rights of this user there.
@@ -113,10 +113,10 @@ fn forwarded(connection: Connection) -> Router {
                 Err(error) => Err(error),
             };
             called.map(|answer| answer.map(axum::body::Body::new)).unwrap_or_else(|error| {
-                let problem = Problem::new(Code::Unreachable, "the coordinator does not answer")
-                    .because(error.to_string())
-                    .because("its runs go on once it is back; the page tries again by itself");
-                to_status(&problem).into_http::<Body>().map(axum::body::Body::new).into_response()
+                let error = Error::new(Code::Unreachable, "the coordinator does not answer")
+                    .with_detail(error.to_string())
+                    .with_detail("its runs go on once it is back; the page tries again by itself");
+                to_status(&error).into_http::<Body>().map(axum::body::Body::new).into_response()
             })
         }
     };
@@ -129,7 +129,7 @@ fn open(link: &str, port: u16) -> Option<Redirect> {
     let program =
         if cfg!(target_os = "macos") { "open" } else { has_screen.then_some("xdg-open")? };
     let redirect = Redirect::write(link, port);
-    let redirect = redirect.inspect_err(|problem| tracing::warn!("{problem}")).ok()?;
+    let redirect = redirect.inspect_err(|error| tracing::warn!("{error}")).ok()?;
     let mut command = Command::new(program);
     command.arg(&redirect.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().ok().map(|_| redirect)
@@ -140,7 +140,7 @@ fn open(link: &str, port: u16) -> Option<Redirect> {
 struct Redirect(PathBuf);
 
 impl Redirect {
-    fn write(link: &str, port: u16) -> Result<Redirect, Problem> {
+    fn write(link: &str, port: u16) -> Result<Redirect, Error> {
         let path = runtime_directory()?.join(format!("ui-{port}.html"));
         let link = link.replace('&', "&amp;").replace('"', "&quot;");
         let html = format!(

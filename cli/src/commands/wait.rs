@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, never, select};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::{RunStatus, RunSummary};
 
@@ -60,14 +60,14 @@ fn until_end(
     loop {
         let found = find(session, run.as_str())?;
         if found.is_interrupted {
-            return Err(Problem::new(Code::Interrupted, format!("{run} is interrupted"))
-                .because("its process is gone, so it does not go on by itself")
-                .try_this(format!("dagmar resume {run}"))
+            return Err(Error::new(Code::Interrupted, format!("{run} is interrupted"))
+                .with_detail("its process is gone, so it does not go on by itself")
+                .with_help(format!("dagmar resume {run}"))
                 .into());
         }
         match follow(&found, late, interrupts) {
             // The owner of a run that has just ended is away before its archive is there.
-            Err(Failure::Problem(it)) if it.code == Code::Unreachable && gone < 20 => gone += 1,
+            Err(Failure::Error(it)) if it.code == Code::Unreachable && gone < 20 => gone += 1,
             Ok(None) => {}
             Ok(Some(summary)) => return Ok(summary),
             Err(failure) => return Err(failure),
@@ -83,7 +83,7 @@ fn follow(
     interrupts: &Receiver<()>,
 ) -> Result<Option<RunSummary>, Failure> {
     let run = &found.run;
-    let summary = || Ok::<_, Problem>(found.runs.progress(run, 0)?.summary);
+    let summary = || Ok::<_, Error>(found.runs.progress(run, 0)?.summary);
     let now = summary()?;
     if now.status != RunStatus::Running {
         return Ok(Some(now));
@@ -99,9 +99,9 @@ fn follow(
             },
             recv(interrupts) -> _ => return Err(Failure::Interrupted),
             recv(timer) -> _ => {
-                return Err(Problem::new(Code::StillRunning, format!("{run} still runs"))
-                    .because("it goes on; only the wait has ended")
-                    .try_this(format!("dagmar why {run}"))
+                return Err(Error::new(Code::StillRunning, format!("{run} still runs"))
+                    .with_detail("it goes on; only the wait has ended")
+                    .with_help(format!("dagmar why {run}"))
                     .into());
             }
         }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::RunStatus;
-use dagmar_coordinator::services::Runs;
+use dagmar_coordinator::services::RunService;
 
 use crate::arguments::WatchArguments;
 use crate::failure::{Done, Failure};
@@ -38,7 +38,7 @@ pub fn perform(session: &Session, arguments: &WatchArguments) -> Done {
     for _ in 1..LOOKS_MAX {
         match tell(session, &run, view) {
             // The process that owned the run has ended, or is about to.
-            Err(Failure::Problem(problem)) if problem.code == Code::Unreachable => {
+            Err(Failure::Error(error)) if error.code == Code::Unreachable => {
                 std::thread::sleep(std::time::Duration::from_millis(50));
             }
             told => return told,
@@ -48,9 +48,9 @@ pub fn perform(session: &Session, arguments: &WatchArguments) -> Done {
 }
 
 /// The process that works on a run which has not ended.
-fn owner(session: &Session, run: &RunId) -> Result<Option<Arc<Client>>, Problem> {
+fn owner(session: &Session, run: &RunId) -> Result<Option<Arc<Client>>, Error> {
     if let Some(cluster) = &session.cluster {
-        let has_ended = cluster.story(run)?.record.status != RunStatus::Running;
+        let has_ended = cluster.run_log(run)?.record.status != RunStatus::Running;
         return Ok((!has_ended).then(|| cluster.clone()));
     }
     match live::look(&session.project, run)? {
@@ -63,8 +63,8 @@ fn tell(session: &Session, run: &RunId, view: View) -> Done {
     let found = find(session, run.as_str())?;
     if found.is_interrupted {
         let message = format!("{run} was interrupted, and nothing works on it");
-        let problem = Problem::new(Code::Interrupted, message);
-        return Err(problem.try_this(format!("dagmar resume {run}    continues it")).into());
+        let error = Error::new(Code::Interrupted, message);
+        return Err(error.with_help(format!("dagmar resume {run}    continues it")).into());
     }
     remote::tell_end(session, &*found.runs, run, view)
 }

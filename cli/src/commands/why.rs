@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use dagmar_common::data::CACHE;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{StoryEntry, spread};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::record::{RunLogEntry, spread};
 
 use crate::arguments::{OutputFormat, WhyArguments};
 use crate::exit::Exit;
@@ -59,20 +59,20 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
 fn cache(found: &Found) -> Done {
     let Some(path) = &found.path else {
         let message = "--cache explains one step";
-        let problem = Problem::new(Code::Usage, message);
-        return Err(problem.try_this(format!("dagmar why --cache {}/STEP", found.run)).into());
+        let error = Error::new(Code::Usage, message);
+        return Err(error.with_help(format!("dagmar why --cache {}/STEP", found.run)).into());
     };
     let (mut told, mut is_there) = (None, false);
-    for entry in found.runs.story(&found.run)?.entries {
+    for entry in found.runs.run_log(&found.run)?.entries {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && *node.path == **path
             {
                 is_there = true;
                 let mut outputs = node.outputs.into_iter();
                 told = outputs.find(|(name, _)| &**name == CACHE).map(|(_, told)| told.to_json());
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     if !is_there {

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
@@ -67,7 +67,7 @@ fn drained(worker: &v1::WorkerSummary, undo: bool) -> String {
 pub fn choose<'a>(
     known: &'a [v1::WorkerSummary],
     wanted: &str,
-) -> Result<&'a v1::WorkerSummary, Problem> {
+) -> Result<&'a v1::WorkerSummary, Error> {
     let by_name = known.iter().filter(|worker| worker.name == wanted);
     let mut found: Vec<&v1::WorkerSummary> = by_name.collect();
     if found.is_empty() && wanted.len() >= 4 {
@@ -75,13 +75,13 @@ pub fn choose<'a>(
     }
     match found.as_slice() {
         [one] => Ok(one),
-        [] => Err(Problem::new(Code::NotFound, format!("there is no worker {}", shown(wanted)))
-            .try_this("dagmar worker ls")),
+        [] => Err(Error::new(Code::NotFound, format!("there is no worker {}", shown(wanted)))
+            .with_help("dagmar worker ls")),
         several => {
             let ids = several.iter().map(|worker| id_text(worker)[..8].to_owned());
             let message = format!("{} workers are called {}", several.len(), shown(wanted));
-            Err(Problem::new(Code::Usage, message)
-                .because(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
+            Err(Error::new(Code::Usage, message)
+                .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
         }
     }
 }
@@ -124,7 +124,7 @@ mod tests {
         let found = |wanted| choose(&known, wanted).map(|worker| worker.worker_id[0]);
         assert_eq!(found("a"), Ok(1));
         assert_eq!(found("0303"), Ok(3));
-        assert_eq!(found("c").map_err(|problem| problem.code), Err(Code::NotFound));
+        assert_eq!(found("c").map_err(|error| error.code), Err(Code::NotFound));
         let several = found("b").expect_err("there are two").report();
         assert!(several.contains("02020202, 03030303"), "{several}");
     }

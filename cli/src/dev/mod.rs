@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::authority::{self, Authority};
 use dagmar_coordinator::daemon::access;
 use dagmar_coordinator::files;
@@ -53,11 +53,11 @@ pub struct Member {
 pub struct Home(PathBuf);
 
 impl Home {
-    pub fn at(directory: &Path) -> Result<Home, Problem> {
-        fs::create_dir_all(directory).map_err(|e| Problem::storage("make", directory, &e))?;
-        leave_out(directory).map_err(|e| Problem::storage("write into", directory, &e))?;
+    pub fn at(directory: &Path) -> Result<Home, Error> {
+        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
+        leave_out(directory).map_err(|e| Error::storage("write into", directory, &e))?;
         let full = directory.canonicalize();
-        Ok(Home(full.map_err(|error| Problem::storage("find", directory, &error))?))
+        Ok(Home(full.map_err(|error| Error::storage("find", directory, &error))?))
     }
 
     pub fn path(&self) -> &Path {
@@ -65,23 +65,23 @@ impl Home {
     }
 
     /// Keeps others from starting or stopping this cluster until the file is dropped.
-    pub fn hold(&self) -> Result<File, Problem> {
+    pub fn hold(&self) -> Result<File, Error> {
         let held = File::open(&self.0).and_then(|directory| directory.lock().map(|()| directory));
-        held.map_err(|error| Problem::storage("lock", &self.0, &error))
+        held.map_err(|error| Error::storage("lock", &self.0, &error))
     }
 
     /// The cluster as its file has it; None if none was started here.
-    pub fn read(&self) -> Result<Option<Cluster>, Problem> {
+    pub fn read(&self) -> Result<Option<Cluster>, Error> {
         let path = self.0.join(FILE);
         let Some(bytes) = files::read_if_there(&path)? else { return Ok(None) };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
-            Problem::new(Code::Damaged, "the file of this cluster cannot be read")
+            Error::new(Code::Damaged, "the file of this cluster cannot be read")
                 .at(path.display().to_string())
-                .because(error.to_string())
+                .with_detail(error.to_string())
         })
     }
 
-    pub fn write(&self, cluster: &Cluster) -> Result<(), Problem> {
+    pub fn write(&self, cluster: &Cluster) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(cluster).unwrap_or_default() + "\n";
         files::replace(&self.0.join(FILE), text.as_bytes())
     }
@@ -91,10 +91,10 @@ impl Home {
     }
 
     /// Gives coordinators what all of them share: the authority, the token, and a store.
-    pub fn prepare(&self, coordinators: &[String]) -> Result<(), Problem> {
+    pub fn prepare(&self, coordinators: &[String]) -> Result<(), Error> {
         let make = |path: &Path| {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-            made.map_err(|error| Problem::storage("make", path, &error))
+            made.map_err(|error| Error::storage("make", path, &error))
         };
         make(&self.0.join(STORE))?;
         let Some((first, others)) = coordinators.split_first() else { return Ok(()) };
@@ -108,7 +108,7 @@ impl Home {
             for name in authority::FILES.into_iter().chain([TOKEN]) {
                 let (from, to) = (first.join(name), other.join(name));
                 let copied = fs::copy(&from, &to);
-                copied.map_err(|error| Problem::storage("copy", &from, &error))?;
+                copied.map_err(|error| Error::storage("copy", &from, &error))?;
             }
         }
         Ok(())
@@ -121,7 +121,7 @@ impl Home {
         name: &str,
         address: &str,
         members: &str,
-    ) -> Result<(Member, Child), Problem> {
+    ) -> Result<(Member, Child), Error> {
         let noted = self.0.join(name).join(ADDRESS);
         // An address from an earlier life says nothing about this one.
         let _ = fs::remove_file(&noted);
@@ -146,7 +146,7 @@ impl Home {
         }
     }
 
-    pub fn start_worker(&self, name: &str, address: &str) -> Result<(Member, Child), Problem> {
+    pub fn start_worker(&self, name: &str, address: &str) -> Result<(Member, Child), Error> {
         // The steps of a trial may write wherever its user may.
         let user = rustix::process::geteuid().as_raw().to_string();
         let worker = ["worker", "--name", name, "--join", address, "--task-user", &user];
@@ -155,12 +155,12 @@ impl Home {
     }
 
     /// Starts a daemon in a process group of its own, so that a Ctrl-C here does not reach it.
-    fn start(&self, name: &str, arguments: &[&str]) -> Result<Child, Problem> {
+    fn start(&self, name: &str, arguments: &[&str]) -> Result<Child, Error> {
         let log = self.0.join(format!("{name}.log"));
         let open = || File::options().create(true).append(true).open(&log);
         let (out, err) = open()
             .and_then(|out| Ok((out, open()?)))
-            .map_err(|error| Problem::storage("write", &log, &error))?;
+            .map_err(|error| Error::storage("write", &log, &error))?;
         let program = std::env::current_exe();
         let started = program.and_then(|program| {
             Command::new(program)
@@ -174,8 +174,7 @@ impl Home {
                 .process_group(0)
                 .spawn()
         });
-        started
-            .map_err(|error| Problem::new(Code::Internal, format!("cannot start {name}: {error}")))
+        started.map_err(|error| Error::new(Code::Internal, format!("cannot start {name}: {error}")))
     }
 
     /// Whether the process of a member runs: its command line names this cluster's directory.
@@ -204,7 +203,7 @@ impl Home {
     }
 
     /// Stops all processes, also the tasks of workers that were killed.
-    pub fn stop(&self, cluster: &Cluster) -> Result<(), Problem> {
+    pub fn stop(&self, cluster: &Cluster) -> Result<(), Error> {
         // After TERM the tasks of a worker would go on.
         for (members, signal) in
             [(&cluster.workers, Signal::INT), (&cluster.coordinators, Signal::TERM)]
@@ -214,8 +213,8 @@ impl Home {
             while let Some(member) = members.iter().find(|member| self.runs(member)) {
                 if began.elapsed() > PATIENCE {
                     let message = format!("{} does not stop", member.name);
-                    return Err(Problem::new(Code::Busy, message)
-                        .try_this(format!("dagmar dev kill {}", member.name)));
+                    return Err(Error::new(Code::Busy, message)
+                        .with_help(format!("dagmar dev kill {}", member.name)));
                 }
                 std::thread::sleep(BETWEEN_LOOKS);
             }
@@ -224,13 +223,13 @@ impl Home {
         data.filter(|data| data.exists()).try_for_each(|data| end_tasks(&data))
     }
 
-    fn did_not_start(&self, name: &str) -> Problem {
+    fn did_not_start(&self, name: &str) -> Error {
         let log = self.0.join(format!("{name}.log"));
         let text = fs::read_to_string(&log).unwrap_or_default();
         let last = text.lines().last().unwrap_or("it said nothing").to_owned();
-        Problem::new(Code::Unreachable, format!("{name} did not start"))
+        Error::new(Code::Unreachable, format!("{name} did not start"))
             .at(log.display().to_string())
-            .because(last)
+            .with_detail(last)
     }
 }
 

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_storage::{SharedStore, Store};
 use dagmar_worker::stages::Remote;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -19,10 +19,10 @@ pub struct Depot {
 
 impl Depot {
     /// Opens the store behind a URL, with copies in the directory `here`.
-    pub fn open(url: &str, here: &Path) -> Result<Depot, Problem> {
+    pub fn open(url: &str, here: &Path) -> Result<Depot, Error> {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| {
-            Problem::new(Code::Internal, format!("cannot start a runtime: {error}"))
+            Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
         })?;
         let (shared, here) = (SharedStore::open(url)?, Arc::new(Store::open(here)?));
         Ok(Depot { shared, here, runtime: Arc::new(runtime) })
@@ -34,7 +34,7 @@ impl Depot {
     }
 
     /// Keeps bytes here and in the shared store, under the hash of their content.
-    pub fn keep(&self, bytes: &[u8]) -> Result<Digest, Problem> {
+    pub fn keep(&self, bytes: &[u8]) -> Result<Digest, Error> {
         let digest = Digest::of(bytes);
         let mut intake = self.here.intake()?;
         intake.take(digest, bytes, true)?;
@@ -43,7 +43,7 @@ impl Depot {
     }
 
     /// Keeps a file in the same way.
-    pub fn keep_file(&self, path: &Path) -> Result<Digest, Problem> {
+    pub fn keep_file(&self, path: &Path) -> Result<Digest, Error> {
         let mut intake = self.here.intake()?;
         let (digest, _) = intake.take_file(path)?;
         intake.keep()?;
@@ -55,12 +55,12 @@ impl Depot {
     }
 
     /// Makes sure that blobs are here.
-    pub fn bring(&self, mut blobs: Vec<Digest>) -> Result<(), Problem> {
+    pub fn bring(&self, mut blobs: Vec<Digest>) -> Result<(), Error> {
         blobs.retain(|blob| !self.here.has(*blob));
         self.wait(self.shared.fetch(&self.here, &blobs))
     }
 
-    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Problem> {
+    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         self.bring(vec![blob])?;
         self.here.content(blob)
     }
@@ -77,22 +77,22 @@ impl Depot {
 }
 
 impl Remote for Depot {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         self.wait(self.shared.fetch(store, blobs))
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         self.wait(self.shared.send(store, blobs))
     }
 
     /// Adds a numbered mark, because nothing in the store is rewritten.
-    fn keep(&self, key: Digest, _: (&str, Fence), list: Option<Digest>) -> Result<(), Problem> {
+    fn keep(&self, key: Digest, _: (&str, Fence), list: Option<Digest>) -> Result<(), Error> {
         let number = self.wait(self.shared.names_after(&place_of_kept(key), ""))?.len();
         let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
         self.wait(self.shared.put_mark(&format!("{}/{number:010}-{list}", place_of_kept(key))))
     }
 
-    fn kept(&self, key: Digest) -> Result<Option<Digest>, Problem> {
+    fn kept(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let marks = self.wait(self.shared.names_after(&place_of_kept(key), ""))?;
         Ok(marks.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }

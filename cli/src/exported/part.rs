@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::TrialName;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
 
@@ -34,10 +34,10 @@ impl Part {
         submission: &Submission,
         (records, is_for_archive): (&mut Records, bool),
         has: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
-    ) -> Result<Part, Problem> {
+    ) -> Result<Part, Error> {
         let live = Live::claim(project, &submission.run)?.ok_or_else(|| {
             let message = format!("another process works on {} in this directory", submission.run);
-            Problem::new(Code::RunIdTaken, message)
+            Error::new(Code::RunIdTaken, message)
         })?;
         live.note_jobs(Some(JOBS))?;
         if is_for_archive {
@@ -56,15 +56,15 @@ impl Part {
         });
         match begun {
             Ok(changes) => Ok(Part { live, engine, changes, others }),
-            Err(problem) => {
+            Err(error) => {
                 engine.close();
-                live.remove().and(Err(problem))
+                live.remove().and(Err(error))
             }
         }
     }
 
     /// Ends this part, and leaves nothing of it here.
-    pub fn end(self) -> Result<(), Problem> {
+    pub fn end(self) -> Result<(), Error> {
         self.engine.close();
         self.live.remove()
     }

@@ -1,7 +1,7 @@
 //! The plan of an exported run: its graph, its files and its configuration, in the shared store.
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::CodeIdentity;
 use serde_json::{Value as Json, json};
 
@@ -19,17 +19,17 @@ pub struct Plan {
 
 impl Plan {
     /// Stores the plan and returns its hash, by which the exported steps name it.
-    pub fn send(&self, depot: &Depot) -> Result<Digest, Problem> {
+    pub fn send(&self, depot: &Depot) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = git::to_json(&self.code);
         let plan = json!({ "graph": graph, "context": self.context, "code": code });
         depot.keep(plan.to_string().as_bytes())
     }
 
-    pub fn fetch(depot: &Depot, name: &str) -> Result<Plan, Problem> {
+    pub fn fetch(depot: &Depot, name: &str) -> Result<Plan, Error> {
         let bad = || {
-            Problem::new(Code::Usage, format!("{name} is no plan of an exported run"))
-                .try_this("dagmar compile FILE --to argo    writes a workflow with a new plan")
+            Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
+                .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
         };
         let digest = Digest::from_hex(name).ok_or_else(bad)?;
         let plan: Json = serde_json::from_slice(&depot.content(digest)?).map_err(|_| bad())?;

@@ -9,10 +9,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::segment::{SegmentName, SegmentWriter, Unreadable, read_segment};
-use dagmar_common::record::{NodeRecord, NodeStatus, StoryEntry};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::retry::gathered;
 use dagmar_storage::segments::segment_path;
@@ -40,7 +40,7 @@ fn place(run: &RunId) -> String {
 
 /// Notes to which plan the name of a run belongs. Refuses every other plan, whose steps would take
 /// the records of this run for their own.
-pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Problem> {
+pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
     let place = format!("plans/{run}");
     let mut plans = depot.wait(depot.shared.names_after(&place, ""))?;
     if plans.is_empty() {
@@ -51,22 +51,22 @@ pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Problem>
     if plans.iter().all(|known| known == plan) {
         return Ok(());
     }
-    Err(Problem::new(Code::RunIdTaken, format!("{} has a run {run} already", depot.shared.url()))
-        .because(
+    Err(Error::new(Code::RunIdTaken, format!("{} has a run {run} already", depot.shared.url()))
+        .with_detail(
             "that run comes from another `dagmar compile`, and its results are not for this one",
         )
-        .try_this("start this run with another name")
-        .try_this("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
+        .with_help("start this run with another name")
+        .with_help("store: s3://BUCKET/PREFIX    in the executor, with a prefix for each pipeline"))
 }
 
 /// Notes that a process has begun with a step, so that its loss can be told from a step that no
 /// process has begun.
-pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Problem> {
+pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
     depot.wait(depot.shared.put_mark(&format!("begun/{run}/{name}")))
 }
 
-pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Problem> {
+pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Error> {
     let name = Digest::of(path.as_bytes()).to_string();
     let names = depot.wait(depot.shared.names_after(&format!("begun/{run}"), ""))?;
     Ok(names.contains(&name))
@@ -74,9 +74,9 @@ pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Problem
 
 impl StepRecord {
     /// Stores the record. From then on, steps that start see it.
-    pub fn send(&self, depot: &Depot, run: &RunId) -> Result<(), Problem> {
+    pub fn send(&self, depot: &Depot, run: &RunId) -> Result<(), Error> {
         let mut segment = SegmentWriter::default();
-        let entry = StoryEntry::Node(self.node.clone());
+        let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
         segment.push(&entry).map_err(|error| unreadable(&error))?;
         let Some((_, bytes)) = segment.finish() else { return Ok(()) };
@@ -87,7 +87,7 @@ impl StepRecord {
 }
 
 impl Records {
-    pub fn fetch(depot: &Depot, run: &RunId) -> Result<Records, Problem> {
+    pub fn fetch(depot: &Depot, run: &RunId) -> Result<Records, Error> {
         let names = depot.wait(depot.shared.names_after(&place(run), ""))?;
         let marks = names.iter().filter_map(|name| {
             let (record, log) = name.split_once('-')?;
@@ -100,7 +100,7 @@ impl Records {
             let bytes = depot.here.content(digest)?;
             let name = SegmentName { digest, bytes: bytes.len() as u64, entries: 1 };
             let read = read_segment(&name, &bytes, &mut |entry| {
-                if let StoryEntry::Node(node) = entry
+                if let RunLogEntry::Node(node) = entry
                     && (node.status.has_ended() || !records.steps.contains_key(&node.path))
                 {
                     records.steps.insert(node.path.clone(), StepRecord { node, log });
@@ -129,7 +129,7 @@ impl Records {
 
     /// Notes that a step ended without a record, because its process was killed. Every process that
     /// notices this stores the same bytes.
-    pub fn lose(&mut self, depot: &Depot, run: &RunId, path: Arc<str>) -> Result<(), Problem> {
+    pub fn lose(&mut self, depot: &Depot, run: &RunId, path: Arc<str>) -> Result<(), Error> {
         let stopped = self.steps.remove(&path).map(|step| (step.node.attempts, step.log));
         let (attempts, log) = stopped.unwrap_or_default();
         let node = NodeRecord {
@@ -149,16 +149,16 @@ impl Records {
     }
 
     /// Encodes the records as steps that a run takes over.
-    pub fn to_import(&self) -> Result<Vec<u8>, Problem> {
+    pub fn to_import(&self) -> Result<Vec<u8>, Error> {
         let nodes = self.steps.values().map(|step| step.node.clone());
         gathered(nodes).map_err(|error| unreadable(&error))
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and changes the records
     /// so that they name their places there.
-    pub fn place_logs(&mut self, depot: &Depot, directory: &Path) -> Result<(), Problem> {
+    pub fn place_logs(&mut self, depot: &Depot, directory: &Path) -> Result<(), Error> {
         let made = fs::create_dir_all(directory);
-        made.map_err(|error| Problem::storage("make", directory, &error))?;
+        made.map_err(|error| Error::storage("make", directory, &error))?;
         depot.bring(self.steps.values().filter_map(|step| step.log).collect())?;
         for (number, step) in (1..).zip(self.steps.values_mut()) {
             let Some(log) = step.log else { continue };
@@ -170,6 +170,6 @@ impl Records {
     }
 }
 
-fn unreadable(error: &Unreadable) -> Problem {
-    Problem::new(Code::Damaged, format!("the record of a step {error}"))
+fn unreadable(error: &Unreadable) -> Error {
+    Error::new(Code::Damaged, format!("the record of a step {error}"))
 }

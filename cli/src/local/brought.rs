@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{LogPiece, LogQuestion, LogText};
-use dagmar_common::record::{RunStatus, StoryEntry};
+use dagmar_common::record::{RunLogEntry, RunStatus};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::{self, Archive, Extras};
 use dagmar_coordinator::history::retry::lost_results;
 use dagmar_coordinator::history::{blobs, index, mended};
-use dagmar_coordinator::services::{Entries, Runs};
+use dagmar_coordinator::services::{Entries, RunService};
 use dagmar_storage::Store;
 use dagmar_worker::logs::segments::Segments;
 
@@ -31,13 +31,13 @@ const FILES_MAX: usize = 10_000;
 
 /// Brings the newest generation of an ended run. Returns the number of attempts whose output is
 /// not there any more.
-pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Problem> {
-    let mut story = cluster.story(run)?;
-    let record = story.record.clone();
+pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Error> {
+    let mut run_log = cluster.run_log(run)?;
+    let record = run_log.record.clone();
     if record.status == RunStatus::Running {
-        return Err(Problem::new(Code::StillRunning, format!("{run} has not ended yet"))
-            .try_this(format!("dagmar wait {run}"))
-            .try_this(format!("dagmar cancel {run}    ends it there")));
+        return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+            .with_help(format!("dagmar wait {run}"))
+            .with_help(format!("dagmar cancel {run}    ends it there")));
     }
     project.prepare()?;
     let (history, lost) = (project.history(), Arc::<AtomicU64>::default());
@@ -46,7 +46,7 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
     if is_new {
         let aside = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = Segments::open(&aside);
-        let segments = segments.map_err(|error| Problem::storage("make", &aside, &error))?;
+        let segments = segments.map_err(|error| Error::storage("make", &aside, &error))?;
         let question = LogQuestion::default();
         let output = Output {
             pieces: cluster.logs(run, question)?.into_iter().peekable(),
@@ -58,27 +58,27 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
                 .transpose()?
                 .unwrap_or_default(),
         };
-        story.entries = located(story.entries, output);
+        run_log.entries = located(run_log.entries, output);
         let context = record.context.to_json();
         let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
         let extras =
             Extras { pipeline, code: git::in_context(&context), logs: Some(&aside), sources: None };
-        let written = archive::write(&history, story, extras);
+        let written = archive::write(&history, run_log, extras);
         let _ = fs::remove_dir_all(&aside);
         written?;
     }
     let Some(archive) = Archive::newest(&history, run)? else {
-        return Err(Problem::new(Code::Internal, format!("{run} was not archived")));
+        return Err(Error::new(Code::Internal, format!("{run} was not archived")));
     };
     let own = &archive.manifest.record;
     if (own.generation, own.submitted) != (record.generation, record.submitted) {
         let message = format!("there is another run {run} here, or it has gone on here");
-        return Err(Problem::new(Code::RunIdTaken, message).try_this(format!("dagmar show {run}")));
+        return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
-    bring_files(project, cluster, &archive).map_err(|problem| {
+    bring_files(project, cluster, &archive).map_err(|error| {
         // A store knows only the hash of a file.
-        let lost = lost_results(&archive, &|blob| problem.message.contains(&blob.to_string()));
-        lost.into_iter().fold(problem, Problem::because)
+        let lost = lost_results(&archive, &|blob| error.message.contains(&blob.to_string()));
+        lost.into_iter().fold(error, Error::with_detail)
     })?;
     if is_new {
         index::append(&history, &archive.summary())?;
@@ -87,12 +87,14 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Pr
 }
 
 /// Brings the files that the run names. Those that the cluster has removed stay away.
-fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Problem> {
+fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Error> {
     let store = Store::open(&project.catalog())?;
     // The manifests say which files there are.
     cluster.fetch_blobs(&store, &mended::projects(&archive.manifest.record.context.to_json()))?;
     let mut named = BTreeSet::new();
-    blobs::each(archive.story()?, &|blob| store.content(blob), &mut |blob| _ = named.insert(blob))?;
+    blobs::each(archive.run_log()?, &|blob| store.content(blob), &mut |blob| {
+        _ = named.insert(blob)
+    })?;
     bring_missing(cluster, &store, &named)
 }
 
@@ -102,7 +104,7 @@ pub fn bring_for(
     cluster: &Client,
     context: &serde_json::Value,
     values: &[(Arc<str>, Value)],
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let store = Store::open(&project.catalog())?;
     let each = values.iter().flat_map(|(name, value)| large::blobs_of(name, value));
     let mut named: BTreeSet<Digest> = each.collect();
@@ -119,14 +121,14 @@ pub fn bring_missing(
     cluster: &Client,
     store: &Store,
     named: &BTreeSet<Digest>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let missing: Vec<Digest> = named.iter().copied().filter(|blob| !store.has(*blob)).collect();
     missing.chunks(FILES_MAX).try_for_each(|some| cluster.fetch_blobs(store, some))
 }
 
 /// The output of a run elsewhere, attempt by attempt in the order of its story.
 struct Output {
-    pieces: Peekable<IntoIter<Result<LogPiece, Problem>>>,
+    pieces: Peekable<IntoIter<Result<LogPiece, Error>>>,
     segments: Segments,
     attempts: u64,
     lost: Arc<AtomicU64>,
@@ -142,10 +144,10 @@ struct Before {
 }
 
 impl Before {
-    fn of(archive: Archive) -> Result<Before, Problem> {
+    fn of(archive: Archive) -> Result<Before, Error> {
         let mut places = BTreeMap::new();
         for entry in archive.entries() {
-            let StoryEntry::Node(node) = entry? else { continue };
+            let RunLogEntry::Node(node) = entry? else { continue };
             let attempts = node.attempts.iter();
             places.extend(attempts.filter_map(|it| Some(((node.path.clone(), it.began), it.log?))));
         }
@@ -158,7 +160,7 @@ fn located(entries: Entries, mut output: Output) -> Entries {
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         // Equal frames have written nothing, or their places would differ.
-        if let StoryEntry::Node(node) = &mut entry {
+        if let RunLogEntry::Node(node) = &mut entry {
             for attempt in &mut node.attempts {
                 attempt.log = match attempt.log {
                     Some(_) => output.take(&node.path, attempt.number),
@@ -174,7 +176,7 @@ impl Output {
     /// Writes the output of the next attempt, and returns its place.
     fn take(&mut self, path: &str, attempt: u32) -> Option<LogPlace> {
         let fence = self.begin();
-        let is_next = |piece: &Result<LogPiece, Problem>| {
+        let is_next = |piece: &Result<LogPiece, Error>| {
             piece.as_ref().is_ok_and(|piece| (&*piece.path, piece.attempt) == (path, attempt))
         };
         let (mut omitted, mut end) = (0, None);

@@ -4,9 +4,9 @@ mod access;
 mod cluster;
 mod follow;
 mod removal;
+mod run_log;
 mod schedules;
 mod send;
-mod story;
 mod workers;
 
 use std::path::PathBuf;
@@ -19,15 +19,15 @@ use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::again::{Earlier, Planned, Taken};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunSummary, Submission, words};
-use dagmar_coordinator::services::{Approval, NewCode, Runs, Story};
-use dagmar_coordinator_core::retry::Wanted;
+use dagmar_coordinator::services::{Approval, NewCode, RunLog, RunService};
+use dagmar_coordinator_core::retry::RetrySelection;
 use dagmar_proto::client::{self, Certificate, Connection, Credentials, Places};
 use dagmar_proto::convert::{
     Malformed, from_status, id_bytes, is_broken, list_request, submit_request,
@@ -83,14 +83,14 @@ enum Server {
 
 impl Client {
     /// Connects to a coordinator.
-    pub fn join(places: &Places, credentials: &Credentials) -> Result<Self, Problem> {
+    pub fn join(places: &Places, credentials: &Credentials) -> Result<Self, Error> {
         let runtime = runtime()?;
         let connection = runtime.block_on(open(places, credentials))?;
         if let Credentials::Certificate(path) = credentials {
             let renewed = client::renew_if_due(places, path, connection.clone());
             let renewed = runtime.block_on(renewed);
-            if let Err(problem) = renewed.and_then(|()| Certificate::remember(path, places)) {
-                tracing::warn!("the file of the certificate cannot be kept up to date: {problem}");
+            if let Err(error) = renewed.and_then(|()| Certificate::remember(path, places)) {
+                tracing::warn!("the file of the certificate cannot be kept up to date: {error}");
             }
         }
         let server = Server::Coordinator(places.clone(), credentials.clone());
@@ -121,12 +121,12 @@ impl Client {
         self.notices.1.clone()
     }
 
-    pub fn connect(run: &RunId, owner: &Owner) -> Result<Self, Problem> {
+    pub fn connect(run: &RunId, owner: &Owner) -> Result<Self, Error> {
         if is_stopped(owner.pid) {
             let pid = owner.pid;
             let message = format!("process {pid} works on {run}, and is stopped (Ctrl-Z)");
-            return Err(Problem::new(Code::Unreachable, message)
-                .try_this(format!("fg in its terminal, or kill -CONT {pid}")));
+            return Err(Error::new(Code::Unreachable, message)
+                .with_help(format!("fg in its terminal, or kill -CONT {pid}")));
         }
         let runtime = runtime()?;
         tracing::debug!(%run, pid = owner.pid, "its owner is asked");
@@ -148,7 +148,7 @@ impl Client {
     fn ask<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
         &self,
         question: impl FnOnce(RunServiceClient<Connection>) -> A,
-    ) -> Result<M, Problem> {
+    ) -> Result<M, Error> {
         self.ask_within(self.asked.within, question)
     }
 
@@ -156,7 +156,7 @@ impl Client {
         &self,
         most: Duration,
         question: impl FnOnce(RunServiceClient<Connection>) -> A,
-    ) -> Result<M, Problem> {
+    ) -> Result<M, Error> {
         let service = RunServiceClient::new(self.connection())
             .max_decoding_message_size(ANSWER_BYTES_MAX)
             .max_encoding_message_size(ANSWER_BYTES_MAX * 2);
@@ -167,7 +167,7 @@ impl Client {
     }
 }
 
-async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, Problem> {
+async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, Error> {
     match places.all().len() {
         1 => client::connect(places, credentials).await,
         // One of them may be cut off from the others.
@@ -177,42 +177,44 @@ async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, 
 
 impl Request {
     /// Converts a status; a broken connection means that the server has gone.
-    fn told(&self, status: &tonic::Status) -> Problem {
-        let problem = from_status(status);
+    fn told(&self, status: &tonic::Status) -> Error {
+        let error = from_status(status);
         // The disk of a coordinator may have failed. The others go on.
         let has_stopped =
-            matches!(self.server, Server::Coordinator(..)) && problem.code == Code::Interrupted;
+            matches!(self.server, Server::Coordinator(..)) && error.code == Code::Interrupted;
         if !is_broken(status) && !has_stopped {
-            return problem;
+            return error;
         }
         match &self.server {
             Server::Owner { .. } => {
-                Problem::new(Code::Unreachable, "the process that worked on the run is gone")
-                    .try_this("try again: the run has ended, or is interrupted")
+                Error::new(Code::Unreachable, "the process that worked on the run is gone")
+                    .with_help("try again: the run has ended, or is interrupted")
             }
             Server::Coordinator(address, _) => {
-                Problem::new(Code::Unreachable, format!("the coordinator at {address} is gone"))
-                    .because("its runs go on once it is back; nothing that it accepted is lost")
-                    .try_this("try again in a moment")
+                Error::new(Code::Unreachable, format!("the coordinator at {address} is gone"))
+                    .with_detail("its runs go on once it is back; nothing that it accepted is lost")
+                    .with_help("try again in a moment")
             }
         }
     }
 
-    fn no_answer(&self, within: Duration) -> Problem {
+    fn no_answer(&self, within: Duration) -> Error {
         let seconds = words::format_count(within.as_secs(), "second");
         let (run, pid) = match &self.server {
             Server::Owner { run, pid } => (run, pid),
             Server::Coordinator(address, _) => {
                 let message = format!("the coordinator at {address} does not answer");
-                return Problem::new(Code::Unreachable, message)
-                    .because(format!("it accepted the request and did not answer for {seconds}"))
-                    .try_this("try again if the machine is only slow");
+                return Error::new(Code::Unreachable, message)
+                    .with_detail(format!(
+                        "it accepted the request and did not answer for {seconds}"
+                    ))
+                    .with_help("try again if the machine is only slow");
             }
         };
-        Problem::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer"))
-            .because(format!("it accepted the request and did not answer for {seconds}"))
-            .try_this(format!("try again if the machine is only slow: dagmar show {run}"))
-            .try_this(format!(
+        Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer"))
+            .with_detail(format!("it accepted the request and did not answer for {seconds}"))
+            .with_help(format!("try again if the machine is only slow: dagmar show {run}"))
+            .with_help(format!(
                 "kill {pid} if it hangs, which interrupts the run: dagmar resume {run}"
             ))
     }
@@ -223,12 +225,11 @@ pub fn is_starting(owner: &Owner) -> bool {
     !owner.socket.exists() && !is_stopped(owner.pid)
 }
 
-pub fn runtime() -> Result<Runtime, Problem> {
+pub fn runtime() -> Result<Runtime, Error> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.map_err(|error| {
-        Problem::new(Code::Internal, format!("no thread to connect from: {error}"))
-    })
+    runtime
+        .map_err(|error| Error::new(Code::Internal, format!("no thread to connect from: {error}")))
 }
 
 /// Whether the process is stopped (Ctrl-Z): its socket accepts requests but never answers. Without
@@ -239,18 +240,15 @@ fn is_stopped(pid: u32) -> bool {
     matches!(state, Some('T' | 't'))
 }
 
-fn no_connection(run: &RunId, owner: &Owner, error: &str) -> Problem {
+fn no_connection(run: &RunId, owner: &Owner, error: &str) -> Error {
     let pid = owner.pid;
     if !owner.socket.exists() {
         let message = format!("process {pid} is starting {run} and does not answer yet");
-        return Problem::new(Code::Unreachable, message).try_this("try again in a moment");
+        return Error::new(Code::Unreachable, message).with_help("try again in a moment");
     }
-    Problem::new(
-        Code::Unreachable,
-        format!("process {pid} owns {run} and does not answer: {error}"),
-    )
-    .at(owner.socket.display().to_string())
-    .try_this(format!("kill {pid} if it hangs; then dagmar resume {run}"))
+    Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer: {error}"))
+        .at(owner.socket.display().to_string())
+        .with_help(format!("kill {pid} if it hangs; then dagmar resume {run}"))
 }
 
 async fn connect(socket: PathBuf) -> Result<Channel, String> {
@@ -277,7 +275,7 @@ impl Client {
         submission: Submission,
         earlier: Option<&Earlier>,
         taken: Option<&Taken>,
-    ) -> Result<(Planned, Vec<String>), Problem> {
+    ) -> Result<(Planned, Vec<String>), Error> {
         let (earlier, taken) = (earlier.map(Into::into), taken.map(Into::into));
         let request = v1::SubmitRequest { earlier, taken, ..submit_request(submission) };
         // The coordinator knows the request again, so that a repeat makes no second run.
@@ -297,7 +295,7 @@ impl Client {
         request: RequestId,
         reason: &str,
         goes_on: bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let request = v1::CancelRunRequest {
             request_id: id_bytes(request),
             run_id: run.as_str().to_owned(),
@@ -313,20 +311,20 @@ impl Client {
     }
 }
 
-impl Runs for Client {
-    fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
+impl RunService for Client {
+    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         self.submit_with_warnings(submission, None, None).map(|(planned, _)| planned.run)
     }
 
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Problem> {
+    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
         self.submit_with_warnings(submission, Some(earlier), None).map(|(planned, _)| planned)
     }
 
-    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Problem> {
+    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Error> {
         self.submit_with_warnings(submission, None, Some(&taken)).map(|(planned, _)| planned.run)
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         let mut question = ListQuestion { most: PAGE_RUNS, ..ListQuestion::default() };
         let mut runs = Vec::new();
         loop {
@@ -340,7 +338,7 @@ impl Runs for Client {
         }
     }
 
-    fn page(&self, question: &ListQuestion) -> Result<Page, Problem> {
+    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
         let request = list_request(question);
         let page = self.ask_patiently(1, || {
             let request = request.clone();
@@ -350,22 +348,22 @@ impl Runs for Client {
         Ok(Page { runs: runs.map_err(malformed)?, next: page.next_page_token })
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         self.read_story(run)
     }
 
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Problem> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
         self.read_timeline(run, question)
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         let most = u32::try_from(most).unwrap_or(u32::MAX);
         let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), most };
         let answer = self.ask(|mut service| async move { service.get_progress(request).await })?;
         answer.try_into().map_err(malformed)
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
         // The run may have begun between its submission and this call.
         let from_begin = matches!(self.asked.server, Server::Coordinator(..));
         self.follow(Changes::of(run, detail, from_begin))
@@ -375,19 +373,19 @@ impl Runs for Client {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         self.follow(Output::of(run, question))
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.end(run, request, reason, false)
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.end(run, request, reason, true)
     }
 
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let request = v1::PauseRunRequest {
             request_id: id_bytes(request),
             run_id: run.as_str().to_owned(),
@@ -401,7 +399,7 @@ impl Runs for Client {
         paused.map(|_| ())
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Problem> {
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
         let request = v1::ApproveStepRequest {
             run_id: run.as_str().to_owned(),
             path: answer.path.clone().unwrap_or_default(),
@@ -418,13 +416,13 @@ impl Runs for Client {
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: Wanted,
+        wanted: RetrySelection,
         code: Option<NewCode>,
-    ) -> Result<u64, Problem> {
-        let all_failed = wanted == Wanted::AllFailed;
+    ) -> Result<u64, Error> {
+        let all_failed = wanted == RetrySelection::AllFailed;
         let steps = match wanted {
-            Wanted::Named(steps) => steps.into_iter().collect(),
-            Wanted::Failed | Wanted::AllFailed => Vec::new(),
+            RetrySelection::Named(steps) => steps.into_iter().collect(),
+            RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
         };
         let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
         let code = code.map(|code| (code.manifest.0.to_vec(), code.identities.to_string()));
@@ -443,7 +441,7 @@ impl Runs for Client {
         self.ask_within(SUBMITTED_WITHIN, retry).map(|answer| answer.kept)
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         let path = path.unwrap_or_default().to_owned();
         let request = v1::WhyRequest { run_id: run.as_str().to_owned(), path };
         let answer = self.ask(|mut service| async move { service.why(request).await })?;
@@ -451,9 +449,9 @@ impl Runs for Client {
     }
 }
 
-fn malformed(fault: Malformed) -> Problem {
-    Problem::new(Code::Newer, format!("the owner's answer cannot be read: {fault}"))
-        .because("another version of dagmar may own the run; its owner.json names it")
+fn malformed(fault: Malformed) -> Error {
+    Error::new(Code::Newer, format!("the owner's answer cannot be read: {fault}"))
+        .with_detail("another version of dagmar may own the run; its owner.json names it")
 }
 
 #[cfg(test)]
@@ -473,11 +471,11 @@ mod tests {
         let run = RunId::new("etl-7");
         let mut client = Client::connect(&run, &owner).unwrap();
         client.asked.within = Duration::from_millis(1);
-        for problem in [client.list().err(), client.story(&run).err()] {
-            let problem = problem.unwrap();
-            assert_eq!(problem.code, Code::Unreachable);
-            assert_eq!(problem.message, format!("process {pid} owns etl-7 and does not answer"));
-            assert!(problem.help[1].contains("dagmar resume etl-7"), "{:?}", problem.help);
+        for error in [client.list().err(), client.run_log(&run).err()] {
+            let error = error.unwrap();
+            assert_eq!(error.code, Code::Unreachable);
+            assert_eq!(error.message, format!("process {pid} owns etl-7 and does not answer"));
+            assert!(error.help[1].contains("dagmar resume etl-7"), "{:?}", error.help);
         }
     }
 }

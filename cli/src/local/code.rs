@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_storage::{
     Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
 };
@@ -40,7 +40,7 @@ pub struct CodeSnapshot {
 
 impl CodeSnapshot {
     /// Reads all files of the project but those with [`secrets`].
-    pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Problem> {
+    pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
         let root = project.root();
         let (files, left_out, credentials) = Default::default();
         let mut listing = Listing { project, secrets, files, left_out, credentials };
@@ -59,7 +59,7 @@ impl CodeSnapshot {
         let mut entries = Vec::with_capacity(found.len());
         for (path, metadata) in found {
             let content = content(root, &path, &metadata);
-            let content = content.map_err(|e| Problem::storage("read", &root.join(&path), &e))?;
+            let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
             match content {
                 Some(content) => entries.push(Entry { path, content }),
                 None => _ = left_out.insert(path),
@@ -69,14 +69,14 @@ impl CodeSnapshot {
     }
 
     /// Copies the files into the catalog of this directory, and returns the hash of their manifest.
-    pub fn keep(&self, project: &Project) -> Result<Digest, Problem> {
+    pub fn keep(&self, project: &Project) -> Result<Digest, Error> {
         let store = Store::open(&project.catalog())?;
         let mut intake = store.intake()?;
         for Entry { path, content } in self.manifest.entries() {
             let Content::File { blob, .. } = content else { continue };
             if !store.renew(*blob) && intake.take_file(&project.root().join(path))?.0 != *blob {
                 let message = format!("{} changed while it was copied", path.display());
-                return Err(Problem::new(Code::BadProject, message).try_this("the same again"));
+                return Err(Error::new(Code::BadProject, message).with_help("the same again"));
             }
         }
         let bytes = self.manifest.encode();
@@ -114,9 +114,9 @@ fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
 }
 
 /// The files and folders in which the steps of a graph look up their secrets.
-pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Problem> {
+pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
     let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
     let places = all.filter_map(|(source, name)| match source {
         SecretSource::Dotenv { file } => Some(project.root().join(file)),
@@ -134,9 +134,9 @@ pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Pro
 
 /// Refuses a graph whose functions lie beside a program outside of the project, for steps that get
 /// copies of the project alone.
-pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Problem> {
+pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
     let graph = graph::decode(graph);
-    let graph = graph.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     for task in &graph.tasks {
         let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
         let beside = task.surroundings.env.iter().find(|(name, _)| name == BESIDE);
@@ -153,8 +153,8 @@ pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Problem> {
                 "the module `{module}` lies in {folder}, and steps get copies of this directory \
                  alone"
             );
-            return Err(Problem::new(Code::BadProject, message)
-                .try_this(format!("cd {}    and start the program there", shell_word(&folder))));
+            return Err(Error::new(Code::BadProject, message)
+                .with_help(format!("cd {}    and start the program there", shell_word(&folder))));
         }
     }
     Ok(())
@@ -175,9 +175,9 @@ fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
     Ok(is_part.then_some(repository))
 }
 
-fn no_listing(error: &git2::Error) -> Problem {
-    Problem::new(Code::Storage, "git cannot list the files of this project")
-        .because(error.message())
+fn no_listing(error: &git2::Error) -> Error {
+    Error::new(Code::Storage, "git cannot list the files of this project")
+        .with_detail(error.message())
 }
 
 /// The content of one path; None if it cannot travel: a link out of the project, a socket, a pipe.
@@ -206,7 +206,7 @@ struct Listing<'a> {
 
 impl Listing<'_> {
     /// Adds a directory as git sees it, with the repositories in it.
-    fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Problem> {
+    fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
         let Some(top) = repository.workdir() else { return self.add_visible(directory) };
         let mut options = StatusOptions::new();
         options.include_unmodified(true).include_ignored(true);
@@ -239,8 +239,8 @@ impl Listing<'_> {
     }
 
     /// Adds everything in a directory but hidden files and what excludes itself.
-    fn add_visible(&mut self, directory: &Path) -> Result<(), Problem> {
-        let fault = |error| Problem::storage("read", directory, &error);
+    fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
+        let fault = |error| Error::storage("read", directory, &error);
         for entry in fs::read_dir(directory).map_err(fault)? {
             let entry = entry.map_err(fault)?;
             let (path, kind) = (entry.path(), entry.file_type().map_err(fault)?);

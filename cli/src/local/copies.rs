@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::data::{DataFile, is_object};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::json::{Page, RunLogWriter};
-use dagmar_common::record::{StoryEntry, spread};
+use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_coordinator::history::archive::Archive;
 use dagmar_storage::{SharedStore, Store};
@@ -28,7 +28,7 @@ enum Place {
 }
 
 /// Writes the copies that the configuration of a run asks for. `context` has that configuration.
-pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Problem> {
+pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
     let place = |service: &str, option: &str| {
         let place = context[service][option].as_str();
         // Dagmar's own folders need no copy.
@@ -53,11 +53,11 @@ pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Probl
         match &place {
             Place::Folder(folder) => {
                 let path = folder.join(name);
-                fs::rename(&aside, &path).map_err(|it| Problem::storage("write", &path, &it))?;
+                fs::rename(&aside, &path).map_err(|it| Error::storage("write", &path, &it))?;
             }
             Place::Bucket(bucket) => {
                 let copied = bucket.copy(&[(name, aside.clone())]);
-                fs::remove_file(&aside).map_err(|it| Problem::storage("remove", &aside, &it))?;
+                fs::remove_file(&aside).map_err(|it| Error::storage("remove", &aside, &it))?;
                 copied?;
             }
         }
@@ -66,7 +66,7 @@ pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Probl
 }
 
 impl Place {
-    fn of(place: &str, root: &Path) -> Result<Place, Problem> {
+    fn of(place: &str, root: &Path) -> Result<Place, Error> {
         match place.starts_with("s3://") {
             true => SharedStore::open(place).map(Place::Bucket),
             false => Ok(Place::Folder(root.join(place))),
@@ -74,10 +74,10 @@ impl Place {
     }
 }
 
-fn write_log(archive: &Archive, path: &Path) -> Result<(), Problem> {
-    let fault = |error: io::Error| Problem::storage("write", path, &error);
+fn write_log(archive: &Archive, path: &Path) -> Result<(), Error> {
+    let fault = |error: io::Error| Error::storage("write", path, &error);
     let graph = decode(&archive.graph()?)
-        .map_err(|error| Problem::new(Code::Damaged, format!("its graph {error}")))?;
+        .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
     let manifest = &archive.manifest;
     let page = Page {
         record: &manifest.record,
@@ -95,7 +95,7 @@ fn write_log(archive: &Archive, path: &Path) -> Result<(), Problem> {
 
 /// Copies all files that steps handed on, and the output of each step as `STEP.execution.log`. Of
 /// several files with one name the last in the graph counts.
-fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(), Problem> {
+fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(), Error> {
     let (mut files, mut logs) = (BTreeMap::new(), Vec::new());
     let mut take = |values: &[(Arc<str>, Value)]| {
         let found = values.iter().filter_map(|(name, value)| DataFile::read(name, value));
@@ -104,14 +104,14 @@ fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(),
     };
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 take(&node.outputs);
                 let log = node.attempts.last().and_then(|last| last.log);
                 // The name of a step can hold a slash.
                 let name = format!("{}.execution.log", node.path.replace('/', "_"));
                 logs.extend(log.map(|log| (name, log)));
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     take(&archive.manifest.record.parameters_at_end);
@@ -137,7 +137,7 @@ fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(),
                 let all = files.chain(logs).map(|(name, path)| (format!("{run}/{name}"), path));
                 bucket.copy(&all.collect::<Vec<_>>())
             });
-            fs::remove_dir_all(&aside).map_err(|it| Problem::storage("remove", &aside, &it))?;
+            fs::remove_dir_all(&aside).map_err(|it| Error::storage("remove", &aside, &it))?;
             copied
         }
     }
@@ -148,11 +148,11 @@ fn write_outputs(
     archive: &Archive,
     outputs: &[(String, LogPlace)],
     folder: &Path,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     make(folder)?;
     for (name, output) in outputs {
         let path = folder.join(name);
-        let fault = |error: io::Error| Problem::storage("write", &path, &error);
+        let fault = |error: io::Error| Error::storage("write", &path, &error);
         let mut file = BufWriter::new(File::create(&path).map_err(fault)?);
         let mut written = Ok(());
         logs::read(&archive.logs(), output, &mut |piece| {
@@ -164,7 +164,7 @@ fn write_outputs(
     Ok(())
 }
 
-fn make(folder: &Path) -> Result<(), Problem> {
+fn make(folder: &Path) -> Result<(), Error> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.map_err(|error| Problem::storage("make", folder, &error))
+    made.map_err(|error| Error::storage("make", folder, &error))
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::SecretSource;
 use dagmar_common::graph::{ANY, GPUS, Room};
 use dagmar_common::ids::{Fence, Incarnation, RunId, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{HeldFence, LogPlace, Numbered, PROTOCOL, Start, ToWorker, TrialName};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail, LogText};
 use dagmar_common::time::{BootTime, Span};
@@ -18,7 +18,7 @@ use dagmar_coordinator::handle::Handle;
 use dagmar_coordinator::links::Links;
 use dagmar_coordinator::messenger::Messenger;
 use dagmar_coordinator::opening::OpenLog;
-use dagmar_coordinator::services::{Here, Live, Logs, Runs};
+use dagmar_coordinator::services::{Live, LiveRuns, Logs, RunService};
 use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig, clock};
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
@@ -106,7 +106,7 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    pub fn open(place: &Place, opening: Opening) -> Result<Embedded, Problem> {
+    pub fn open(place: &Place, opening: Opening) -> Result<Embedded, Error> {
         let (handle, inputs) = Handle::new();
         let directory = place.directory.join(LOG);
         let log = match opening {
@@ -190,7 +190,7 @@ impl Embedded {
         self.coordinator.failure()
     }
 
-    fn live_runs(&self) -> Here {
+    fn live_runs(&self) -> LiveRuns {
         let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
         let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
         self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
@@ -198,7 +198,7 @@ impl Embedded {
 }
 
 impl Engine for Embedded {
-    fn runs(&self) -> Arc<dyn Runs> {
+    fn runs(&self) -> Arc<dyn RunService> {
         Arc::new(self.live_runs())
     }
 
@@ -207,11 +207,11 @@ impl Engine for Embedded {
         submission: &Submission,
         generation: u32,
         steps: &[u8],
-    ) -> Result<RunId, Problem> {
+    ) -> Result<RunId, Error> {
         self.live_runs().import(submission, generation, steps)
     }
 
-    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error> {
         self.live_runs().follow(detail)
     }
 
@@ -425,11 +425,11 @@ impl Logs for WorkerLogs {
         &self,
         place: &LogPlace,
         take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         super::logs::read(&self.segments.directory(), place, take)
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Problem> {
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
         let live = self.segments.read_live(fence, from, super::logs::PIECE_BYTES);
         let live =
             live.map_err(|error| super::logs::unreadable(&self.segments.directory(), &error))?;
@@ -447,15 +447,15 @@ impl Logs for WorkerLogs {
 
 const FEWER_PROCESSES: &str = "fewer processes of this user, or a higher `ulimit -u`";
 
-fn cannot_start(what: &str, error: &io::Error) -> Problem {
-    let problem = Problem::new(Code::Storage, format!("this process cannot {what}"))
-        .because(error.to_string());
-    match error.kind() {
-        io::ErrorKind::WouldBlock => problem.try_this(FEWER_PROCESSES),
+fn cannot_start(what: &str, cause: &io::Error) -> Error {
+    let error = Error::new(Code::Storage, format!("this process cannot {what}"))
+        .with_detail(cause.to_string());
+    match cause.kind() {
+        io::ErrorKind::WouldBlock => error.with_help(FEWER_PROCESSES),
         // The process exited before its first message.
         io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
-            problem.because("it ended at once").try_this(FEWER_PROCESSES)
+            error.with_detail("it ended at once").with_help(FEWER_PROCESSES)
         }
-        _ => problem,
+        _ => error,
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 use serde_json::{Value, json};
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::files;
@@ -188,15 +188,15 @@ fn remembered_in(live: &Path) -> PathBuf {
 }
 
 /// Appends an identity to the live directory, for the archive and for later owners.
-pub fn remember(live: &Path, code: &CodeIdentity) -> Result<(), Problem> {
+pub fn remember(live: &Path, code: &CodeIdentity) -> Result<(), Error> {
     let (path, line) = (remembered_in(live), to_json(code));
     let opened = std::fs::OpenOptions::new().create(true).append(true).open(&path);
     let written = opened.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
-    written.map_err(|error| Problem::storage("write", &path, &error))
+    written.map_err(|error| Error::storage("write", &path, &error))
 }
 
 /// Reads all recorded identities, oldest first. Damaged lines are skipped.
-pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Problem> {
+pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
     let bytes = files::read_if_there(&remembered_in(live))?.unwrap_or_default();
     let one = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);
     let mut all: Vec<_> = bytes.split(|byte| *byte == b'\n').filter_map(one).collect();

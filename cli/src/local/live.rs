@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator::files;
 use dagmar_coordinator::store::LocalStore;
 
@@ -46,7 +46,7 @@ pub enum Standing {
 
 impl Live {
     /// Claims a name; None if a live run or an archive has it.
-    pub fn claim(project: &Project, run: &RunId) -> Result<Option<Live>, Problem> {
+    pub fn claim(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
         project.prepare()?;
         let _claims = claims(project, LockMode::Exclusive)?;
         let dir = project.live().join(run.as_str());
@@ -66,13 +66,13 @@ impl Live {
         project: &Project,
         run: &RunId,
         generation: u32,
-    ) -> Result<Option<Live>, Problem> {
+    ) -> Result<Option<Live>, Error> {
         let _claims = claims(project, LockMode::Exclusive)?;
         let dir = project.live().join(run.as_str());
         sent::check_is_here(project, run)?;
         let archive = project.history().runs().join(run.as_str()).join(generation.to_string());
         let is_archived = archive.try_exists();
-        let is_archived = is_archived.map_err(|it| Problem::storage("look for", &archive, &it))?;
+        let is_archived = is_archived.map_err(|it| Error::storage("look for", &archive, &it))?;
         if is_archived || !make(&dir)? {
             return Ok(None);
         }
@@ -85,7 +85,7 @@ impl Live {
     }
 
     /// Takes over an interrupted run, waiting for readers; None if the run has an owner.
-    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<Live>, Problem> {
+    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
         let started = Instant::now();
         loop {
             let claims = claims(project, LockMode::Exclusive)?;
@@ -131,12 +131,12 @@ impl Live {
     }
 
     /// Writes the pipeline's name down for `ls`, which does not read logs.
-    pub fn note_pipeline(&self, name: &str) -> Result<(), Problem> {
+    pub fn note_pipeline(&self, name: &str) -> Result<(), Error> {
         files::replace(&self.dir.join(PIPELINE), name.as_bytes())
     }
 
     /// Writes down how many cpus the run may use, for this process and for those that resume it.
-    pub fn note_jobs(&self, jobs: Option<u32>) -> Result<(), Problem> {
+    pub fn note_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
         jobs.map_or(Ok(()), |jobs| {
             files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
         })
@@ -144,14 +144,14 @@ impl Live {
 
     /// Writes down the terminal to which the run's only step is connected, or the folder in which
     /// it meets a shell.
-    pub fn note_terminal(&self, terminal: Option<&Path>) -> Result<(), Problem> {
+    pub fn note_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
         terminal.map_or(Ok(()), |terminal| {
             files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
         })
     }
 
     /// Removes the live directory, once the archive is durable.
-    pub fn remove(self) -> Result<(), Problem> {
+    pub fn remove(self) -> Result<(), Error> {
         // Folders that steps keep for their next attempts wait for the next generation.
         if let Some(aside) = kept(&self.dir, &self.run) {
             move_folder(&self.dir.join(KEPT), &aside);
@@ -161,7 +161,7 @@ impl Live {
         let aside = format!("{ENDED}{}.{}", self.run, std::process::id());
         let aside = self.dir.with_file_name(aside);
         let renamed = fs::rename(&self.dir, &aside);
-        renamed.map_err(|error| Problem::storage("remove", &self.dir, &error))?;
+        renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
         clear_if_possible(&aside);
         Ok(())
     }
@@ -202,17 +202,17 @@ fn move_folder(from: &Path, to: &Path) {
 }
 
 /// Makes a live directory; false if it belongs to a run.
-fn make(dir: &Path) -> Result<bool, Problem> {
+fn make(dir: &Path) -> Result<bool, Error> {
     match fs::create_dir(dir) {
         Ok(()) => return Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(Problem::storage("make", dir, &error)),
+        Err(error) => return Err(Error::storage("make", dir, &error)),
     }
     if look_at(dir)?.is_some() {
         return Ok(false);
     }
     clear(dir)?;
-    fs::create_dir(dir).map_err(|error| Problem::storage("make", dir, &error))?;
+    fs::create_dir(dir).map_err(|error| Error::storage("make", dir, &error))?;
     Ok(true)
 }
 
@@ -241,7 +241,7 @@ const ENDED: &str = ".ended-";
 pub const LOGS: &str = "logs";
 
 /// Returns the state of one run; None if there is no such run here.
-pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Problem> {
+pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Error> {
     let dir = project.live().join(run.as_str());
     if dir.is_dir() {
         let _claims = claims(project, LockMode::Shared)?;
@@ -257,8 +257,8 @@ pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Problem>
 pub fn look_into<T>(
     project: &Project,
     run: &RunId,
-    look: impl FnOnce(&Path) -> Result<T, Problem>,
-) -> Result<Option<T>, Problem> {
+    look: impl FnOnce(&Path) -> Result<T, Error>,
+) -> Result<Option<T>, Error> {
     let dir = project.live().join(run.as_str());
     match lock_to_read(&dir)? {
         ReadLock::Denied => Ok(None),
@@ -267,7 +267,7 @@ pub fn look_into<T>(
 }
 
 /// Reads the current or last owner of a run.
-pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Problem> {
+pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
     let dir = project.live().join(run.as_str());
     let owner = files::read_if_there(&dir.join("owner.json"))?;
     owner.map(|owner| parse_owner(&dir, &owner)).transpose()
@@ -300,15 +300,15 @@ pub fn generation(project: &Project, run: &RunId) -> u32 {
 }
 
 /// A listed run with its state, or the reason why that run alone cannot be read.
-pub type Listed = (RunId, Result<Standing, Problem>);
+pub type Listed = (RunId, Result<Standing, Error>);
 
 /// Lists all live and interrupted runs, by name.
-pub fn list(project: &Project) -> Result<Vec<Listed>, Problem> {
+pub fn list(project: &Project) -> Result<Vec<Listed>, Error> {
     let live = project.live();
     let entries = match fs::read_dir(&live) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Problem::storage("read", &live, &error)),
+        Err(error) => return Err(Error::storage("read", &live, &error)),
     };
     let _claims = claims(project, LockMode::Shared)?;
     let mut found = Vec::new();
@@ -331,7 +331,7 @@ enum LockMode {
 }
 
 /// Locks all claims of a directory: no reader may look between `mkdir` and the owner's lock.
-fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Problem> {
+fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
     let path = project.live().join(".claims");
     let opened = match mode {
         LockMode::Exclusive => private::open(&path),
@@ -341,25 +341,25 @@ fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Problem> {
         (Ok(file), _) => file,
         // Without the file nothing was claimed yet; if it is only readable, we cannot claim either.
         (Err(_), LockMode::Shared) => return Ok(None),
-        (Err(error), LockMode::Exclusive) => return Err(Problem::storage("open", &path, &error)),
+        (Err(error), LockMode::Exclusive) => return Err(Error::storage("open", &path, &error)),
     };
     let locked = match mode {
         LockMode::Exclusive => file.lock(),
         LockMode::Shared => file.lock_shared(),
     };
-    locked.map_err(|error| Problem::storage("lock", &path, &error))?;
+    locked.map_err(|error| Error::storage("lock", &path, &error))?;
     Ok(Some(file))
 }
 
 /// Locks a live directory and writes `owner.json`; None if another process holds the lock.
-fn take(project: &Project, run: &RunId) -> Result<Option<Live>, Problem> {
+fn take(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
     let dir = project.live().join(run.as_str());
     let path = dir.join("lock");
-    let lock = private::open(&path).map_err(|error| Problem::storage("open", &path, &error))?;
+    let lock = private::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
     match lock.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => return Ok(None),
-        Err(TryLockError::Error(error)) => return Err(Problem::storage("lock", &path, &error)),
+        Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
     }
     let (run, project) = (run.clone(), project.root().to_owned());
     let live = Live { run, project, dir, _lock: lock };
@@ -385,23 +385,23 @@ enum ReadLock {
     Denied,
 }
 
-fn lock_to_read(dir: &Path) -> Result<ReadLock, Problem> {
+fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
     let path = dir.join("lock");
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReadLock::NotNeeded),
-        Err(error) => return Err(Problem::storage("open", &path, &error)),
+        Err(error) => return Err(Error::storage("open", &path, &error)),
     };
     match file.try_lock_shared() {
         Ok(()) => Ok(ReadLock::Held(file)),
         Err(TryLockError::WouldBlock) => Ok(ReadLock::Denied),
-        Err(TryLockError::Error(error)) => Err(Problem::storage("lock", &path, &error)),
+        Err(TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
     }
 }
 
 /// Removes claims whose processes died before the submission was acknowledged, and directories
 /// whose removal was interrupted.
-pub fn tidy(project: &Project) -> Result<(), Problem> {
+pub fn tidy(project: &Project) -> Result<(), Error> {
     let Ok(entries) = fs::read_dir(project.live()) else { return Ok(()) };
     let _claims = claims(project, LockMode::Exclusive)?;
     for entry in entries.flatten() {
@@ -420,23 +420,23 @@ pub fn tidy(project: &Project) -> Result<(), Problem> {
 
 /// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
 fn clear_if_possible(dir: &Path) {
-    if let Err(problem) = clear(dir) {
-        tracing::warn!(%problem, "a leftover stays");
+    if let Err(error) = clear(dir) {
+        tracing::warn!(%error, "a leftover stays");
     }
 }
 
-fn clear(dir: &Path) -> Result<(), Problem> {
+fn clear(dir: &Path) -> Result<(), Error> {
     match fs::remove_dir_all(dir) {
         // Another process may have removed it first.
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Problem::storage("remove", dir, &error))
+            Err(Error::storage("remove", dir, &error))
         }
         _ => Ok(()),
     }
 }
 
 /// Reads the state of a directory; None if its process died before the submission was acknowledged.
-fn look_at(dir: &Path) -> Result<Option<Standing>, Problem> {
+fn look_at(dir: &Path) -> Result<Option<Standing>, Error> {
     let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
     let owner = files::read_if_there(&dir.join("owner.json"))?;
     Ok(match (owner, is_held) {
@@ -447,7 +447,7 @@ fn look_at(dir: &Path) -> Result<Option<Standing>, Problem> {
     })
 }
 
-fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Problem> {
+fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Error> {
     let json: serde_json::Value = serde_json::from_slice(owner).unwrap_or_default();
     let text = |key: &str| json[key].as_str().map(str::to_owned);
     let pid = json["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
@@ -456,12 +456,12 @@ fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Problem> {
             // An absolute path replaces the directory: older versions had their sockets elsewhere.
             Ok(Owner { pid, socket: dir.join(socket), started, version })
         }
-        _ => Err(Problem::new(
+        _ => Err(Error::new(
             Code::Damaged,
             format!("{} does not say who owns the run", dir.join("owner.json").display()),
         )
-        .because("its owner is alive, and cannot be reached without this file")
-        .try_this(format!("fuser {}    shows the process", dir.join("lock").display()))),
+        .with_detail("its owner is alive, and cannot be reached without this file")
+        .with_help(format!("fuser {}    shows the process", dir.join("lock").display()))),
     }
 }
 

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::envelope::EnvelopeError;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::StoryEntry;
+use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::follow::LogText;
 use dagmar_coordinator::services::Entries;
 use dagmar_storage::segments::LogError;
@@ -24,7 +24,7 @@ pub fn read(
     directory: &Path,
     place: &LogPlace,
     take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let mut wanted = true;
     let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
     let read = match place.is_cut() {
@@ -50,9 +50,9 @@ pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> En
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         let nodes = match &mut entry {
-            StoryEntry::Node(node) => std::slice::from_mut(node),
-            StoryEntry::Alike(alike) => &mut alike.nodes[..],
-            StoryEntry::Frame(_) => &mut [],
+            RunLogEntry::Node(node) => std::slice::from_mut(node),
+            RunLogEntry::Alike(alike) => &mut alike.nodes[..],
+            RunLogEntry::Frame(_) => &mut [],
         };
         for attempt in nodes.iter_mut().flat_map(|node| &mut node.attempts) {
             if let Some(place) = attempt.log.filter(LogPlace::is_cut) {
@@ -74,7 +74,7 @@ pub fn located(entries: Entries, directory: PathBuf, lost: Arc<AtomicU64>) -> En
     }))
 }
 
-pub fn unreadable(directory: &Path, error: &LogError) -> Problem {
+pub fn unreadable(directory: &Path, error: &LogError) -> Error {
     let code = match error {
         LogError::Read(_) => Code::Storage,
         LogError::Damaged(_, EnvelopeError::Newer { .. }) => Code::Newer,

@@ -23,7 +23,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_coordinator::files;
 use dagmar_coordinator::history::History;
 use dagmar_worker::path_locks::LockDirectories;
@@ -59,10 +59,10 @@ impl Project {
 
     /// Opens the working directory. `DAGMAR_DIR` can give the state directory another name, so that
     /// several users can work in one directory.
-    pub fn here() -> Result<Self, Problem> {
+    pub fn here() -> Result<Self, Error> {
         let root = std::env::current_dir().map_err(|error| {
             let message = format!("the working directory cannot be found: {error}");
-            Problem::new(Code::Storage, message).try_this("cd to an existing directory")
+            Error::new(Code::Storage, message).with_help("cd to an existing directory")
         })?;
         match std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty()) {
             Some(name) => Ok(Project::with_state(&root, check_name(name)?.to_str())),
@@ -108,7 +108,7 @@ impl Project {
     }
 
     /// Refuses a state directory that is not safe to use, and closes our own to other users.
-    pub fn check_state(&self) -> Result<(), Problem> {
+    pub fn check_state(&self) -> Result<(), Error> {
         if self.checked.get().is_none() {
             // The check of the owner changes permissions, so it comes last.
             state_directory::check(self)?;
@@ -125,7 +125,7 @@ impl Project {
     }
 
     /// Creates the directories and excludes them from git.
-    pub fn prepare(&self) -> Result<(), Problem> {
+    pub fn prepare(&self) -> Result<(), Error> {
         let is_new = !self.dagmar.exists();
         self.check_state()?;
         private::make_directory(&self.dagmar)?;
@@ -133,12 +133,12 @@ impl Project {
         private::check_owner(&self.dagmar)?;
         // The index comes first: it marks the directory as Dagmar's.
         let index = self.history().index();
-        private::open(&index).map_err(|error| Problem::storage("open", &index, &error))?;
+        private::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
         private::make_directory(&self.live())?;
         private::make_directory(&self.history().runs())?;
         let ignore = self.dagmar().join(".gitignore");
         if !ignore.exists() {
-            std::fs::write(&ignore, "*\n").map_err(|e| Problem::storage("write", &ignore, &e))?;
+            std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
             // Once, so that no power failure takes the directory of the first run.
             files::sync_all(&[self.root.clone(), self.dagmar.clone()])?;
         }
@@ -156,13 +156,13 @@ fn lock_directories(project: &Path, state: &Path) -> LockDirectories {
 }
 
 /// Checks a name from `DAGMAR_DIR`. The beginning keeps it from meaning a directory of the user's.
-fn check_name(name: OsString) -> Result<OsString, Problem> {
+fn check_name(name: OsString) -> Result<OsString, Error> {
     match name.to_str() {
         Some(text) if text.starts_with(DAGMAR) && !text.contains('/') => Ok(name),
         _ => {
             let name = shown(&name.to_string_lossy());
             let message = format!("DAGMAR_DIR is \"{name}\", not a name that begins with {DAGMAR}");
-            Err(Problem::new(Code::Usage, message).try_this("export DAGMAR_DIR=.dagmar-mine"))
+            Err(Error::new(Code::Usage, message).with_help("export DAGMAR_DIR=.dagmar-mine"))
         }
     }
 }
@@ -177,7 +177,7 @@ mod tests {
             assert_eq!(check_name(good.into()), Ok(good.into()));
         }
         for bad in ["src", "..", "/tmp/x", ".dagmar/x", ".dagmar/../src"] {
-            assert_eq!(check_name(bad.into()).map_err(|problem| problem.code), Err(Code::Usage));
+            assert_eq!(check_name(bad.into()).map_err(|error| error.code), Err(Code::Usage));
         }
     }
 }

@@ -13,8 +13,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 
-use dagmar_common::problem::Problem;
-use dagmar_coordinator::services::{RunDoor, Runs};
+use dagmar_common::error::Error;
+use dagmar_coordinator::services::{RunGrpc, RunService};
 
 use super::live::Live;
 use super::socket::Address;
@@ -33,9 +33,9 @@ pub struct OwnerSocket {
 
 impl OwnerSocket {
     /// Binds the socket and serves it on a thread of its own.
-    pub fn open(live: &Live, runs: Arc<dyn Runs>) -> Result<Self, Problem> {
+    pub fn open(live: &Live, runs: Arc<dyn RunService>) -> Result<Self, Error> {
         let path = live.socket();
-        let fault = |error| Problem::storage("listen on", &path, &error);
+        let fault = |error| Error::storage("listen on", &path, &error);
         let listener = bind(&path).map_err(fault)?;
         tracing::debug!(path = %path.display(), "other terminals can ask");
         let (stop, stopped) = oneshot::channel();
@@ -105,7 +105,7 @@ async fn accept(
 fn serve(
     listener: UnixListener,
     path: PathBuf,
-    runs: Arc<dyn Runs>,
+    runs: Arc<dyn RunService>,
     stopped: oneshot::Receiver<()>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -127,8 +127,8 @@ fn serve(
         tokio::spawn(accept(listener, path, accepted));
         let (farewell, said) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
-            .add_service(RunDoor::server(runs.clone(), None))
-            .add_service(RunDoor::pictures(runs))
+            .add_service(RunGrpc::server(runs.clone(), None))
+            .add_service(RunGrpc::pictures(runs))
             .serve_with_incoming_shutdown(
                 ReceiverStream::new(connections).filter_map(of_this_user),
                 async move {

@@ -5,15 +5,15 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 
 /// Creates a directory with mode 0700; an existing one is left as it is.
-pub fn make_directory(path: &Path) -> Result<(), Problem> {
+pub fn make_directory(path: &Path) -> Result<(), Error> {
     let made = match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
         made => made,
     };
-    made.map_err(|error| Problem::storage("make", path, &error))
+    made.map_err(|error| Error::storage("make", path, &error))
 }
 
 /// Opens a file to append to it, and creates it with mode 0600 if necessary.
@@ -24,13 +24,13 @@ pub fn open(path: &Path) -> io::Result<File> {
 
 /// Refuses a state directory of another user: `resume` executes what is written there, so its
 /// owner could run commands as this user. Other users' access to a directory of ours is removed.
-pub fn check_owner(directory: &Path) -> Result<(), Problem> {
+pub fn check_owner(directory: &Path) -> Result<(), Error> {
     // The owner of a link counts as much as that of its target.
     for found in [fs::symlink_metadata(directory), fs::metadata(directory)] {
         let found = match found {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(Problem::storage("look at", directory, &error)),
+            Err(error) => return Err(Error::storage("look at", directory, &error)),
         };
         let us = rustix::process::geteuid().as_raw();
         if found.uid() != us && sudo_caller() != Some(found.uid()) {
@@ -44,13 +44,13 @@ pub fn check_owner(directory: &Path) -> Result<(), Problem> {
     Ok(())
 }
 
-fn anothers(directory: &Path, owner: u32, us: u32) -> Problem {
+fn anothers(directory: &Path, owner: u32, us: u32) -> Error {
     let message = format!("{} belongs to user {owner}, and you are user {us}", directory.display());
-    Problem::new(Code::Forbidden, message)
-        .because("runs of another user are not read, and never continued")
-        .try_this(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
-        .try_this(format!("docker run --user {owner} …    the same in a container"))
-        .try_this(format!(
+    Error::new(Code::Forbidden, message)
+        .with_detail("runs of another user are not read, and never continued")
+        .with_help(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
+        .with_help(format!("docker run --user {owner} …    the same in a container"))
+        .with_help(format!(
             "export DAGMAR_DIR=.dagmar-{us}    for runs of your own in a shared directory"
         ))
 }
@@ -103,8 +103,8 @@ mod tests {
     #[test]
     fn a_directory_of_another_user_is_refused_with_a_way_out() {
         // Every file in /proc/1 is root's, and every user can look at them.
-        let problem = anothers(Path::new("/srv/x/.dagmar"), 1_000, 0);
-        assert_eq!(problem.code, Code::Forbidden);
-        assert!(problem.help.iter().any(|help| help.contains("DAGMAR_DIR=.dagmar-0")));
+        let error = anothers(Path::new("/srv/x/.dagmar"), 1_000, 0);
+        assert_eq!(error.code, Code::Forbidden);
+        assert!(error.help.iter().any(|help| help.contains("DAGMAR_DIR=.dagmar-0")));
     }
 }

@@ -5,15 +5,15 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
 use dagmar_coordinator::history::blobs;
 use dagmar_storage::{Given, Sources};
 use dagmar_worker::task::outside;
-use dagmar_worker::task::vault::Vault;
+use dagmar_worker::task::vault::SecretCache;
 
 use super::live::Live;
 use super::private;
@@ -26,7 +26,7 @@ const SALT_BYTES: usize = 32;
 
 /// Notes what is there while the first steps begin. An earlier process of the run, or an earlier
 /// generation, may have noted some.
-pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Problem> {
+pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error> {
     let earlier = noted(live.dir())?;
     let given = of_record([live.project(), live.dir()], graph, record)?;
     let mut sources = Sources::read(live.project(), graph.tasks.iter(), &given, &earlier);
@@ -36,11 +36,7 @@ pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Probl
 
 /// The files that the steps of a run have read until now; those that changed meanwhile are marked.
 /// Of steps with copies of the project: all that they may have found beside the copies.
-pub fn end(
-    [root, live]: [&Path; 2],
-    graph: &Graph,
-    record: &RunRecord,
-) -> Result<Sources, Problem> {
+pub fn end([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Sources, Error> {
     let given = of_record([root, live], graph, record)?;
     if blobs::manifest_of(&record.context.to_json()).is_some() {
         return Ok(Sources::default().with_facts(&given));
@@ -50,11 +46,7 @@ pub fn end(
     Ok(began.until(ended, graph.tasks.iter()))
 }
 
-fn of_record(
-    [root, live]: [&Path; 2],
-    graph: &Graph,
-    record: &RunRecord,
-) -> Result<Given, Problem> {
+fn of_record([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Given, Error> {
     let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
     // The state directory has a folder for all live runs.
     let state = live.ancestors().nth(2).unwrap_or(live);
@@ -62,11 +54,11 @@ fn of_record(
 }
 
 /// Gives the next generation of a run what the last one has noted.
-pub fn hand_on(live: &Live, sources: &Sources) -> Result<(), Problem> {
+pub fn hand_on(live: &Live, sources: &Sources) -> Result<(), Error> {
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
-fn noted(live: &Path) -> Result<Sources, Problem> {
+fn noted(live: &Path) -> Result<Sources, Error> {
     let bytes = files::read_if_there(&live.join(NOTE))?.unwrap_or_default();
     // Without a note that can be read, no file counts as known.
     Ok(Sources::decode(&bytes).unwrap_or_default())
@@ -79,9 +71,9 @@ pub fn given<'v>(
     graph: &Graph,
     context: &Value,
     values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
-) -> Result<Given, Problem> {
+) -> Result<Given, Error> {
     // A program is not asked only to compare, so its secrets always count as changed.
-    let vault = Vault::default();
+    let vault = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
     let facts = outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?);
     let context = context.to_json();
@@ -90,7 +82,7 @@ pub fn given<'v>(
 }
 
 /// The bytes that are hashed with each secret, so that nobody can guess it from an archive.
-fn salt(state: &Path) -> Result<Vec<u8>, Problem> {
+fn salt(state: &Path) -> Result<Vec<u8>, Error> {
     let path = state.join(SALT);
     let read = || -> io::Result<Vec<u8>> {
         let mut file = private::open(&path)?;
@@ -106,5 +98,5 @@ fn salt(state: &Path) -> Result<Vec<u8>, Problem> {
         salt.truncate(SALT_BYTES);
         Ok(salt)
     };
-    read().map_err(|error| Problem::storage("read", &path, &error))
+    read().map_err(|error| Error::storage("read", &path, &error))
 }

@@ -2,20 +2,20 @@
 
 use std::fs;
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_coordinator::files;
 
 use super::{CATALOG, Project, git};
 
 /// Refuses a state directory that git tracks, or that contains symbolic links.
-pub fn check(project: &Project) -> Result<(), Problem> {
+pub fn check(project: &Project) -> Result<(), Error> {
     let state = project.dagmar();
     let name = shell_word(&state.file_name().unwrap_or_default().to_string_lossy());
     if git::tracks(project.root(), state) {
-        return Err(Problem::new(Code::Forbidden, format!("git tracks {name}"))
-            .because("Dagmar executes and deletes what it finds there, so it must be your own")
-            .try_this(format!("git rm -r {name}    if it came with the repository"))
-            .try_this(format!("git rm -r --cached {name}    if you added it yourself")));
+        return Err(Error::new(Code::Forbidden, format!("git tracks {name}"))
+            .with_detail("Dagmar executes and deletes what it finds there, so it must be your own")
+            .with_help(format!("git rm -r {name}    if it came with the repository"))
+            .with_help(format!("git rm -r --cached {name}    if you added it yourself")));
     }
     if !state.is_symlink() {
         return files::refuse_links(state, is_searched);
@@ -24,12 +24,12 @@ pub fn check(project: &Project) -> Result<(), Problem> {
     let is_empty = fs::read_dir(state).is_ok_and(|mut entries| entries.next().is_none());
     if !is_empty && !project.history().index().is_file() {
         let message = format!("{name} is a symbolic link, and its target is no state directory");
-        return Err(Problem::new(Code::Forbidden, message)
-            .because("Dagmar deletes files in its state directory")
-            .try_this(format!("rm {name}    removes only the link"))
-            .try_this(format!("ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk")));
+        return Err(Error::new(Code::Forbidden, message)
+            .with_detail("Dagmar deletes files in its state directory")
+            .with_help(format!("rm {name}    removes only the link"))
+            .with_help(format!("ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk")));
     }
-    let target = state.canonicalize().map_err(|error| Problem::storage("open", state, &error))?;
+    let target = state.canonicalize().map_err(|error| Error::storage("open", state, &error))?;
     files::refuse_links(&target, is_searched)
 }
 

@@ -1,7 +1,9 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
-use dagmar_common::problem::shell_word;
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunSummary, StoryEntry, words};
+use dagmar_common::error::shell_word;
+use dagmar_common::record::{
+    AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunSummary, words,
+};
 
 use super::Screen;
 use super::items::Items;
@@ -34,12 +36,12 @@ struct Failure {
 }
 
 impl Failures {
-    pub fn take(&mut self, entry: &StoryEntry) {
+    pub fn take(&mut self, entry: &RunLogEntry) {
         self.items.take(entry);
         match entry {
-            StoryEntry::Node(node) => self.take_node(node, 1, || node.clone()),
-            StoryEntry::Frame(_) => {}
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Node(node) => self.take_node(node, 1, || node.clone()),
+            RunLogEntry::Frame(_) => {}
+            RunLogEntry::Alike(alike) => {
                 for node in &alike.nodes {
                     let path = format!("{}.{}.{}", alike.composite, alike.first, node.path);
                     let one = || NodeRecord { path: path.as_str().into(), ..node.clone() };
@@ -187,7 +189,7 @@ mod tests {
     use super::*;
     use crate::testing::{self, summary};
 
-    fn rendered(entries: &[StoryEntry], screen: Screen) -> Vec<String> {
+    fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
         let mut failures = Failures::default();
         for entry in entries {
             failures.take(entry);
@@ -220,8 +222,8 @@ mod tests {
             status: NodeStatus::Failed,
             nodes: vec![node.clone()],
         };
-        let mut entries = vec![StoryEntry::Alike(alike)];
-        entries.extend((0..9).map(|_| StoryEntry::Node(node.clone())));
+        let mut entries = vec![RunLogEntry::Alike(alike)];
+        entries.extend((0..9).map(|_| RunLogEntry::Node(node.clone())));
         let lines = rendered(&entries, Screen { width: 40, ..Screen::plain() });
         assert_eq!(lines.len(), LINES_MAX);
         assert!(lines.iter().all(|line| super::super::text::width(line) <= 48), "{lines:#?}");
@@ -235,7 +237,7 @@ mod tests {
     fn another_step_is_not_hidden_by_the_items_of_a_map() {
         let failed = |path: &str| {
             let attempts = vec![testing::attempt(1, Some(ExitReason::Code(3)), "")];
-            StoryEntry::Node(NodeRecord { attempts, ..testing::node(path, NodeStatus::Failed) })
+            RunLogEntry::Node(NodeRecord { attempts, ..testing::node(path, NodeStatus::Failed) })
         };
         let mut entries: Vec<_> = (0..9)
             .map(|item| failed(&format!("prepare-data.{item}.download-the-archive")))
@@ -254,7 +256,7 @@ mod tests {
         let reason = "crash limit".into();
         let failed = testing::node("a", NodeStatus::Failed);
         let node = NodeRecord { reason, attempts: vec![attempt], ..failed };
-        let lines = rendered(&[StoryEntry::Node(node)], Screen::plain());
+        let lines = rendered(&[RunLogEntry::Node(node)], Screen::plain());
         assert_eq!(lines[1], "  a  crash limit  attempt 2, on here");
     }
 
@@ -262,7 +264,7 @@ mod tests {
     fn a_composite_that_failed_by_itself_is_named() {
         let reason = "`items` is a number, not a list".into();
         let map = NodeRecord { frames: 0, reason, ..testing::node("m", NodeStatus::Failed) };
-        let lines = rendered(&[StoryEntry::Node(map)], Screen::plain());
+        let lines = rendered(&[RunLogEntry::Node(map)], Screen::plain());
         assert_eq!(lines[1], "  m  `items` is a number, not a list");
         assert!(rendered(&[], Screen::plain()).is_empty());
     }
@@ -273,9 +275,9 @@ mod tests {
             let text: String = (1..=lines).map(|number| format!("{path} {number}\n")).collect();
             let attempts = vec![testing::attempt(1, Some(ExitReason::Code(1)), &text)];
             let node = testing::node(path, NodeStatus::Failed);
-            StoryEntry::Node(NodeRecord { attempts, ..node })
+            RunLogEntry::Node(NodeRecord { attempts, ..node })
         };
-        let output = |entries: &[StoryEntry]| -> Vec<String> {
+        let output = |entries: &[RunLogEntry]| -> Vec<String> {
             let lines = rendered(entries, Screen::plain());
             lines.iter().filter_map(|line| line.strip_prefix("  | ")).map(str::to_owned).collect()
         };

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dagmar_common::record::{FrameRecord, StoryEntry};
+use dagmar_common::record::{FrameRecord, RunLogEntry};
 
 use super::text::{cut_inside, escaped};
 use crate::reference::bracketed;
@@ -19,8 +19,8 @@ pub struct Items {
 
 impl Items {
     /// Takes every entry of a story in its order.
-    pub fn take(&mut self, entry: &StoryEntry) {
-        if let StoryEntry::Frame(FrameRecord { path, label, .. }) = entry {
+    pub fn take(&mut self, entry: &RunLogEntry) {
+        if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
             self.frames.retain(|(outer, _)| is_below(path, outer));
             self.frames.push((path.clone(), label.clone()));
         }
@@ -94,7 +94,7 @@ mod tests {
         let enter = |items: &mut Items, path: &str, label: &str| {
             let (path, label) = (path.into(), label.into());
             let status = NodeStatus::Failed;
-            items.take(&StoryEntry::Frame(FrameRecord { path, label, status }));
+            items.take(&RunLogEntry::Frame(FrameRecord { path, label, status }));
         };
         enter(&mut items, "a.0", "south");
         enter(&mut items, "a.1", "north");

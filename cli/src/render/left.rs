@@ -1,7 +1,7 @@
 //! Files that steps wrote in their workspaces and did not hand on, named when a run has ended.
 
 use dagmar_common::data::LEFT_BEHIND;
-use dagmar_common::record::{NodeRecord, StoryEntry};
+use dagmar_common::record::{NodeRecord, RunLogEntry};
 
 use super::items::Items;
 use super::text::escaped;
@@ -17,9 +17,9 @@ pub struct LeftBehind {
 }
 
 impl LeftBehind {
-    pub fn take(&mut self, entry: &StoryEntry) {
+    pub fn take(&mut self, entry: &RunLogEntry) {
         self.items.take(entry);
-        let StoryEntry::Node(node) = entry else { return };
+        let RunLogEntry::Node(node) = entry else { return };
         let files = of(node);
         if files.is_empty() {
             return;

@@ -1,7 +1,7 @@
 //! Metrics of a run for people: one line for each step that tracked any.
 
 use dagmar_common::metrics;
-use dagmar_common::record::{NodeRecord, StoryEntry};
+use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 
 use super::items::{Items, RowLimit};
@@ -21,9 +21,9 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub fn take(&mut self, entry: &StoryEntry) {
+    pub fn take(&mut self, entry: &RunLogEntry) {
         self.items.take(entry);
-        let StoryEntry::Node(node) = entry else { return };
+        let RunLogEntry::Node(node) = entry else { return };
         let Some(text) = text_of(node) else { return };
         if self.rows.len() == STEPS_MAX || !self.limit.admits(&node.path) {
             self.left_out += 1;

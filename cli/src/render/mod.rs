@@ -1,6 +1,7 @@
 //! Everything people see: progress, events, failures, tables, problems. Values in, text out.
 
 pub mod coordinators;
+pub mod error;
 pub mod events;
 pub mod failure;
 mod files;
@@ -8,7 +9,6 @@ mod items;
 pub mod left;
 pub mod metrics;
 pub mod output;
-pub mod problem;
 pub mod progress;
 pub mod queue;
 pub mod report;

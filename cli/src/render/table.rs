@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::record::json::Names;
 use dagmar_common::record::{
-    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunStatus, RunSummary, StoryEntry, words,
+    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, words,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -118,15 +118,15 @@ impl Steps {
         Steps { is_interrupted, is_part, ..Steps::default() }
     }
 
-    pub fn take(&mut self, entry: &StoryEntry) {
+    pub fn take(&mut self, entry: &RunLogEntry) {
         self.items.take(entry);
         match entry {
-            StoryEntry::Node(node) => {
+            RunLogEntry::Node(node) => {
                 let path = self.items.name(&node.path);
                 self.add(node, &path, in_any_item(&node.path), 1);
             }
-            StoryEntry::Frame(_) => {}
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Frame(_) => {}
+            RunLogEntry::Alike(alike) => {
                 let last = alike.first + alike.count.saturating_sub(1);
                 let composite = escaped(&bracketed(&alike.composite));
                 for node in &alike.nodes {

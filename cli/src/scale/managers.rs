@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::str::FromStr;
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_daemon::program;
 use serde_json::Value as Json;
 
@@ -74,12 +74,12 @@ pub struct Call {
 
 impl Manager {
     /// Submits a job that runs one worker. `more` are the user's own arguments.
-    pub fn submit(&self, job: &Job, worker: &Worker, more: &[String]) -> Result<(), Problem> {
+    pub fn submit(&self, job: &Job, worker: &Worker, more: &[String]) -> Result<(), Error> {
         run(&self.submission(job, worker, more)).map(|_| ())
     }
 
     /// Ends a job that has not begun.
-    pub fn give_back(&self, job: &str, more: &[String]) -> Result<(), Problem> {
+    pub fn give_back(&self, job: &str, more: &[String]) -> Result<(), Error> {
         let mut words = match self {
             // The worker may begin at this moment, and then it is wanted.
             Manager::Slurm => words(&["scancel", "--state=PENDING", &format!("--name={job}")]),
@@ -94,7 +94,7 @@ impl Manager {
     }
 
     /// A pool's jobs that wait or run, each with the reason if it can never start.
-    pub fn jobs(&self, pool: &str, more: &[String]) -> Result<Jobs, Problem> {
+    pub fn jobs(&self, pool: &str, more: &[String]) -> Result<Jobs, Error> {
         let call = self.listing(pool, more);
         let text = run(&call)?;
         let named = |names: BTreeSet<String>| names.into_iter().map(|name| (name, None)).collect();
@@ -104,7 +104,7 @@ impl Manager {
             Manager::Nomad | Manager::Kubernetes => {
                 let listed: Json = serde_json::from_str(&text).map_err(|error| {
                     let program = &call.words[0];
-                    Problem::new(Code::Internal, format!("`{program}` prints no JSON: {error}"))
+                    Error::new(Code::Internal, format!("`{program}` prints no JSON: {error}"))
                 })?;
                 named(match self {
                     Manager::Nomad => documents::nomad_names(&listed),
@@ -179,12 +179,12 @@ fn words(all: &[&str]) -> Vec<String> {
     all.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn run(call: &Call) -> Result<String, Problem> {
+fn run(call: &Call) -> Result<String, Error> {
     let mut command = Command::new(&call.words[0]);
     command.args(&call.words[1..]).envs(call.variables.iter().map(|(name, it)| (name, it)));
     let answer = program::run(&mut command, Path::new("."), call.input.as_bytes());
     let answer = answer
-        .map_err(|why| Problem::new(Code::Unreachable, format!("`{}` {why}", call.words[0])))?;
+        .map_err(|why| Error::new(Code::Unreachable, format!("`{}` {why}", call.words[0])))?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 

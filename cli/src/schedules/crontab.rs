@@ -7,22 +7,22 @@ use std::process::{Command, Stdio};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use dagmar_common::problem::{Code, Problem, shell_word};
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::schedule::Schedule;
 
 use super::ask;
 
-pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result<(), Problem> {
+pub(super) fn install(name: &str, schedule: &Schedule, program: &Path) -> Result<(), Error> {
     let lines = read()?.ok_or_else(|| {
-        Problem::new(Code::NotFound, "nothing here starts programs at set times")
-            .because("neither systemd nor a program `crontab` answers")
-            .try_this("install cron, and then: dagmar schedule install FILE")
+        Error::new(Code::NotFound, "nothing here starts programs at set times")
+            .with_detail("neither systemd nor a program `crontab` answers")
+            .with_help("install cron, and then: dagmar schedule install FILE")
     })?;
     let others = lines.into_iter().filter(|line| !is_of(name, line));
     write(others.chain([line(name, schedule, program)]))
 }
 
-pub(super) fn remove(name: &str) -> Result<(), Problem> {
+pub(super) fn remove(name: &str) -> Result<(), Error> {
     let Some(lines) = read()? else { return Ok(()) };
     match lines.iter().any(|line| is_of(name, line)) {
         true => write(lines.into_iter().filter(|line| !is_of(name, line))),
@@ -62,25 +62,24 @@ fn is_of(name: &str, line: &str) -> bool {
 }
 
 /// Returns the lines of the crontab; None if there is no cron here.
-fn read() -> Result<Option<Vec<String>>, Problem> {
+fn read() -> Result<Option<Vec<String>>, Error> {
     let Ok(output) = ask(Command::new("crontab").arg("-l")) else { return Ok(None) };
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     // A user without a crontab is told so by an error. With any other error, writing could destroy
     // what is there.
     let has_none = said.is_empty() || said.to_lowercase().contains("no crontab");
     if !output.status.success() && !has_none {
-        return Err(Problem::new(Code::Storage, "cannot read your crontab").because(said));
+        return Err(Error::new(Code::Storage, "cannot read your crontab").with_detail(said));
     }
-    let text = String::from_utf8(output.stdout).map_err(|error| {
-        Problem::new(Code::Damaged, format!("your crontab is no text: {error}"))
-    })?;
+    let text = String::from_utf8(output.stdout)
+        .map_err(|error| Error::new(Code::Damaged, format!("your crontab is no text: {error}")))?;
     Ok(Some(text.lines().map(str::to_owned).collect()))
 }
 
-fn write(lines: impl Iterator<Item = String>) -> Result<(), Problem> {
+fn write(lines: impl Iterator<Item = String>) -> Result<(), Error> {
     let text: String = lines.map(|line| line + "\n").collect();
     let failed =
-        |why: String| Problem::new(Code::Storage, "cannot write your crontab").because(why);
+        |why: String| Error::new(Code::Storage, "cannot write your crontab").with_detail(why);
     let mut command = Command::new("crontab");
     command.arg("-").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;

@@ -10,8 +10,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::schedule::{Schedule, Times};
 use dagmar_compiler::next_moment;
 use dagmar_coordinator::files;
@@ -50,14 +50,14 @@ pub fn name_of(directory: &Path, file: &Path) -> String {
 }
 
 /// Hands a pipeline to systemd, or to cron where no systemd answers. Replaces its earlier schedule.
-pub fn install(name: &str, note: &Note, schedule: &Schedule) -> Result<Keeper, Problem> {
+pub fn install(name: &str, note: &Note, schedule: &Schedule) -> Result<Keeper, Error> {
     let program = std::env::current_exe()
-        .map_err(|error| Problem::new(Code::Internal, format!("cannot find itself: {error}")))?;
+        .map_err(|error| Error::new(Code::Internal, format!("cannot find itself: {error}")))?;
     let path = place(name)?;
     let folder = path.parent().unwrap_or(&path);
-    fs::create_dir_all(folder).map_err(|error| Problem::storage("make", folder, &error))?;
+    fs::create_dir_all(folder).map_err(|error| Error::storage("make", folder, &error))?;
     let text = serde_json::to_string_pretty(note)
-        .map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+        .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
     files::replace(&path, format!("{text}\n").as_bytes())?;
     if systemd::answers() {
         systemd::install(name, note, schedule, &program)?;
@@ -68,7 +68,7 @@ pub fn install(name: &str, note: &Note, schedule: &Schedule) -> Result<Keeper, P
 }
 
 /// Returns false if there is no such schedule.
-pub fn remove(name: &str) -> Result<bool, Problem> {
+pub fn remove(name: &str) -> Result<bool, Error> {
     let path = place(name)?;
     if !path.exists() {
         return Ok(false);
@@ -76,12 +76,12 @@ pub fn remove(name: &str) -> Result<bool, Problem> {
     // The note goes last: until then the command can be repeated.
     systemd::remove(name)?;
     crontab::remove(name)?;
-    fs::remove_file(&path).map_err(|error| Problem::storage("remove", &path, &error))?;
+    fs::remove_file(&path).map_err(|error| Error::storage("remove", &path, &error))?;
     Ok(true)
 }
 
 /// All schedules of this user, sorted by name.
-pub fn list() -> Result<Vec<(String, Note)>, Problem> {
+pub fn list() -> Result<Vec<(String, Note)>, Error> {
     let folder = folder()?;
     let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| {
@@ -93,26 +93,26 @@ pub fn list() -> Result<Vec<(String, Note)>, Problem> {
     names.into_iter().map(|name| Ok((name.clone(), read(&name)?))).collect()
 }
 
-pub fn read(name: &str) -> Result<Note, Problem> {
+pub fn read(name: &str) -> Result<Note, Error> {
     let path = place(name)?;
     let text = fs::read(&path).map_err(|error| match error.kind() {
-        ErrorKind::NotFound => Problem::new(Code::NotFound, format!("there is no schedule {name}"))
-            .try_this("dagmar schedule ls"),
-        _ => Problem::storage("read", &path, &error),
+        ErrorKind::NotFound => Error::new(Code::NotFound, format!("there is no schedule {name}"))
+            .with_help("dagmar schedule ls"),
+        _ => Error::storage("read", &path, &error),
     })?;
     serde_json::from_slice(&text).map_err(|error| {
-        Problem::new(Code::Damaged, format!("{} cannot be read: {error}", path.display()))
-            .try_this("dagmar schedule install FILE    writes it again")
+        Error::new(Code::Damaged, format!("{} cannot be read: {error}", path.display()))
+            .with_help("dagmar schedule install FILE    writes it again")
     })
 }
 
 const EXTENSION: &str = ".json";
 
-fn folder() -> Result<PathBuf, Problem> {
+fn folder() -> Result<PathBuf, Error> {
     Ok(configuration_home()?.join("dagmar").join("schedules"))
 }
 
-fn place(name: &str) -> Result<PathBuf, Problem> {
+fn place(name: &str) -> Result<PathBuf, Error> {
     // A name from the command line may not lead elsewhere.
     let name = Path::new(name).file_name().unwrap_or_default().to_string_lossy().into_owned();
     Ok(folder()?.join(name + EXTENSION))
@@ -138,11 +138,11 @@ impl Note {
 const DOWN: jiff::RoundMode = jiff::RoundMode::Floor;
 
 /// Runs a program that answers with text; an error has its own words.
-fn ask(command: &mut Command) -> Result<Output, Problem> {
+fn ask(command: &mut Command) -> Result<Output, Error> {
     let name = command.get_program().to_string_lossy().into_owned();
     command
         .output()
-        .map_err(|error| Problem::new(Code::Storage, format!("cannot run {name}: {error}")))
+        .map_err(|error| Error::new(Code::Storage, format!("cannot run {name}: {error}")))
 }
 
 #[cfg(test)]

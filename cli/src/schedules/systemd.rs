@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::schedule::Schedule;
 use dagmar_coordinator::files;
 
@@ -22,9 +22,9 @@ pub(super) fn install(
     note: &Note,
     schedule: &Schedule,
     program: &Path,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let folder = folder()?;
-    fs::create_dir_all(&folder).map_err(|error| Problem::storage("make", &folder, &error))?;
+    fs::create_dir_all(&folder).map_err(|error| Error::storage("make", &folder, &error))?;
     let [timer, service] = units(name).map(|unit| folder.join(unit));
     files::replace(&service, service_text(name, note, program).as_bytes())?;
     files::replace(&timer, timer_text(note, schedule).as_bytes())?;
@@ -34,7 +34,7 @@ pub(super) fn install(
     control(&["restart", &units(name)[0]])
 }
 
-pub(super) fn remove(name: &str) -> Result<(), Problem> {
+pub(super) fn remove(name: &str) -> Result<(), Error> {
     let folder = folder()?;
     let [timer, service] = units(name);
     if !folder.join(&timer).exists() {
@@ -45,7 +45,7 @@ pub(super) fn remove(name: &str) -> Result<(), Problem> {
         let path = folder.join(unit);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                return Err(Problem::storage("remove", &path, &error));
+                return Err(Error::storage("remove", &path, &error));
             }
             _ => {}
         }
@@ -58,18 +58,18 @@ fn units(name: &str) -> [String; 2] {
     ["timer", "service"].map(|kind| format!("dagmar-{name}.{kind}"))
 }
 
-fn folder() -> Result<PathBuf, Problem> {
+fn folder() -> Result<PathBuf, Error> {
     Ok(configuration_home()?.join("systemd").join("user"))
 }
 
-fn control(arguments: &[&str]) -> Result<(), Problem> {
+fn control(arguments: &[&str]) -> Result<(), Error> {
     let output = ask(Command::new("systemctl").arg("--user").args(arguments))?;
     if output.status.success() {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     let command = format!("systemctl --user {}", arguments.join(" "));
-    Err(Problem::new(Code::Storage, format!("{command} failed")).because(said))
+    Err(Error::new(Code::Storage, format!("{command} failed")).with_detail(said))
 }
 
 /// The head of both units. Percent signs would be specifiers.

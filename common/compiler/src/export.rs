@@ -13,7 +13,7 @@ use crate::yaml::{self, View, Yaml};
 
 /// A step or a parameter that an engine cannot have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unsaid {
+pub struct Unsupported {
     pub subject: Subject,
     pub why: &'static str,
     pub help: &'static str,
@@ -52,36 +52,38 @@ impl Subject {
 
 /// An engine that a configuration selects, with its settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Elsewhere {
+pub enum ExportTarget {
     Argo(Argo),
     StepFunctions(StepFunctions),
 }
 
-impl Elsewhere {
+impl ExportTarget {
     /// Writes the pipeline in the language of the engine, or tells each step that it cannot have.
     pub fn write(
         &self,
         graph: &Graph,
         schedule: Option<&Schedule>,
         shipped: Shipped<'_>,
-    ) -> Result<String, Vec<Unsaid>> {
+    ) -> Result<String, Vec<Unsupported>> {
         let unsaid = self.unsaid(graph, shipped.store);
         if !unsaid.is_empty() {
             return Err(unsaid);
         }
         Ok(match self {
-            Elsewhere::Argo(argo) => argo::workflow(graph, schedule, argo, shipped),
-            Elsewhere::StepFunctions(settings) => step_functions::machine(graph, settings, shipped),
+            ExportTarget::Argo(argo) => argo::workflow(graph, schedule, argo, shipped),
+            ExportTarget::StepFunctions(settings) => {
+                step_functions::machine(graph, settings, shipped)
+            }
         })
     }
 
-    fn unsaid(&self, graph: &Graph, store: &str) -> Vec<Unsaid> {
+    fn unsaid(&self, graph: &Graph, store: &str) -> Vec<Unsupported> {
         let of_task = |task: &Task| match self {
-            Elsewhere::Argo(argo) => argo::unsaid(argo, task),
-            Elsewhere::StepFunctions(_) => step_functions::unsaid(task),
+            ExportTarget::Argo(argo) => argo::unsaid(argo, task),
+            ExportTarget::StepFunctions(_) => step_functions::unsaid(task),
         };
         let approvals = graph.conditions.iter().filter(|condition| condition.approval.is_some());
-        let approvals = approvals.map(|condition| Unsaid {
+        let approvals = approvals.map(|condition| Unsupported {
             subject: Subject::Step(graph.path(condition.section, condition.node, &[])),
             why: "waits for an approval",
             help: "two pipelines, and start the second one after a look at the first",
@@ -94,54 +96,58 @@ impl Elsewhere {
                         "runs steps that another step writes",
                         "dagmar run    runs such pipelines, here or on a cluster",
                     ),
-                    NodeKind::Composite(it) if matches!(self, Elsewhere::StepFunctions(_)) => {
+                    NodeKind::Composite(it) if matches!(self, ExportTarget::StepFunctions(_)) => {
                         step_functions::unsaid_composite(graph.composite(it), store)?
                     }
                     _ => return None,
                 };
-                Some(Unsaid { subject: Subject::Step(graph.path(number, node, &[])), why, help })
+                Some(Unsupported {
+                    subject: Subject::Step(graph.path(number, node, &[])),
+                    why,
+                    help,
+                })
             };
             section.nodes().filter_map(of_node).collect::<Vec<_>>()
         };
         let closing = match self {
-            Elsewhere::Argo(argo) => argo::unsaid_closing(argo, graph),
-            Elsewhere::StepFunctions(_) => Vec::new(),
+            ExportTarget::Argo(argo) => argo::unsaid_closing(argo, graph),
+            ExportTarget::StepFunctions(_) => Vec::new(),
         };
         let steps = (0..).map(SectionNo).zip(&graph.sections).flat_map(of_section);
-        let are_inputs = !matches!(self, Elsewhere::Argo(argo) if !argo.has_inputs);
+        let are_inputs = !matches!(self, ExportTarget::Argo(argo) if !argo.has_inputs);
         unsaid_parameters(graph, are_inputs).chain(approvals).chain(steps).chain(closing).collect()
     }
 
     /// The name of the engine for people.
     pub fn name(&self) -> &'static str {
         match self {
-            Elsewhere::Argo(_) => "Argo",
-            Elsewhere::StepFunctions(_) => "Step Functions",
+            ExportTarget::Argo(_) => "Argo",
+            ExportTarget::StepFunctions(_) => "Step Functions",
         }
     }
 
     /// The file that is written unless another is named.
     pub fn output_file(&self) -> &str {
         match self {
-            Elsewhere::Argo(argo) => &argo.output_file,
-            Elsewhere::StepFunctions(settings) => &settings.output_file,
+            ExportTarget::Argo(argo) => &argo.output_file,
+            ExportTarget::StepFunctions(settings) => &settings.output_file,
         }
     }
 
     /// The store that the settings name for all steps.
     pub(crate) fn store(&self) -> Option<&str> {
         match self {
-            Elsewhere::Argo(argo) => argo.store.as_deref(),
-            Elsewhere::StepFunctions(settings) => settings.store.as_deref(),
+            ExportTarget::Argo(argo) => argo.store.as_deref(),
+            ExportTarget::StepFunctions(settings) => settings.store.as_deref(),
         }
     }
 
     /// The command that takes the written file.
     pub fn next(&self, file: &str, schedule: Option<&Schedule>) -> String {
         match (self, schedule) {
-            (Elsewhere::Argo(_), None) => format!("argo submit {file}"),
-            (Elsewhere::Argo(_), Some(_)) => format!("argo cron create {file}"),
-            (Elsewhere::StepFunctions(_), _) => {
+            (ExportTarget::Argo(_), None) => format!("argo submit {file}"),
+            (ExportTarget::Argo(_), Some(_)) => format!("argo cron create {file}"),
+            (ExportTarget::StepFunctions(_), _) => {
                 format!("aws stepfunctions create-state-machine --definition file://{file} …")
             }
         }
@@ -149,11 +155,11 @@ impl Elsewhere {
 }
 
 /// The parameters whose names no engine has for its inputs. Values for them would be lost.
-fn unsaid_parameters(graph: &Graph, are_inputs: bool) -> impl Iterator<Item = Unsaid> {
+fn unsaid_parameters(graph: &Graph, are_inputs: bool) -> impl Iterator<Item = Unsupported> {
     let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
     let inputs = graph.parameters.iter().filter(move |it| are_inputs || it.default.is_none());
     let odd = inputs.filter(move |it| !it.name.chars().all(is_plain));
-    odd.map(|parameter| Unsaid {
+    odd.map(|parameter| Unsupported {
         subject: Subject::Parameter(parameter.name.clone()),
         why: "is a parameter whose name no input can have",
         help: "a name of the letters A to Z and a to z, digits, `_` and `-`",

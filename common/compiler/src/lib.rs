@@ -28,7 +28,7 @@ pub use condition::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, check_co
 pub use configuration::{Configuration, read_configuration};
 pub use convert::{Conversion, Note, convert};
 pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};
-pub use export::{Elsewhere, Subject, Unsaid, unescaped_path};
+pub use export::{ExportTarget, Subject, Unsupported, unescaped_path};
 pub use file::read_file;
 pub use moments::{latest_time, next_moment, next_time, stamp};
 pub use parameters::{Declarations, Given, Initial, initial_values};

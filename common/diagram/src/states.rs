@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::SectionNo;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::words::exit_reason;
-use dagmar_common::record::{Counts, NodeRecord, NodeStatus, StoryEntry};
+use dagmar_common::record::{Counts, NodeRecord, NodeStatus, RunLogEntry};
 
 use crate::Picture;
 
@@ -28,8 +28,8 @@ impl States {
     /// The states of a run for pictures in other languages; without entries, there are none.
     pub fn read(
         graph: &Graph,
-        entries: impl IntoIterator<Item = Result<StoryEntry, Problem>>,
-    ) -> Result<States, Problem> {
+        entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
+    ) -> Result<States, Error> {
         let sections = (0..).map(SectionNo).zip(&graph.sections);
         let paths = sections.flat_map(|(number, section)| {
             section.nodes().map(move |node| graph.path(number, node, &[]))
@@ -61,16 +61,16 @@ impl States {
         self.get(path).map_or("", |counts| class(counts).0)
     }
 
-    pub fn add(&mut self, entry: &StoryEntry) {
+    pub fn add(&mut self, entry: &RunLogEntry) {
         match entry {
-            StoryEntry::Node(node) => {
+            RunLogEntry::Node(node) => {
                 let shape = self.count(&node.path, node.status, 1);
                 if let Some(failure) = failure(node) {
                     self.failures.entry(shape).or_insert(failure);
                 }
             }
-            StoryEntry::Frame(frame) => drop(self.count(&frame.path, frame.status, 1)),
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Frame(frame) => drop(self.count(&frame.path, frame.status, 1)),
+            RunLogEntry::Alike(alike) => {
                 for node in &alike.nodes {
                     let path = format!("{}.{}.{}", alike.composite, alike.first, node.path);
                     self.count(&path, node.status, alike.count.into());

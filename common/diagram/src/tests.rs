@@ -124,8 +124,8 @@ fn a_long_line_goes_around_the_steps_that_it_passes() {
     assert!(picture.lines.iter().any(|line| line.points.len() == 6), "{:?}", picture.lines);
 }
 
-fn node(path: &str, status: NodeStatus) -> StoryEntry {
-    StoryEntry::Node(NodeRecord {
+fn node(path: &str, status: NodeStatus) -> RunLogEntry {
+    RunLogEntry::Node(NodeRecord {
         path: path.into(),
         status,
         reason: "".into(),
@@ -142,7 +142,7 @@ fn all_items_of_a_map_share_one_step() {
     let (path, label) = ("<both>.a".into(), "".into());
     let entries = [
         node("step-0", NodeStatus::Succeeded),
-        StoryEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
+        RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
         node("<both>.a.each.0.step-1", NodeStatus::Succeeded),
         node("<both>.a.each.7.step-1", NodeStatus::Failed),
     ];

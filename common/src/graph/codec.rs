@@ -8,9 +8,9 @@ use super::modes::composite_to_wire;
 use super::secrets;
 use super::verify::VerifyError;
 use super::{
-    Assembly, Backoff, Care, Catalog, Function, Graph, NodeKind, Notebook, Parameter,
+    Assembly, Backoff, Care, Catalog, Environment, Function, Graph, NodeKind, Notebook, Parameter,
     ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, Resources, Return,
-    ReturnKind, Section, Shell, Surroundings, Task, TaskCommand,
+    ReturnKind, Section, Shell, Task, TaskCommand,
 };
 use crate::ids::Digest;
 use crate::time::Span;
@@ -324,7 +324,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
         },
         care: Care { exclusive: message.exclusive, once: message.once },
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
-        surroundings: Surroundings {
+        surroundings: Environment {
             env: message.env.into_iter().map(|one| (one.name, one.value)).collect(),
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
             container: Some(message.container).filter(|image| !image.is_empty()),

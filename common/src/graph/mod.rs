@@ -29,8 +29,8 @@ pub use codec::{
 pub use composite::{Branch, Composite, CompositeMode, Given, WrittenSection};
 pub use condition::{Closing, Condition};
 pub use node::{
-    Backoff, Care, Catalog, Function, NodeKind, Notebook, PythonEnvironment, PythonFunction,
-    Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Surroundings, Task, TaskCommand,
+    Backoff, Care, Catalog, Environment, Function, NodeKind, Notebook, PythonEnvironment,
+    PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
 };
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
 pub use path::Waypoint;

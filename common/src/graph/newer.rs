@@ -5,8 +5,8 @@
 
 use super::verify::PYTHON_PATH;
 use super::{
-    Composite, CompositeMode, Condition, DecodeError, Function, PythonFunction, SecretSource,
-    Surroundings, Task, TaskCommand,
+    Composite, CompositeMode, Condition, DecodeError, Environment, Function, PythonFunction,
+    SecretSource, Task, TaskCommand,
 };
 
 /// The part with the highest level, by the key of the pipeline file.
@@ -53,7 +53,7 @@ pub(super) fn of_task(task: &Task) -> Newest {
         keep,
         reads,
     } = task;
-    let Surroundings { env, working_dir: _, container, python } = surroundings;
+    let Environment { env, working_dir: _, container, python } = surroundings;
     let is_lambda = matches!(
         function,
         Function::Process(TaskCommand::Python(PythonFunction { path, reduces: false, .. }))

@@ -40,7 +40,7 @@ pub struct Task {
     pub care: Care,
     /// The name of a lock that only one trial of all runs can hold. It implies `exclusive`.
     pub mutex: Option<String>,
-    pub surroundings: Surroundings,
+    pub surroundings: Environment,
     /// The values that the task promises, in the order in which a function returns them.
     pub returns: Vec<Return>,
     pub catalog: Catalog,
@@ -69,7 +69,7 @@ impl Default for Task {
             placement: Placement::default(),
             care: Care::default(),
             mutex: None,
-            surroundings: Surroundings::default(),
+            surroundings: Environment::default(),
             catalog: Catalog::default(),
             returns: Vec::new(),
             secrets: Secrets::default(),
@@ -224,7 +224,7 @@ impl ReturnKind {
 
 /// The environment and working directory that a pipeline sets for a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Surroundings {
+pub struct Environment {
     /// Environment variables, sorted by name. They replace inherited ones and plain parameters.
     pub env: Vec<(String, String)>,
     /// The working directory, relative to that of the worker; None: the same.

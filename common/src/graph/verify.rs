@@ -6,8 +6,8 @@ use thiserror::Error;
 
 use super::secrets;
 use super::{
-    Composite, CompositeMode, Function, Given, Notebook, PythonEnvironment, PythonFunction,
-    Secrets, Section, Shell, Surroundings, Task, TaskCommand,
+    Composite, CompositeMode, Environment, Function, Given, Notebook, PythonEnvironment,
+    PythonFunction, Secrets, Section, Shell, Task, TaskCommand,
 };
 use crate::data::Pattern;
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
@@ -252,8 +252,8 @@ fn verify_words(words: &[String]) -> Result<(), &'static str> {
     if is_long { Err("its command is too long") } else { Ok(()) }
 }
 
-fn verify_surroundings(surroundings: &Surroundings) -> Result<(), &'static str> {
-    let Surroundings { env, working_dir, container, python } = surroundings;
+fn verify_surroundings(surroundings: &Environment) -> Result<(), &'static str> {
+    let Environment { env, working_dir, container, python } = surroundings;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
         return Err("a variable of its `env` is not allowed");

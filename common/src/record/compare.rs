@@ -10,7 +10,7 @@ use crate::metrics;
 use crate::value::Value;
 
 use super::described::{self, KIND, ORDER, Parts};
-use super::{CodeIdentity, NodeRecord, RunRecord, StoryEntry, words};
+use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, words};
 
 /// The beginning of [`Difference::what`] for a parameter.
 pub const PARAMETER: &str = "parameter ";
@@ -58,11 +58,11 @@ impl Side {
         Side { record, graph, code, steps: BTreeMap::new() }
     }
 
-    pub fn push(&mut self, entry: StoryEntry) {
+    pub fn push(&mut self, entry: RunLogEntry) {
         match entry {
-            StoryEntry::Node(node) => _ = self.steps.insert(node.path.clone(), node),
-            StoryEntry::Frame(_) => {}
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Node(node) => _ = self.steps.insert(node.path.clone(), node),
+            RunLogEntry::Frame(_) => {}
+            RunLogEntry::Alike(alike) => {
                 let nodes = alike.spread().flat_map(|(_, nodes)| nodes);
                 self.steps.extend(nodes.map(|node| (node.path.clone(), node)));
             }
@@ -289,7 +289,7 @@ mod tests {
                 NodeRecord { status: NodeStatus::Succeeded, ..fixture::plain_node(path) };
             node.ended = Some(LogIndex(*ended));
             node.outputs = vec![("rows".into(), Value::text(output))];
-            side.push(StoryEntry::Node(node));
+            side.push(RunLogEntry::Node(node));
         }
         side
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::segment::{Manifest, SegmentName};
 use super::{
     AttemptRecord, AttemptStatus, CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus,
-    RunRecord, RunStatus, StoryEntry,
+    RunLogEntry, RunRecord, RunStatus,
 };
 use crate::ids::{Digest, Fence, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace};
@@ -95,27 +95,27 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
 }
 
 /// A step, a map over two items of which one failed, and a step that was skipped.
-pub fn story() -> Vec<StoryEntry> {
+pub fn run_log() -> Vec<RunLogEntry> {
     let frame = |path: &str, label: &str, status| {
-        StoryEntry::Frame(FrameRecord { path: path.into(), label: label.into(), status })
+        RunLogEntry::Frame(FrameRecord { path: path.into(), label: label.into(), status })
     };
     let failed = NodeStatus::Failed;
     vec![
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             attempts: vec![attempt(1, Some(ExitReason::Code(1))), attempt(2, None)],
             outputs: values(&[("n", "5")]),
             ..plain_node("extract")
         }),
-        StoryEntry::Node(NodeRecord { status: failed, frames: 2, ..plain_node("m") }),
+        RunLogEntry::Node(NodeRecord { status: failed, frames: 2, ..plain_node("m") }),
         frame("m.0", "1", NodeStatus::Succeeded),
-        StoryEntry::Node(plain_node("m.0.w")),
+        RunLogEntry::Node(plain_node("m.0.w")),
         frame("m.1", "2", failed),
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             status: failed,
             attempts: vec![attempt(1, Some(ExitReason::Signal(9)))],
             ..plain_node("m.1.w")
         }),
-        StoryEntry::Node(NodeRecord {
+        RunLogEntry::Node(NodeRecord {
             status: NodeStatus::Skipped,
             reason: "upstream failed: m".into(),
             ..plain_node("report")

@@ -4,22 +4,22 @@ pub mod again;
 pub mod answer;
 pub mod compare;
 mod described;
+pub mod eta;
 #[cfg(test)]
 mod fixture;
 pub mod follow;
 pub mod json;
 pub mod list;
-pub mod outlook;
+mod run_log;
 pub mod segment;
-mod story;
 mod submission;
 pub mod timeline;
 pub mod words;
 
 use std::sync::Arc;
 
-pub use story::{
-    Alike, FIRST_SUBMITTED, Folder, FrameRecord, RunSummary, StoryEntry, pipeline_of, spread,
+pub use run_log::{
+    Alike, FIRST_SUBMITTED, Folder, FrameRecord, RunLogEntry, RunSummary, pipeline_of, spread,
 };
 pub use submission::Submission;
 

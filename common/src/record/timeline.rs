@@ -4,7 +4,9 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{AttemptRecord, Counts, NodeRecord, NodeStatus, RunRecord, StoryEntry, answer, spread};
+use super::{
+    AttemptRecord, Counts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, answer, spread,
+};
 use crate::graph::{Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::time::WallTime;
@@ -55,7 +57,7 @@ pub struct Row {
 pub fn timeline<E>(
     graph: &Graph,
     record: &RunRecord,
-    entries: impl Iterator<Item = Result<StoryEntry, E>>,
+    entries: impl Iterator<Item = Result<RunLogEntry, E>>,
     question: &TimelineQuestion,
 ) -> Result<Timeline, E> {
     let mut part = Part::of(graph, question, record);
@@ -156,11 +158,11 @@ impl<'a> Part<'a> {
         }
     }
 
-    fn take(&mut self, entry: StoryEntry) {
+    fn take(&mut self, entry: RunLogEntry) {
         let (path, times) = match &entry {
-            StoryEntry::Node(node) => (node.path.clone(), (began(node, self.since), end(node))),
-            StoryEntry::Frame(frame) => (frame.path.clone(), (None, None)),
-            StoryEntry::Alike(_) => return,
+            RunLogEntry::Node(node) => (node.path.clone(), (began(node, self.since), end(node))),
+            RunLogEntry::Frame(frame) => (frame.path.clone(), (None, None)),
+            RunLogEntry::Alike(_) => return,
         };
         let (began, end) = (times.0.filter(|began| *began >= self.since), times.1);
         for level in &mut self.levels {
@@ -169,7 +171,7 @@ impl<'a> Part<'a> {
         if self.is_row(&path) {
             self.add(entry);
         } else if self.is_inside
-            && let (Some(row), StoryEntry::Node(node)) = (self.rows.last_mut(), &entry)
+            && let (Some(row), RunLogEntry::Node(node)) = (self.rows.last_mut(), &entry)
             && inside(&path, &row.path).is_some()
         {
             let is_answered = node.attempts.is_empty() && end >= Some(self.since);
@@ -182,11 +184,11 @@ impl<'a> Part<'a> {
     }
 
     /// Adds a row, if it is on the page: a run can have a hundred thousand of them.
-    fn add(&mut self, entry: StoryEntry) {
+    fn add(&mut self, entry: RunLogEntry) {
         let status = match &entry {
-            StoryEntry::Node(node) => node.status,
-            StoryEntry::Frame(frame) => frame.status,
-            StoryEntry::Alike(_) => return,
+            RunLogEntry::Node(node) => node.status,
+            RunLogEntry::Frame(frame) => frame.status,
+            RunLogEntry::Alike(_) => return,
         };
         let is_asked =
             self.question.statuses.is_empty() || self.question.statuses.contains(&status);
@@ -200,12 +202,12 @@ impl<'a> Part<'a> {
         self.are_shown.push(is_shown);
         self.nodes.push(self.levels.last().and_then(|level| level.last));
         self.rows.push(match entry {
-            StoryEntry::Node(node) => of_node(node, self.since),
-            StoryEntry::Frame(frame) => {
+            RunLogEntry::Node(node) => of_node(node, self.since),
+            RunLogEntry::Frame(frame) => {
                 let (label, status) = (frame.label, frame.status);
                 Row { path: frame.path, label, status, ..Row::default() }
             }
-            StoryEntry::Alike(_) => return,
+            RunLogEntry::Alike(_) => return,
         });
     }
 

@@ -1,6 +1,6 @@
 //! The words for statuses, causes, times and sizes, in run logs and on screens.
 
-use super::outlook::Outlook;
+use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeStatus, RunStatus};
 use crate::graph::{GPUS, MEMORY, Placement, STAY, SecretPlace};
 use crate::lease::ExitReason;
@@ -216,14 +216,14 @@ pub fn format_took(status: AttemptStatus, took: Span) -> Option<String> {
 }
 
 /// `in 2m10s to 5m00s, like 12 earlier runs`
-pub fn outlook(outlook: Outlook, now: WallTime) -> String {
-    match outlook {
-        Outlook::Between { earliest, latest, runs } => {
+pub fn eta(eta: Eta, now: WallTime) -> String {
+    match eta {
+        Eta::Between { earliest, latest, runs } => {
             let [first, last] = [earliest, latest].map(|at| format_span_short(at.since(now)));
             let range = if first == last { first } else { format!("{first} to {last}") };
             format!("in {range}, like {runs} earlier runs")
         }
-        Outlook::Late { longest, runs } => {
+        Eta::Late { longest, runs } => {
             let longest = format_span_short(longest);
             format!("later than usual: {runs} earlier runs took {longest} at most")
         }

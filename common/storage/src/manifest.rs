@@ -15,9 +15,9 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::envelope::{self, Kind};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::words;
 
 use crate::store::{Store, hash, hash_into};
@@ -55,7 +55,7 @@ pub enum Content {
 }
 
 impl Manifest {
-    pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, Problem> {
+    pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, Error> {
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         if let Some(entry) = entries.iter().find(|entry| !entry.is_inside()) {
             return Err(bad(&format!("{} leads out of the project", entry.path.display())));
@@ -123,7 +123,7 @@ impl Manifest {
         envelope::seal(Kind::CodeSnapshot, VERSION, &body)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Manifest, Problem> {
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, Error> {
         let opened = envelope::open(Kind::CodeSnapshot, VERSION, bytes);
         let (_, mut rest) = opened.map_err(|error| bad(&format!("its manifest {error}")))?;
         let mut entries = Vec::new();
@@ -135,10 +135,10 @@ impl Manifest {
 
     /// Writes a copy of the project into a directory. Blobs that were changed after `checked` are
     /// checked anew.
-    pub fn unpack(&self, store: &Store, into: &Path, checked: SystemTime) -> Result<(), Problem> {
+    pub fn unpack(&self, store: &Store, into: &Path, checked: SystemTime) -> Result<(), Error> {
         let make = |directory: &Path| {
             let made = fs::create_dir_all(directory);
-            made.map_err(|error| Problem::storage("make", directory, &error))
+            made.map_err(|error| Error::storage("make", directory, &error))
         };
         make(into)?;
         let mut last = into.to_owned();
@@ -154,7 +154,7 @@ impl Manifest {
                 }
                 Content::Link { target } => symlink(target, &path),
             };
-            written.map_err(|error| Problem::storage("write", &path, &error))?;
+            written.map_err(|error| Error::storage("write", &path, &error))?;
         }
         Ok(())
     }
@@ -185,7 +185,7 @@ pub fn stays_inside(link: &Path, target: &Path) -> bool {
 }
 
 /// Refuses a project that is too large for a copy in each step, and names its largest files.
-pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Problem> {
+pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Error> {
     let mut files: Vec<(&Path, u64)> = files.collect();
     let bytes = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
     if files.len() <= PROJECT_FILES_MAX && bytes <= PROJECT_BYTES_MAX {
@@ -197,19 +197,21 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     };
     let message = format!("this project is too large for a cluster: {}", said(files.len(), bytes));
     let most = said(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
-    let problem = Problem::new(Code::BadProject, message)
-        .because(format!("every step gets a copy of the project, of at most {most}"))
-        .try_this(".gitignore with the names of what no step needs")
-        .try_this("outside of git: a .gitignore with the line * in a directory that no step needs");
+    let error = Error::new(Code::BadProject, message)
+        .with_detail(format!("every step gets a copy of the project, of at most {most}"))
+        .with_help(".gitignore with the names of what no step needs")
+        .with_help(
+            "outside of git: a .gitignore with the line * in a directory that no step needs",
+        );
     files.sort_by_key(|(_, size)| Reverse(*size));
     let largest = files.iter().take(LARGEST_NAMED);
     let largest = largest
         .map(|(path, size)| format!("{} has {}", path.display(), words::format_bytes(*size)));
-    Err(largest.fold(problem, Problem::because))
+    Err(largest.fold(error, Error::with_detail))
 }
 
-fn bad(why: &str) -> Problem {
-    Problem::new(Code::BadProject, "this code snapshot cannot be used").because(why)
+fn bad(why: &str) -> Error {
+    Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(why)
 }
 
 /// Takes the first entry; None if it is malformed.
@@ -353,7 +355,7 @@ mod tests {
             &[file("a", "", false), file("a", "x", false)],
         ];
         for entries in refused {
-            let found = Manifest::new(entries.to_vec()).map_err(|problem| problem.code);
+            let found = Manifest::new(entries.to_vec()).map_err(|error| error.code);
             assert_eq!(found, Err(Code::BadProject), "{entries:?}");
             let bytes = Manifest { entries: entries.to_vec() }.encode();
             assert!(Manifest::decode(&bytes).is_err(), "{entries:?}");
@@ -373,9 +375,9 @@ mod tests {
         let check = |files: &[(&str, u64)]| {
             check_size(files.iter().map(|(path, size)| (Path::new(*path), *size)))
         };
-        let problem = check(&files).unwrap_err();
-        let named: Vec<&str> = problem.details[1..].iter().map(|line| &line[..1]).collect();
-        assert_eq!((problem.code, named), (Code::BadProject, vec!["b", "c", "d"]));
+        let error = check(&files).unwrap_err();
+        let named: Vec<&str> = error.details[1..].iter().map(|line| &line[..1]).collect();
+        assert_eq!((error.code, named), (Code::BadProject, vec!["b", "c", "d"]));
         assert_eq!(check(&files[1..2]), Ok(()));
         assert!(check(&vec![("a", 0); PROJECT_FILES_MAX + 1]).is_err());
     }

@@ -13,14 +13,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path as Key;
 use object_store::{
-    ClientOptions, Error, ObjectStore, ObjectStoreExt, RetryConfig, WriteMultipart,
+    ClientOptions, Error as StoreError, ObjectStore, ObjectStoreExt, RetryConfig, WriteMultipart,
 };
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
@@ -62,15 +62,15 @@ impl SharedStore {
     /// Opens `file:///DIRECTORY`, `s3://BUCKET/PREFIX` or `memory:`. Credentials come from the
     /// environment or the role of this host. So does the server of a bucket, unless the URL ends
     /// with `?endpoint=http://…`. Nothing is asked yet.
-    pub fn open(url: &str) -> Result<SharedStore, Problem> {
+    pub fn open(url: &str) -> Result<SharedStore, Error> {
         SharedStore::open_for(url, REPEATED_FOR)
     }
 
     /// Opens a store whose requests are repeated for `patience` while they fail.
-    fn open_for(url: &str, patience: Duration) -> Result<SharedStore, Problem> {
-        let cannot = |error: Error| {
-            Problem::new(Code::Usage, format!("cannot use {url} as a store"))
-                .because(fault::cause(&error))
+    fn open_for(url: &str, patience: Duration) -> Result<SharedStore, Error> {
+        let cannot = |error: StoreError| {
+            Error::new(Code::Usage, format!("cannot use {url} as a store"))
+                .with_detail(fault::cause(&error))
         };
         let (store, prefix): (Arc<dyn ObjectStore>, &str) = match url.split_once(':') {
             Some(("memory", "")) => (Arc::new(InMemory::new()), ""),
@@ -78,9 +78,9 @@ impl SharedStore {
                 let directory = Path::new(&path[2..]);
                 if !directory.is_dir() {
                     let message = format!("there is no directory {} here", directory.display());
-                    return Err(Problem::new(Code::Storage, message)
-                        .because(format!("{url} is the store of this cluster"))
-                        .try_this("mount it at this place on every host"));
+                    return Err(Error::new(Code::Storage, message)
+                        .with_detail(format!("{url} is the store of this cluster"))
+                        .with_help("mount it at this place on every host"));
                 }
                 let opened = LocalFileSystem::new_with_prefix(directory).map_err(cannot)?;
                 (Arc::new(opened.with_fsync(true)), "")
@@ -95,8 +95,8 @@ impl SharedStore {
             }
             _ => {
                 let message = format!("{url} is no store that this version knows");
-                return Err(Problem::new(Code::Usage, message)
-                    .try_this("file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
+                return Err(Error::new(Code::Usage, message)
+                    .with_help("file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
             }
         };
         Ok(SharedStore { url: url.to_owned(), store, prefix: Key::from(prefix) })
@@ -113,7 +113,7 @@ impl SharedStore {
 
     /// Checks that this host can write and read, and returns the name of the store; `new_name` is
     /// written if it has none yet. With `None` the name has to be there.
-    pub async fn probe(&self, new_name: Option<&str>) -> Result<String, Problem> {
+    pub async fn probe(&self, new_name: Option<&str>) -> Result<String, Error> {
         let tried = match self.is_private() {
             true => self.clone(),
             false => SharedStore::open_for(&self.url, PROBE_REPEATED_FOR)?,
@@ -122,22 +122,22 @@ impl SharedStore {
         probed.unwrap_or_else(|_| Err(self.is_silent(PROBED_WITHIN)))
     }
 
-    fn is_silent(&self, waited: Duration) -> Problem {
-        Problem::new(Code::Unreachable, format!("{} does not answer", self.url))
-            .because(format!("nothing came within {} seconds", waited.as_secs()))
-            .try_this("AWS_ENDPOINT_URL, AWS_REGION and credentials in the environment")
+    fn is_silent(&self, waited: Duration) -> Error {
+        Error::new(Code::Unreachable, format!("{} does not answer", self.url))
+            .with_detail(format!("nothing came within {} seconds", waited.as_secs()))
+            .with_help("AWS_ENDPOINT_URL, AWS_REGION and credentials in the environment")
     }
 
-    async fn try_out(&self, new_name: Option<&str>) -> Result<String, Problem> {
+    async fn try_out(&self, new_name: Option<&str>) -> Result<String, Error> {
         let probe = self.prefix.clone().join(PROBE);
         let written = self.store.put(&probe, "probe".into()).await;
-        written.map_err(|error| self.problem("writing", &error))?;
+        written.map_err(|error| self.error("writing", &error))?;
         let read = async |key: &Key| self.store.get(key).await?.bytes().await;
         let mut attempt = 1;
         while let Err(error) = read(&probe).await {
             // Some stores do not show an object at once.
-            if attempt == ATTEMPTS || !matches!(error, Error::NotFound { .. }) {
-                return Err(self.problem("reading", &error));
+            if attempt == ATTEMPTS || !matches!(error, StoreError::NotFound { .. }) {
+                return Err(self.error("reading", &error));
             }
             attempt += 1;
             tokio::time::sleep(PAUSE).await;
@@ -145,18 +145,18 @@ impl SharedStore {
         let key = self.prefix.clone().join(NAME);
         match (read(&key).await, new_name) {
             (Ok(name), _) => Ok(String::from_utf8_lossy(&name).into_owned()),
-            (Err(Error::NotFound { .. }), Some(name)) => {
+            (Err(StoreError::NotFound { .. }), Some(name)) => {
                 let named = self.store.put(&key, name.to_owned().into()).await;
-                named.map_err(|error| self.problem("writing", &error))?;
+                named.map_err(|error| self.error("writing", &error))?;
                 Ok(name.to_owned())
             }
-            (Err(Error::NotFound { .. }), None) => Ok(String::new()),
-            (Err(error), _) => Err(self.problem("reading", &error)),
+            (Err(StoreError::NotFound { .. }), None) => Ok(String::new()),
+            (Err(error), _) => Err(self.error("reading", &error)),
         }
     }
 
     /// The blobs that the store does not have.
-    pub async fn missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Problem> {
+    pub async fn missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let mut missing = Vec::new();
         let look = |blob: Digest| {
             let shared = self.clone();
@@ -171,7 +171,7 @@ impl SharedStore {
     }
 
     /// Brings blobs into the store of this host, checked.
-    pub async fn fetch(&self, into: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    pub async fn fetch(&self, into: &Store, blobs: &[Digest]) -> Result<(), Error> {
         let mut intake = into.intake()?;
         let mut large = Vec::new();
         let fetch = |blob: Digest| {
@@ -193,13 +193,13 @@ impl SharedStore {
     }
 
     /// Removes blobs; those that are not there are no error.
-    pub async fn remove(&self, blobs: &[Digest]) -> Result<(), Problem> {
+    pub async fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         let remove = |blob: Digest| {
             let shared = self.clone();
             async move {
                 match shared.store.delete(&shared.key(blob)).await {
-                    Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-                    Err(error) => Err(shared.problem("removing", &error)),
+                    Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
+                    Err(error) => Err(shared.error("removing", &error)),
                 }
             }
         };
@@ -212,11 +212,11 @@ impl SharedStore {
     }
 
     /// The blobs that nobody has stored since this time.
-    pub async fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Problem> {
+    pub async fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
         let mut objects = self.store.list(Some(&self.prefix.clone().join("blobs")));
         let mut found = Vec::new();
         while let Some(object) = objects.next().await {
-            let object = object.map_err(|error| self.problem("listing", &error))?;
+            let object = object.map_err(|error| self.error("listing", &error))?;
             let blob = object.location.filename().and_then(Digest::from_hex);
             found.extend(blob.filter(|_| SystemTime::from(object.last_modified) < time));
         }
@@ -224,25 +224,25 @@ impl SharedStore {
     }
 
     /// The size of a blob; None if it is not there, or older than `age_max`.
-    async fn size_of(&self, blob: Digest, age_max: Duration) -> Result<Option<u64>, Problem> {
+    async fn size_of(&self, blob: Digest, age_max: Duration) -> Result<Option<u64>, Error> {
         let key = self.key(blob);
         for attempt in 1.. {
-            let problem = match self.store.head(&key).await {
+            let error = match self.store.head(&key).await {
                 Ok(found) => {
                     let age = SystemTime::from(found.last_modified).elapsed();
                     let is_old = age.is_ok_and(|age| age > age_max);
                     return Ok((!is_old).then_some(found.size));
                 }
-                Err(Error::NotFound { .. }) => return Ok(None),
-                Err(error) => self.problem("reading", &error),
+                Err(StoreError::NotFound { .. }) => return Ok(None),
+                Err(error) => self.error("reading", &error),
             };
-            if problem.code == Code::Forbidden {
+            if error.code == Code::Forbidden {
                 // The refusal of a HEAD has no body, and so no reason.
-                let told = self.check().await.err().filter(|it| it.code == problem.code);
-                return Err(told.unwrap_or(problem));
+                let told = self.check().await.err().filter(|it| it.code == error.code);
+                return Err(told.unwrap_or(error));
             }
-            if problem.code != Code::Unreachable || attempt == ATTEMPTS {
-                return Err(problem);
+            if error.code != Code::Unreachable || attempt == ATTEMPTS {
+                return Err(error);
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -250,8 +250,8 @@ impl SharedStore {
     }
 
     /// Stores a file. The outer error is that of the file.
-    async fn write(&self, key: &Key, path: &Path) -> Result<Result<(), Error>, Problem> {
-        let unread = |error| Problem::storage("read", path, &error);
+    async fn write(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
+        let unread = |error| Error::storage("read", path, &error);
         if fs::metadata(path).map_err(unread)?.len() > PART_BYTES {
             return self.write_parts(key, path).await;
         }
@@ -259,8 +259,8 @@ impl SharedStore {
         Ok(self.store.put(key, bytes.into()).await.map(|_| ()))
     }
 
-    async fn write_parts(&self, key: &Key, path: &Path) -> Result<Result<(), Error>, Problem> {
-        let unread = |error| Problem::storage("read", path, &error);
+    async fn write_parts(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
+        let unread = |error| Error::storage("read", path, &error);
         let mut file = File::open(path).map_err(unread)?;
         let upload = match self.store.put_multipart(key).await {
             Ok(upload) => upload,
@@ -280,8 +280,8 @@ impl SharedStore {
         }
     }
 
-    fn problem(&self, what: &str, error: &Error) -> Problem {
-        fault::problem(&self.url, what, error)
+    fn error(&self, what: &str, error: &StoreError) -> Error {
+        fault::error(&self.url, what, error)
     }
 }
 
@@ -290,7 +290,7 @@ fn bucket_of(
     name: &str,
     endpoint: Option<&str>,
     patience: Duration,
-) -> Result<impl ObjectStore, Error> {
+) -> Result<impl ObjectStore, StoreError> {
     let builder = AmazonS3Builder::from_env().with_bucket_name(name);
     let builder = match endpoint {
         Some(endpoint) => builder.with_endpoint(endpoint),
@@ -309,16 +309,16 @@ fn bucket_of(
 async fn at_once<T, F>(
     blobs: impl Iterator<Item = Digest>,
     work: impl Fn(Digest) -> F,
-    mut take: impl FnMut(T) -> Result<(), Problem>,
-) -> Result<(), Problem>
+    mut take: impl FnMut(T) -> Result<(), Error>,
+) -> Result<(), Error>
 where
     T: Send + 'static,
-    F: Future<Output = Result<T, Problem>> + Send + 'static,
+    F: Future<Output = Result<T, Error>> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let mut done = |ended: Result<Result<T, Problem>, tokio::task::JoinError>| match ended {
+    let mut done = |ended: Result<Result<T, Error>, tokio::task::JoinError>| match ended {
         Ok(result) => result.and_then(&mut take),
-        Err(error) => Err(Problem::new(Code::Internal, format!("a transfer broke: {error}"))),
+        Err(error) => Err(Error::new(Code::Internal, format!("a transfer broke: {error}"))),
     };
     for blob in blobs {
         if tasks.len() == AT_ONCE

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use sha2::{Digest as _, Sha256};
 
 use self::cache::Cache;
@@ -32,13 +32,13 @@ pub struct Store {
 
 impl Store {
     /// Opens the directory, and removes blobs that a process did not receive before it died.
-    pub fn open(root: &Path) -> Result<Store, Problem> {
-        let fault = |error| Problem::storage("open", root, &error);
+    pub fn open(root: &Path) -> Result<Store, Error> {
+        let fault = |error| Error::storage("open", root, &error);
         fs::create_dir_all(root).map_err(fault)?;
         for entry in fs::read_dir(root).map_err(fault)? {
             let entry = entry.map_err(fault)?;
             if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
-                return Err(Problem::link_in_state(&entry.path()));
+                return Err(Error::link_in_state(&entry.path()));
             }
             let is_arriving = entry.file_name().to_string_lossy().starts_with(ARRIVING);
             // An intake that is alive holds a lock on its directory.
@@ -51,7 +51,7 @@ impl Store {
 
     /// Opens a directory of copies. Beyond `bytes_max` those that were used longest ago are
     /// removed.
-    pub fn open_cache(root: &Path, bytes_max: u64) -> Result<Store, Problem> {
+    pub fn open_cache(root: &Path, bytes_max: u64) -> Result<Store, Error> {
         let cache = Some(Cache { bytes_max, grown: AtomicU64::new(0) });
         Ok(Store { cache, ..Store::open(root)? })
     }
@@ -87,8 +87,8 @@ impl Store {
     }
 
     /// The blobs that nobody has stored or renewed since this time.
-    pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Problem> {
-        let fault = |error| Problem::storage("read", &self.root, &error);
+    pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
+        let fault = |error| Error::storage("read", &self.root, &error);
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(fault)? {
             let entry = entry.map_err(fault)?;
@@ -100,11 +100,11 @@ impl Store {
     }
 
     /// Removes blobs; those that are not there are no error.
-    pub fn remove(&self, blobs: &[Digest]) -> Result<(), Problem> {
+    pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         for path in blobs.iter().map(|blob| self.path(*blob)) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(Problem::storage("remove", &path, &error));
+                    return Err(Error::storage("remove", &path, &error));
                 }
                 _ => {}
             }
@@ -114,7 +114,7 @@ impl Store {
 
     /// Opens a blob after a check of its whole content. A damaged one is removed, so that it can be
     /// stored again.
-    pub fn read(&self, blob: Digest) -> Result<File, Problem> {
+    pub fn read(&self, blob: Digest) -> Result<File, Error> {
         let fault = |error: io::Error| self.unread(blob, &error);
         let mut file = File::open(self.path(blob)).map_err(fault)?;
         if hash(&file).map_err(fault)? != blob {
@@ -126,28 +126,28 @@ impl Store {
     }
 
     /// The whole content of a blob.
-    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Problem> {
+    pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         let read = self.read(blob)?.read_to_end(&mut content);
         read.map(|_| content).map_err(|error| self.unread(blob, &error))
     }
 
     /// The content of a blob that is text.
-    pub fn text(&self, blob: Digest) -> Result<String, Problem> {
+    pub fn text(&self, blob: Digest) -> Result<String, Error> {
         let mut text = String::new();
         let read = self.read(blob)?.read_to_string(&mut text);
         read.map(|_| text).map_err(|error| self.unread(blob, &error))
     }
 
     /// Begins to receive blobs.
-    pub fn intake(&self) -> Result<Intake<'_>, Problem> {
+    pub fn intake(&self) -> Result<Intake<'_>, Error> {
         loop {
             let number = self.intakes.fetch_add(1, Ordering::Relaxed);
             let directory = self.root.join(format!("{ARRIVING}{}-{number}", std::process::id()));
             match fs::create_dir(&directory) {
                 Ok(()) => {}
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
-                Err(error) => return Err(Problem::storage("make", &directory, &error)),
+                Err(error) => return Err(Error::storage("make", &directory, &error)),
             }
             // A process that opens the store right now may take the directory for a leftover.
             if let Ok(Some(lock)) = lock(&directory)
@@ -161,34 +161,34 @@ impl Store {
 
     /// Writes a blob to a new file, and checks it on the way. A damaged one is removed, so that it
     /// can be stored again.
-    pub fn copy(&self, blob: Digest, to: &Path) -> Result<(), Problem> {
+    pub fn copy(&self, blob: Digest, to: &Path) -> Result<(), Error> {
         let from = self.path(blob);
         let source = File::open(&from).map_err(|error| self.unread(blob, &error))?;
-        let mut target = File::create(to).map_err(|e| Problem::storage("write", to, &e))?;
+        let mut target = File::create(to).map_err(|e| Error::storage("write", to, &e))?;
         let found = hash_into(source, &mut target);
-        let found = found.map_err(|error| Problem::storage("write", to, &error))?;
+        let found = found.map_err(|error| Error::storage("write", to, &error))?;
         self.touch(blob);
         if found == blob { Ok(()) } else { Err(self.damaged(blob)) }
     }
 
-    fn unread(&self, blob: Digest, error: &io::Error) -> Problem {
+    fn unread(&self, blob: Digest, error: &io::Error) -> Error {
         match error.kind() {
-            ErrorKind::NotFound => Problem::new(Code::NotFound, format!("there is no blob {blob}"))
-                .try_this(SEND_AGAIN)
-                .try_this(PUT_AGAIN),
-            _ => Problem::storage("read", &self.path(blob), error),
+            ErrorKind::NotFound => Error::new(Code::NotFound, format!("there is no blob {blob}"))
+                .with_help(SEND_AGAIN)
+                .with_help(PUT_AGAIN),
+            _ => Error::storage("read", &self.path(blob), error),
         }
     }
 
-    fn damaged(&self, blob: Digest) -> Problem {
+    fn damaged(&self, blob: Digest) -> Error {
         let path = self.path(blob);
         if let Err(error) = fs::remove_file(&path) {
-            return Problem::storage("remove the damaged blob", &path, &error);
+            return Error::storage("remove the damaged blob", &path, &error);
         }
-        Problem::new(Code::Damaged, format!("blob {blob} was damaged on disk"))
+        Error::new(Code::Damaged, format!("blob {blob} was damaged on disk"))
             .at(path.display().to_string())
-            .try_this(SEND_AGAIN)
-            .try_this(PUT_AGAIN)
+            .with_help(SEND_AGAIN)
+            .with_help(PUT_AGAIN)
     }
 }
 
@@ -225,14 +225,14 @@ struct Partial {
 
 impl Intake<'_> {
     /// Adds a piece. The pieces of a blob follow one another, and the last one completes the check.
-    pub fn take(&mut self, blob: Digest, bytes: &[u8], is_last: bool) -> Result<(), Problem> {
+    pub fn take(&mut self, blob: Digest, bytes: &[u8], is_last: bool) -> Result<(), Error> {
         let mut partial = match self.open.take() {
             Some(partial) if partial.blob == blob => partial,
             Some(partial) => return Err(cut(partial.blob)),
             None => self.begin(blob)?,
         };
         let written = partial.file.write_all(bytes);
-        written.map_err(|error| Problem::storage("write", &partial.path, &error))?;
+        written.map_err(|error| Error::storage("write", &partial.path, &error))?;
         partial.hash.update(bytes);
         if !is_last {
             self.open = Some(partial);
@@ -241,16 +241,16 @@ impl Intake<'_> {
         let found = Digest(partial.hash.finalize().into());
         if found != blob {
             let message = format!("blob {blob} arrived with other content");
-            return Err(Problem::new(Code::Damaged, message)
-                .because(format!("its content has the hash {found}")));
+            return Err(Error::new(Code::Damaged, message)
+                .with_detail(format!("its content has the hash {found}")));
         }
         self.whole.insert(blob);
         Ok(())
     }
 
-    fn begin(&self, blob: Digest) -> Result<Partial, Problem> {
+    fn begin(&self, blob: Digest) -> Result<Partial, Error> {
         let path = self.directory.join(blob.to_string());
-        let file = File::create(&path).map_err(|e| Problem::storage("create", &path, &e))?;
+        let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
         Ok(Partial { blob, path, file, hash: Sha256::new() })
     }
 
@@ -260,15 +260,15 @@ impl Intake<'_> {
     }
 
     /// Adds a copy of a file, and returns its hash and its size.
-    pub fn take_file(&mut self, from: &Path) -> Result<(Digest, u64), Problem> {
-        let source = File::open(from).map_err(|error| Problem::storage("read", from, &error))?;
+    pub fn take_file(&mut self, from: &Path) -> Result<(Digest, u64), Error> {
+        let source = File::open(from).map_err(|error| Error::storage("read", from, &error))?;
         self.take_open(source, from)
     }
 
     /// The same for the open file `from`.
-    pub fn take_open(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Problem> {
+    pub fn take_open(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
         let path = self.directory.join("file");
-        let fault = |error| Problem::storage("copy into the catalog", from, &error);
+        let fault = |error| Error::storage("copy into the catalog", from, &error);
         let mut copy = File::create(&path).map_err(fault)?;
         let blob = hash_into(source, &mut copy).map_err(fault)?;
         let size = copy.metadata().map_err(fault)?.len();
@@ -283,10 +283,10 @@ impl Intake<'_> {
     }
 
     /// Makes everything that has arrived durable, and keeps it.
-    pub fn keep_durably(self) -> Result<(), Problem> {
+    pub fn keep_durably(self) -> Result<(), Error> {
         let sync = |path: &Path| {
             let synced = File::open(path).and_then(|file| file.sync_all());
-            synced.map_err(|error| Problem::storage("write", path, &error))
+            synced.map_err(|error| Error::storage("write", path, &error))
         };
         for path in self.files() {
             sync(&path)?;
@@ -302,7 +302,7 @@ impl Intake<'_> {
     }
 
     /// Moves all blobs into the store.
-    pub fn keep(self) -> Result<(), Problem> {
+    pub fn keep(self) -> Result<(), Error> {
         if let Some(partial) = &self.open {
             return Err(cut(partial.blob));
         }
@@ -311,7 +311,7 @@ impl Intake<'_> {
             let path = self.store.path(*blob);
             bytes += fs::metadata(self.directory.join(blob.to_string())).map_or(0, |it| it.len());
             let moved = fs::rename(self.directory.join(blob.to_string()), &path);
-            moved.map_err(|error| Problem::storage("write", &path, &error))?;
+            moved.map_err(|error| Error::storage("write", &path, &error))?;
         }
         self.store.grew(bytes);
         Ok(())
@@ -325,8 +325,8 @@ impl Drop for Intake<'_> {
     }
 }
 
-fn cut(blob: Digest) -> Problem {
-    Problem::new(Code::Damaged, format!("blob {blob} ends too early"))
+fn cut(blob: Digest) -> Error {
+    Error::new(Code::Damaged, format!("blob {blob} ends too early"))
 }
 
 /// Hashes everything that can be read.
@@ -356,7 +356,7 @@ mod tests {
 
     fn content(store: &Store, blob: Digest) -> Result<String, Code> {
         let mut text = String::new();
-        let mut file = store.read(blob).map_err(|problem| problem.code)?;
+        let mut file = store.read(blob).map_err(|error| error.code)?;
         file.read_to_string(&mut text).unwrap();
         Ok(text)
     }

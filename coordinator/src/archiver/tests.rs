@@ -10,7 +10,7 @@ use super::*;
 use crate::handle::DriverInput;
 use crate::history::testing::Scratch;
 use crate::services::testing::{NoLogs, stubs, submission};
-use crate::services::{Here, Runs};
+use crate::services::{LiveRuns, RunService};
 
 #[test]
 fn each_run_has_a_backoff_of_its_own() {
@@ -69,7 +69,7 @@ fn serve(inputs: &Receiver<DriverInput>, archived: &Sender<RunId>) {
 fn a_run_whose_archiving_panics_stays_in_the_state_and_is_tried_again() {
     let ((handle, inputs), (report, archived)) = (Handle::new(), unbounded());
     std::thread::spawn(move || serve(&inputs, &report));
-    let live = Here::new(handle.clone(), Arc::new(NoLogs), || None);
+    let live = LiveRuns::new(handle.clone(), Arc::new(NoLogs), || None);
     for (request, run) in [(1, "bad"), (2, "good")] {
         live.submit(submission(run, request, stubs(&["a"]))).unwrap();
     }

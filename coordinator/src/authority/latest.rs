@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
 
 use crate::files;
@@ -17,7 +17,7 @@ pub struct Latest {
 }
 
 impl Latest {
-    pub fn open(data: &Path) -> Result<Latest, Problem> {
+    pub fn open(data: &Path) -> Result<Latest, Error> {
         let path = data.join(FILE);
         let text = files::read_if_there(&path)?.unwrap_or_default();
         let at = String::from_utf8_lossy(&text).trim().parse().map_or(WallTime(0), WallTime);
@@ -25,7 +25,7 @@ impl Latest {
     }
 
     /// Notes the time before something is signed.
-    pub fn note(&self, now: WallTime) -> Result<(), Problem> {
+    pub fn note(&self, now: WallTime) -> Result<(), Error> {
         let mut at = self.at.lock().unwrap_or_else(PoisonError::into_inner);
         if *at < now {
             files::replace(&self.path, format!("{}\n", now.0).as_bytes())?;

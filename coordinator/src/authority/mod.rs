@@ -9,9 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::client::{Facts, SERVER_NAME, authority_hash, private_file};
 use rcgen::{
@@ -62,10 +62,10 @@ pub struct ServerIdentity {
 
 impl Authority {
     /// Opens the authority in a data directory, or makes it.
-    pub fn open(data: &Path) -> Result<Authority, Problem> {
+    pub fn open(data: &Path) -> Result<Authority, Error> {
         let (certificate, key) = (data.join(CERTIFICATE), data.join(KEY));
         if !certificate.exists() {
-            let fault = |error: io::Error| Problem::storage("lock", data, &error);
+            let fault = |error: io::Error| Error::storage("lock", data, &error);
             // Two that begin at once must not mix their keys.
             let directory = File::open(data).map_err(fault)?;
             directory.lock().map_err(fault)?;
@@ -76,13 +76,13 @@ impl Authority {
         // Files that were copied here just now would be empty after a loss of power.
         sync_all(&[certificate.clone(), key.clone(), data.to_owned()])?;
         let read = |path: &PathBuf| {
-            std::fs::read_to_string(path).map_err(|error| Problem::storage("read", path, &error))
+            std::fs::read_to_string(path).map_err(|error| Error::storage("read", path, &error))
         };
         let (text, secret) = (read(&certificate)?, read(&key)?);
         let damaged = || {
-            Problem::new(Code::Damaged, "the authority of this cluster cannot be read")
+            Error::new(Code::Damaged, "the authority of this cluster cannot be read")
                 .at(certificate.display().to_string())
-                .try_this("restore authority.pem and authority.key from a copy")
+                .with_help("restore authority.pem and authority.key from a copy")
         };
         let der = CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| damaged())?;
         let member = Facts::of(&der).and_then(|facts| facts.member).ok_or_else(damaged)?;
@@ -112,14 +112,14 @@ impl Authority {
     }
 
     /// A token that lets newcomers in.
-    pub fn token(&self, grant: Grant) -> Result<String, Problem> {
+    pub fn token(&self, grant: Grant) -> Result<String, Error> {
         let nonce = random()?;
         Ok(self.tokens.make(&authority_hash(&self.certificate), grant, &nonce))
     }
 
     /// Admits the holder of a token, and signs its certificate. `name` counts for people only:
     /// a worker gets an id that no other has.
-    pub fn admit(&self, admission: &Admission<'_>, now: WallTime) -> Result<String, Problem> {
+    pub fn admit(&self, admission: &Admission<'_>, now: WallTime) -> Result<String, Error> {
         let request = signing_request(admission.signing_request)?;
         let key = Digest::of(request.der_bytes());
         let Admitted { role, name, after } = self.tokens.spend(admission, &key, now)?;
@@ -137,12 +137,12 @@ impl Authority {
         (role, name): (Role, &str),
         after: Option<WallTime>,
         now: WallTime,
-    ) -> Result<String, Problem> {
+    ) -> Result<String, Error> {
         let request = signing_request(request)?;
         let member = MemberName { cluster: self.cluster.clone(), role, name: name.to_owned() };
         if MemberName::parse(&member.to_string()).is_none() {
-            return Err(Problem::new(Code::Usage, format!("{name:?} cannot be a member's name"))
-                .try_this("letters, digits, `-`, `_`, `.` and `@`"));
+            return Err(Error::new(Code::Usage, format!("{name:?} cannot be a member's name"))
+                .with_help("letters, digits, `-`, `_`, `.` and `@`"));
         }
         let from = early(now).max(after.map_or(WallTime(0), |after| after.plus(SECOND)));
         self.latest.note(now)?;
@@ -152,7 +152,7 @@ impl Authority {
     }
 
     /// A new certificate for this coordinator.
-    pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Problem> {
+    pub fn server_identity(&self, now: WallTime) -> Result<ServerIdentity, Error> {
         let key = KeyPair::generate().map_err(|error| unsigned(&error))?;
         let name = names::COORDINATOR.to_owned();
         let member = MemberName { cluster: self.cluster.clone(), role: Role::Peer, name };
@@ -160,7 +160,7 @@ impl Authority {
         let signed = certificate.signed_by(&key, &self.issuer).map_err(|error| unsigned(&error))?;
         let chain = vec![signed.der().clone(), self.certificate.clone()];
         let key = PrivateKeyDer::try_from(key.serialize_der());
-        let key = key.map_err(|why| Problem::new(Code::Internal, why))?;
+        let key = key.map_err(|why| Error::new(Code::Internal, why))?;
         Ok(ServerIdentity { chain, key })
     }
 }
@@ -170,20 +170,20 @@ const WAIT_MAX: Span = Span::from_secs(2);
 
 /// Certificates begin behind the removal of their member, and count in seconds: one of this very
 /// moment would begin in the future.
-fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Problem> {
+fn wait_behind(removal: WallTime, now: WallTime) -> Result<(), Error> {
     let wait = removal.plus(SECOND).since(now);
     if wait > WAIT_MAX {
         let message = format!("a member of this name was removed at {}", removal.rfc3339());
-        return Err(Problem::new(Code::Forbidden, message)
-            .because(format!("the coordinator's clock says {}", now.rfc3339()))
-            .try_this("another name, or the same again after that time"));
+        return Err(Error::new(Code::Forbidden, message)
+            .with_detail(format!("the coordinator's clock says {}", now.rfc3339()))
+            .with_help("another name, or the same again after that time"));
     }
     std::thread::sleep(wait.as_std());
     Ok(())
 }
 
 /// Makes the authority of a new cluster. The key is there before the certificate that needs it.
-fn make(certificate: &Path, key: &Path) -> Result<(), Problem> {
+fn make(certificate: &Path, key: &Path) -> Result<(), Error> {
     let keys = KeyPair::generate().map_err(|error| unsigned(&error))?;
     let name = names::AUTHORITY.to_owned();
     let member = MemberName { cluster: random()?, role: Role::Peer, name };
@@ -206,7 +206,7 @@ fn parameters(
     member: &MemberName,
     from: WallTime,
     until: WallTime,
-) -> Result<CertificateParams, Problem> {
+) -> Result<CertificateParams, Error> {
     let mut parameters = CertificateParams::default();
     let time = |at: WallTime| {
         let since = std::time::Duration::from_micros(u64::try_from(at.0).unwrap_or(0));
@@ -233,9 +233,9 @@ fn parameters(
 
 /// Checks a request for a certificate, and returns its key. The request may be signed with another
 /// hash than the one that is usual for such keys.
-fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Problem> {
+fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Error> {
     let invalid = |error: &rcgen::Error| {
-        Problem::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
+        Error::new(Code::Usage, format!("the request for a certificate is not valid: {error}"))
     };
     CertificateSigningRequestParams::from_der(&der.into()).map_err(|error| invalid(&error))?;
     let (_, request) = X509CertificationRequest::from_der(der)
@@ -244,15 +244,15 @@ fn signing_request(der: &[u8]) -> Result<SubjectPublicKeyInfo, Problem> {
     SubjectPublicKeyInfo::from_der(key).map_err(|error| invalid(&error))
 }
 
-fn unsigned(error: &rcgen::Error) -> Problem {
-    Problem::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
+fn unsigned(error: &rcgen::Error) -> Error {
+    Error::new(Code::Internal, format!("the certificate cannot be signed: {error}"))
 }
 
 /// A new id in hexadecimal digits.
-fn random() -> Result<String, Problem> {
+fn random() -> Result<String, Error> {
     let mut bytes = [0_u8; ID_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Problem::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
     })?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -1,8 +1,8 @@
 //! Names that people and programs may have. Revocation goes by name, so they must never share one
 //! with a coordinator or a worker.
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::is_name;
-use dagmar_common::problem::{Code, Problem, shown};
 
 /// The name in the certificate of every coordinator.
 pub(super) const COORDINATOR: &str = "coordinator";
@@ -11,7 +11,7 @@ pub(super) const AUTHORITY: &str = "authority";
 const WORKER_ID_DIGITS: usize = 32;
 
 /// Refuses a name that a person or a program cannot have.
-pub fn check_client_name(name: &str) -> Result<(), Problem> {
+pub fn check_client_name(name: &str) -> Result<(), Error> {
     let reason = if !is_name(name) {
         "a name has up to 64 letters, digits, `-`, `_`, `.` and `@`"
     } else if is_coordinator_name(name) {
@@ -22,7 +22,7 @@ pub fn check_client_name(name: &str) -> Result<(), Problem> {
         return Ok(());
     };
     let message = format!("\"{}\" cannot be the name of a person or a program", shown(name));
-    Err(Problem::new(Code::Usage, message).because(reason).try_this("another name"))
+    Err(Error::new(Code::Usage, message).with_detail(reason).with_help("another name"))
 }
 
 pub fn is_coordinator_name(name: &str) -> bool {

@@ -27,7 +27,7 @@ fn join(
     now: WallTime,
 ) -> Result<Facts, String> {
     let admission = Admission { token, signing_request: request, name: "anna", removed: &|_| None };
-    let signed = authority.admit(&admission, now).map_err(|problem| problem.message)?;
+    let signed = authority.admit(&admission, now).map_err(|error| error.message)?;
     Ok(Facts::of(&Der::from_pem_slice(signed.as_bytes()).unwrap()).unwrap())
 }
 

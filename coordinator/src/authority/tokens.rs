@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use aws_lc_rs::hmac;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_proto::client::{Facts, OF_PROGRAMS};
 
@@ -56,7 +56,7 @@ pub struct Grant {
 
 impl Tokens {
     /// `seed` is known to the coordinators of this cluster alone.
-    pub fn open(data: &Path, seed: Digest) -> Result<Tokens, Problem> {
+    pub fn open(data: &Path, seed: Digest) -> Result<Tokens, Error> {
         let path = data.join(USED);
         let text = crate::files::read_if_there(&path)?.unwrap_or_default();
         let text = String::from_utf8_lossy(&text).into_owned();
@@ -114,11 +114,12 @@ impl Tokens {
         admission: &Admission<'_>,
         key: &Digest,
         now: WallTime,
-    ) -> Result<Admitted, Problem> {
+    ) -> Result<Admitted, Error> {
         let (token, name) = (admission.token, admission.name);
         let refused = |message: &str| {
-            Problem::new(Code::Forbidden, message)
-                .try_this("dagmar token create ROLE    on the coordinator's machine, for a new one")
+            Error::new(Code::Forbidden, message).with_help(
+                "dagmar token create ROLE    on the coordinator's machine, for a new one",
+            )
         };
         let unknown = || refused("the token is not one of this cluster");
         let claims = self.verified(token).ok_or_else(unknown)?;
@@ -128,7 +129,7 @@ impl Tokens {
         let until = WallTime(until.parse::<i64>().map_or(0, |it| it.saturating_mul(1_000_000)));
         if until < now {
             return Err(refused(&format!("the token expired at {}", until.rfc3339()))
-                .because(format!("the coordinator's clock says {}", now.rfc3339())));
+                .with_detail(format!("the coordinator's clock says {}", now.rfc3339())));
         }
         let (name, key) = match role {
             // Workers are named by their keys, so that a repeated request gets the same name.
@@ -174,13 +175,13 @@ impl Tokens {
         }
     }
 
-    fn note(&self, line: &str) -> Result<(), Problem> {
+    fn note(&self, line: &str) -> Result<(), Error> {
         let file = File::options().create(true).append(true).open(&self.path);
         let noted = file.and_then(|mut file| {
             file.write_all(line.as_bytes())?;
             file.sync_all()
         });
-        noted.map_err(|error| Problem::storage("write", &self.path, &error))
+        noted.map_err(|error| Error::storage("write", &self.path, &error))
     }
 }
 

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use dagmar_common::error::Code;
 use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo};
 use dagmar_common::lease::{Numbered, ToWorker};
-use dagmar_common::problem::Code;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::list::ListQuestion;
@@ -13,7 +13,7 @@ use dagmar_common::time::BootTime;
 use dagmar_member::FromStream;
 
 use super::*;
-use crate::services::Runs;
+use crate::services::RunService;
 use crate::services::testing::{NoLogs, stubs, submission};
 
 /// The links of a coordinator without workers.
@@ -60,7 +60,7 @@ fn open(data: &Path) -> Coordinator {
     Coordinator::start(config, Handle::new(), NoWorkers).unwrap()
 }
 
-fn until_archived(live: &Here) {
+fn until_archived(live: &LiveRuns) {
     while !live.list().unwrap().is_empty() {
         std::thread::sleep(BETWEEN_LOOKS);
     }
@@ -85,18 +85,18 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     let listed = all.list().unwrap();
     let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
     assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);
-    let story = all.story(&one).unwrap();
-    assert_eq!((story.record.run_id, story.entries.count()), (one.clone(), 1));
+    let run_log = all.run_log(&one).unwrap();
+    assert_eq!((run_log.record.run_id, run_log.entries.count()), (one.clone(), 1));
     let changes: Vec<_> = all.watch(&one, Detail::Steps).unwrap().iter().collect();
     assert!(matches!(changes[..], [Change::Ended { status: RunStatus::Succeeded, .. }]));
     let again: Vec<_> = all.watch_after(&one, Detail::Steps, LogIndex(0)).unwrap().iter().collect();
     assert!(matches!(&again[..], [Change::Step(step), Change::Ended { .. }] if &*step.path == "a"));
     let newest = ListQuestion { most: 1, ..ListQuestion::default() };
     assert_eq!(all.page(&newest).unwrap().runs[0].run_id.as_str(), "two");
-    let code = |refused: Result<(), dagmar_common::problem::Problem>| refused.unwrap_err().code;
+    let code = |refused: Result<(), dagmar_common::error::Error>| refused.unwrap_err().code;
     assert_eq!(code(all.cancel(&one, RequestId(3), "")), Code::RunEnded);
     assert_eq!(code(all.submit(submission("one", 4, stubs(&["a"]))).map(|_| ())), Code::RunIdTaken);
-    assert_eq!(code(all.story(&RunId::new("none")).map(|_| ())), Code::NotFound);
+    assert_eq!(code(all.run_log(&RunId::new("none")).map(|_| ())), Code::NotFound);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::client::{Token, private_file, token_file};
 
 const TOKEN: &str = "token";
@@ -16,7 +16,7 @@ pub struct Access {
 }
 
 /// Reads the token of a data directory, or makes one, and names its file.
-pub fn token(data: &Path) -> Result<(PathBuf, Token), Problem> {
+pub fn token(data: &Path) -> Result<(PathBuf, Token), Error> {
     let path = data.join(TOKEN);
     if !path.exists() {
         private_file(&path, &random()?)?;
@@ -27,14 +27,14 @@ pub fn token(data: &Path) -> Result<(PathBuf, Token), Problem> {
 
 impl Access {
     /// Opens the token, and leaves a copy under the port.
-    pub fn open(data: &Path, port: u16) -> Result<Access, Problem> {
+    pub fn open(data: &Path, port: u16) -> Result<Access, Error> {
         let (path, token) = token(data)?;
         let copy = token_file(port)?;
-        let text = fs::read_to_string(&path).map_err(|e| Problem::storage("read", &path, &e))?;
-        if let Err(problem) = private_file(&copy, text.trim()) {
+        let text = fs::read_to_string(&path).map_err(|e| Error::storage("read", &path, &e))?;
+        if let Err(error) = private_file(&copy, text.trim()) {
             // Another coordinator may be writing a copy for the same port elsewhere.
             let file = path.display();
-            tracing::warn!("other programs here have to name the token, {file}: {problem}");
+            tracing::warn!("other programs here have to name the token, {file}: {error}");
         }
         Ok(Access { token, copy })
     }
@@ -51,10 +51,10 @@ impl Drop for Access {
     }
 }
 
-fn random() -> Result<String, Problem> {
+fn random() -> Result<String, Error> {
     let mut bytes = [0_u8; TOKEN_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Problem::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
     })?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::words::format_count;
 use dagmar_common::time::WallTime;
 use dagmar_storage::SharedStore;
@@ -23,24 +23,24 @@ const FETCHED: &str = "backup";
 const UNCOMPARED: &str = "restored";
 
 /// Refuses to make a new authority beside an old state: nobody could log in any more.
-pub fn need_authority(data: &Path) -> Result<(), Problem> {
+pub fn need_authority(data: &Path) -> Result<(), Error> {
     if Authority::is_in(data) {
         return Ok(());
     }
     let shown = data.display();
-    Err(Problem::new(Code::Usage, format!("there is no authority in {shown}"))
-        .because("workers and people have certificates of the old one")
-        .try_this(format!("copy your authority.pem and authority.key into {shown}"))
-        .try_this("coordinator init --data DIR    makes a new one; then all have to join again"))
+    Err(Error::new(Code::Usage, format!("there is no authority in {shown}"))
+        .with_detail("workers and people have certificates of the old one")
+        .with_help(format!("copy your authority.pem and authority.key into {shown}"))
+        .with_help("coordinator init --data DIR    makes a new one; then all have to join again"))
 }
 
 /// Begins a new cluster with a backup from a file or from a store.
-pub fn restore(from: &str, data: &Path) -> Result<(), Problem> {
+pub fn restore(from: &str, data: &Path) -> Result<(), Error> {
     let log = data.join("log");
     if !LocalStore::never_began(&log) {
-        return Err(Problem::new(Code::Usage, "this coordinator has a log already")
+        return Err(Error::new(Code::Usage, "this coordinator has a log already")
             .at(data.display().to_string())
-            .try_this("--data with another, empty directory"));
+            .with_help("--data with another, empty directory"));
     }
     let (restored, made) = match from.contains("://") {
         true => {
@@ -67,7 +67,7 @@ pub fn restore(from: &str, data: &Path) -> Result<(), Problem> {
 }
 
 /// Fetches the ended runs of a store.
-fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finished, Problem> {
+fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finished, Error> {
     let history = History::at(data);
     let mirror = Mirror::new(store.clone(), history.clone(), (runtime.handle().clone(), None));
     mirror.bring()?;
@@ -76,14 +76,14 @@ fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finis
 }
 
 /// Leaves the look into the store to the first start, which has its URL and its credentials.
-fn compare_later(data: &Path) -> Result<(), Problem> {
+fn compare_later(data: &Path) -> Result<(), Error> {
     files::replace(&data.join(UNCOMPARED), b"")?;
     files::sync_dir(data)
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
 /// to have ended.
-pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> Result<(), Problem> {
+pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> Result<(), Error> {
     let (mark, log) = (data.join(UNCOMPARED), data.join("log"));
     if !mark.exists() {
         return Ok(());
@@ -95,7 +95,7 @@ pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> R
         // The contents are in the log now.
         let _ = std::fs::remove_dir_all(aside);
     }
-    std::fs::remove_file(&mark).map_err(|error| Problem::storage("remove", &mark, &error))?;
+    std::fs::remove_file(&mark).map_err(|error| Error::storage("remove", &mark, &error))?;
     files::sync_dir(data)
 }
 
@@ -105,32 +105,34 @@ pub fn protect_backups(
     store: Option<&SharedStore>,
     data: &Path,
     runtime: &Runtime,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let store = store.filter(|_| LocalStore::never_began(&data.join("log")));
     let Some(store) = store else { return Ok(()) };
     let Some((_, made)) = runtime.block_on(backup::newest(store))? else { return Ok(()) };
     let (url, data) = (store.url(), data.display());
     let message = format!("{url} has a backup of another cluster, made at {}", made.rfc3339());
-    Err(Problem::new(Code::Usage, message)
-        .because(format!("{data} has no log, and a new cluster would overwrite that backup"))
-        .try_this(format!("coordinator restore {url} --data {data}    with the old authority"))
-        .try_this("--store with another place    for a new cluster"))
+    Err(Error::new(Code::Usage, message)
+        .with_detail(format!("{data} has no log, and a new cluster would overwrite that backup"))
+        .with_help(format!("coordinator restore {url} --data {data}    with the old authority"))
+        .with_help("--store with another place    for a new cluster"))
 }
 
-fn no_backup(store: &str) -> Problem {
-    Problem::new(Code::NotFound, format!("there is no backup in {store}"))
-        .because("a coordinator with --store puts one there every few seconds")
+fn no_backup(store: &str) -> Error {
+    Error::new(Code::NotFound, format!("there is no backup in {store}"))
+        .with_detail("a coordinator with --store puts one there every few seconds")
 }
 
 /// Begins a new cluster with the log of a survivor.
-pub fn recover(force: bool, data: &Path) -> Result<(), Problem> {
+pub fn recover(force: bool, data: &Path) -> Result<(), Error> {
     let log = data.join("log");
     if !force {
-        return Err(Problem::new(Code::Usage, "this gives up the other coordinators for good")
-            .because("what they had acknowledged and this one had not received yet will be lost")
-            .because("if they start again with their old --data, there are two clusters")
-            .try_this("coordinator recover --force    when they are gone for good")
-            .try_this("start them: two of three are enough, and nothing is lost"));
+        return Err(Error::new(Code::Usage, "this gives up the other coordinators for good")
+            .with_detail(
+                "what they had acknowledged and this one had not received yet will be lost",
+            )
+            .with_detail("if they start again with their old --data, there are two clusters")
+            .with_help("coordinator recover --force    when they are gone for good")
+            .with_help("start them: two of three are enough, and nothing is lost"));
     }
     let aside = data.join(format!("log-until-{}", clock::now().wall.0 / 1_000_000));
     let restored = restore::from_survivor(&log, &aside, &Finished::default())?;
@@ -144,7 +146,7 @@ fn since(time: WallTime) -> String {
     format!("after {}", time.rfc3339())
 }
 
-fn say(restored: &Restored, lost: &str) -> Result<(), Problem> {
+fn say(restored: &Restored, lost: &str) -> Result<(), Error> {
     let runs = format_count(restored.live_runs as u64, "live run");
     let paused = restored.paused.iter().map(|(run, steps)| {
         format!(
@@ -158,5 +160,5 @@ fn say(restored: &Restored, lost: &str) -> Result<(), Problem> {
     writeln!(out, "a new cluster begins at entry {}, with {runs}", restored.until)
         .and_then(|()| write!(out, "{lost}\n{paused}"))
         .and_then(|()| writeln!(out, "start this coordinator, then the others with empty --data"))
-        .map_err(|error| Problem::new(Code::Storage, error.to_string()))
+        .map_err(|error| Error::new(Code::Storage, error.to_string()))
 }

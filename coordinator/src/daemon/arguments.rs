@@ -104,7 +104,7 @@ fn duration(text: &str) -> Result<Span, String> {
 }
 
 fn run_id(text: &str) -> Result<RunId, String> {
-    check_run_id(text).map_err(|problem| problem.message)
+    check_run_id(text).map_err(|error| error.message)
 }
 
 fn elect_after(text: &str) -> Result<Span, String> {
@@ -130,5 +130,5 @@ fn own_address(text: &str) -> Result<SocketAddr, String> {
 }
 
 fn place(text: &str) -> Result<Address, String> {
-    Address::parse(text).map_err(|problem| problem.message)
+    Address::parse(text).map_err(|error| error.message)
 }

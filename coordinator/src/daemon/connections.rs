@@ -20,7 +20,7 @@ use tonic::transport::server::Connected;
 
 use super::guests::{Guest, Guests};
 use super::watchdog::OpenCalls;
-use crate::services::Expelled;
+use crate::services::Revocations;
 
 /// Connections that wait for the server.
 const WAITING_MAX: usize = 64;
@@ -71,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 pub struct Connection {
     stream: Box<dyn Stream>,
     visitor: Visitor,
-    expelled: Arc<Expelled>,
+    revocations: Arc<Revocations>,
     since: Instant,
     /// The next look at whether the visitor may stay.
     look: Pin<Box<Sleep>>,
@@ -83,7 +83,7 @@ pub struct Connection {
 struct Door {
     tls: TlsAcceptor,
     guests: Guests,
-    expelled: Arc<Expelled>,
+    revocations: Arc<Revocations>,
     places: Arc<Semaphore>,
     accepted: mpsc::Sender<io::Result<Connection>>,
 }
@@ -92,12 +92,12 @@ struct Door {
 pub fn accept(
     listeners: Vec<std::net::TcpListener>,
     tls: &TlsAcceptor,
-    expelled: &Arc<Expelled>,
+    revocations: &Arc<Revocations>,
 ) -> io::Result<ReceiverStream<io::Result<Connection>>> {
     let (accepted, connections) = mpsc::channel(WAITING_MAX);
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let (tls, guests, expelled) = (tls.clone(), Guests::default(), expelled.clone());
-    let door = Door { tls, guests, expelled, places, accepted };
+    let (tls, guests, revocations) = (tls.clone(), Guests::default(), revocations.clone());
+    let door = Door { tls, guests, revocations, places, accepted };
     for listener in listeners {
         listener.set_nonblocking(true)?;
         tokio::spawn(door.clone().serve(TcpListener::from_std(listener)?));
@@ -176,15 +176,15 @@ impl Connection {
         place: OwnedSemaphorePermit,
     ) -> Self {
         let look = Box::pin(tokio::time::sleep(LOOK_EVERY));
-        let (expelled, since) = (door.expelled.clone(), Instant::now());
-        Connection { stream: Box::new(stream), visitor, expelled, since, look, _place: place }
+        let (revocations, since) = (door.revocations.clone(), Instant::now());
+        Connection { stream: Box::new(stream), visitor, revocations, since, look, _place: place }
     }
 
     /// Half a request would otherwise keep its place for ever, and an unread response its buffers.
     fn may_stay(&self) -> bool {
         let is_known = !self.visitor.guest.is_stranger() || self.since.elapsed() < KNOWN_WITHIN;
         let certificate = self.visitor.certificate.as_deref();
-        let is_member = certificate.is_none_or(|it| it.until > now() && !self.expelled.has(it));
+        let is_member = certificate.is_none_or(|it| it.until > now() && !self.revocations.has(it));
         // A follower resets the streams that it has forwarded, and is about to forward more.
         let is_abandoned = self.visitor.calls.are_abandoned() && !self.visitor.is_peer();
         is_known && is_member && !is_abandoned

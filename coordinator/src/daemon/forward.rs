@@ -10,8 +10,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{MemberName, Role};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_proto::client::{FORWARDED, Facts};
 use dagmar_proto::convert::to_status;
@@ -65,18 +65,18 @@ impl Forward {
     }
 
     /// Waits for a leader that answers; the reason if there is none for too long.
-    async fn leader(&self, hops: usize) -> Result<Place, Problem> {
+    async fn leader(&self, hops: usize) -> Result<Place, Error> {
         let asked = Instant::now();
         let mut why = no_leader();
         while asked.elapsed() < LEADER_WITHIN {
             match self.roster.leader() {
-                Leader::Here => return Ok(Place::Here),
+                Leader::LiveRuns => return Ok(Place::LiveRuns),
                 // The sender hears of the new leader in a moment, too.
                 Leader::At(_) if hops >= HOPS_MAX => return Err(no_leader()),
                 Leader::At(address) => match self.network.for_client(&address).await {
                     Ok(channel) => return Ok(Place::At(channel)),
                     // The others elect the next one in a moment.
-                    Err(problem) => why = gone(&problem.message),
+                    Err(error) => why = gone(&error.message),
                 },
                 Leader::Unknown if hops == 0 && asked.elapsed() > DETOUR_AFTER => {
                     if let Some(channel) = self.another().await {
@@ -105,11 +105,11 @@ impl Forward {
 
 /// The coordinator that answers a call.
 enum Place {
-    Here,
+    LiveRuns,
     At(Channel),
 }
 
-async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Response, Problem> {
+async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Response, Error> {
     let caller = Origin::of(&request).to_header();
     let (parts, body) = request.into_parts();
     let mut request = axum::http::Request::new(tonic::body::Body::new(body));
@@ -124,16 +124,16 @@ async fn send(mut leader: Channel, request: Request, hops: usize) -> Result<Resp
     Ok(response.map(Body::new))
 }
 
-fn gone(why: &dyn std::fmt::Display) -> Problem {
-    Problem::new(Code::Unreachable, "the leader of the coordinators does not answer")
-        .because(why.to_string())
-        .try_this("the same again: the others elect a new leader")
+fn gone(why: &dyn std::fmt::Display) -> Error {
+    Error::new(Code::Unreachable, "the leader of the coordinators does not answer")
+        .with_detail(why.to_string())
+        .with_help("the same again: the others elect a new leader")
 }
 
-fn no_leader() -> Problem {
-    Problem::new(Code::Unreachable, "the coordinators have no leader at the moment")
-        .because("more than half of them have to run and to reach each other")
-        .try_this("dagmar cluster members")
+fn no_leader() -> Error {
+    Error::new(Code::Unreachable, "the coordinators have no leader at the moment")
+        .with_detail("more than half of them have to run and to reach each other")
+        .with_help("dagmar cluster members")
 }
 
 async fn forward(State(forward): State<Forward>, request: Request, next: Next) -> Response {
@@ -142,7 +142,7 @@ async fn forward(State(forward): State<Forward>, request: Request, next: Next) -
     }
     let hops = hops(request.headers());
     let answered = match forward.leader(hops).await {
-        Ok(Place::Here) => tokio::select! {
+        Ok(Place::LiveRuns) => tokio::select! {
             done = next.run(request) => Ok(done.map(|it| while_led(forward.roster.clone(), it))),
             // Without the others, this coordinator never learns what became of the call.
             () = forward.roster.misses_leader(ALONE_AFTER) => Err(no_leader()),
@@ -150,8 +150,8 @@ async fn forward(State(forward): State<Forward>, request: Request, next: Next) -
         Ok(Place::At(leader)) => send(leader, request, hops).await,
         Err(why) => Err(why),
     };
-    answered.unwrap_or_else(|problem| {
-        to_status(&problem).into_http::<tonic::body::Body>().map(Body::new).into_response()
+    answered.unwrap_or_else(|error| {
+        to_status(&error).into_http::<tonic::body::Body>().map(Body::new).into_response()
     })
 }
 

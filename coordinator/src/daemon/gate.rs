@@ -9,8 +9,8 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::Role;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::client::{Facts, PROOF, QUESTION, Token, now};
 use dagmar_proto::convert::to_status;
@@ -26,7 +26,7 @@ use super::quotas::{Permit, Quotas, Resource};
 use super::roles;
 use super::watchdog::Watchdog;
 use crate::authority::{Authority, Tokens, check_client_name};
-use crate::services::{Caller, Expelled};
+use crate::services::{Caller, Revocations};
 
 pub struct Gate {
     /// The token for programs of this machine.
@@ -35,7 +35,7 @@ pub struct Gate {
     pub cluster: String,
     /// Reads the tokens of programs.
     pub tokens: Arc<Tokens>,
-    pub expelled: Arc<Expelled>,
+    pub revocations: Arc<Revocations>,
     pub quotas: Quotas,
     /// The longest wait for a client in the middle of a call.
     pub stall_timeout: Span,
@@ -66,16 +66,16 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
             }
             answer
         }
-        Err(problem) => {
+        Err(error) => {
             let address = request.extensions().get::<Visitor>().map(|visitor| visitor.address);
             let path = request.uri().path();
-            match problem.code {
+            match error.code {
                 Code::Unreachable | Code::Busy => {
-                    tracing::debug!(?address, path, "not yet: {problem}")
+                    tracing::debug!(?address, path, "not yet: {error}")
                 }
-                _ => tracing::info!(?address, path, "refused: {problem}"),
+                _ => tracing::info!(?address, path, "refused: {error}"),
             }
-            let answer = refusal(&request, &problem);
+            let answer = refusal(&request, &error);
             // Some programs take an answer for broken that comes before the end of their request.
             let rest = to_bytes(request.into_body(), STRANGE_BYTES_MAX);
             let _ = timeout(REST_WITHIN, rest).await;
@@ -84,8 +84,8 @@ async fn guard(State(gate): State<Arc<Gate>>, mut request: Request, next: Next) 
     }
 }
 
-fn is_early(admitted: &Result<Caller, Problem>) -> bool {
-    admitted.as_ref().is_err_and(|problem| problem.code == Code::Unreachable)
+fn is_early(admitted: &Result<Caller, Error>) -> bool {
+    admitted.as_ref().is_err_and(|error| error.code == Code::Unreachable)
 }
 
 /// The most that a caller without a right can send: requests to join are far smaller. Otherwise
@@ -105,8 +105,8 @@ async fn serve_stranger(request: Request, next: Next) -> Response {
     let (head, body) = bounded(request).into_parts();
     let body = timeout(STRANGER_SENDS_WITHIN, to_bytes(body, usize::MAX)).await;
     let Ok(Ok(body)) = body else {
-        let problem = Problem::new(Code::Usage, "the request is too large, or came too slowly");
-        return refusal(&Request::from_parts(head, axum::body::Body::empty()), &problem);
+        let error = Error::new(Code::Usage, "the request is too large, or came too slowly");
+        return refusal(&Request::from_parts(head, axum::body::Body::empty()), &error);
     };
     next.run(Request::from_parts(head, body.into())).await
 }
@@ -115,11 +115,11 @@ impl Gate {
     pub fn of(
         authority: &Authority,
         token: Token,
-        expelled: Arc<Expelled>,
+        revocations: Arc<Revocations>,
         stall_timeout: Span,
     ) -> Gate {
         let (cluster, tokens) = (authority.cluster().to_owned(), authority.tokens.clone());
-        Gate { token, cluster, tokens, expelled, quotas: Quotas::default(), stall_timeout }
+        Gate { token, cluster, tokens, revocations, quotas: Quotas::default(), stall_timeout }
     }
 
     /// Puts the gate before all methods and pages.
@@ -154,7 +154,7 @@ impl Gate {
 
     /// Counts a call against its member. The local token has no quota: all workers of this machine
     /// share it, and its holder owns the coordinator anyway.
-    fn permit(&self, request: &Request, caller: &Caller) -> Result<Option<Permit>, Problem> {
+    fn permit(&self, request: &Request, caller: &Caller) -> Result<Option<Permit>, Error> {
         let is_stream = roles::is_stream(request.uri().path());
         let resource = if is_stream { Resource::Stream } else { Resource::Call };
         match caller {
@@ -196,18 +196,18 @@ impl Gate {
         }
     }
 
-    fn admit(&self, request: &Request) -> Result<Caller, Problem> {
+    fn admit(&self, request: &Request) -> Result<Caller, Error> {
         let path = request.uri().path();
         let Some(right) = roles::right(path) else {
             let version = env!("CARGO_PKG_VERSION");
-            return Err(Problem::new(Code::Newer, format!("there is no method {}", shown(path)))
-                .because(format!("this coordinator has version {version}")));
+            return Err(Error::new(Code::Newer, format!("there is no method {}", shown(path)))
+                .with_detail(format!("this coordinator has version {version}")));
         };
         let caller = match self.caller(request) {
             Ok(caller) => caller,
             // A newcomer may show the certificate of an earlier membership.
             Err(_) if right == roles::Right::Anybody => Caller::Nobody,
-            Err(problem) => return Err(problem),
+            Err(error) => return Err(error),
         };
         let Some(least) = right.least() else { return Ok(caller) };
         match &caller {
@@ -216,15 +216,15 @@ impl Gate {
             Caller::Member(member) => {
                 let method = path.rsplit('/').next().unwrap_or_default();
                 let message = format!("{} has the role {}", member.name, member.role);
-                Err(Problem::new(Code::Forbidden, message)
-                    .because(format!("{method} needs the role {least}"))
-                    .try_this(format!("dagmar token create {least}    as an admin")))
+                Err(Error::new(Code::Forbidden, message)
+                    .with_detail(format!("{method} needs the role {least}"))
+                    .with_help(format!("dagmar token create {least}    as an admin")))
             }
             Caller::Nobody => Err(nobody(request)),
         }
     }
 
-    fn caller(&self, request: &Request) -> Result<Caller, Problem> {
+    fn caller(&self, request: &Request) -> Result<Caller, Error> {
         let visitor = request.extensions().get::<Visitor>();
         if let Some(facts) = visitor.and_then(|visitor| visitor.certificate.as_deref()) {
             let caller = self.member(facts, now())?;
@@ -248,73 +248,72 @@ impl Gate {
     /// The holder of a certificate. The handshake has checked its signature, and not its time. The
     /// time has begun, since an authority has signed: else one clock that went back would cut off
     /// its coordinator from everybody.
-    fn member(&self, facts: &Facts, now: WallTime) -> Result<Caller, Problem> {
+    fn member(&self, facts: &Facts, now: WallTime) -> Result<Caller, Error> {
         let off = |message: String| {
-            Problem::new(Code::Forbidden, message)
-                .because(format!("the coordinator's clock says {}", now.rfc3339()))
-                .try_this(
+            Error::new(Code::Forbidden, message)
+                .with_detail(format!("the coordinator's clock says {}", now.rfc3339()))
+                .with_help(
                     "dagmar token create ROLE    on the coordinator's machine, for a new token",
                 )
-                .try_this("timedatectl set-ntp true    on the machine whose clock is off")
+                .with_help("timedatectl set-ntp true    on the machine whose clock is off")
         };
         if now > facts.until {
             return Err(off(format!("your access ended at {}", facts.until.rfc3339())));
         }
         let is_peer = facts.member.as_ref().is_some_and(|member| member.role == Role::Peer);
-        if !is_peer && !self.expelled.is_known() {
-            return Err(Problem::new(Code::Unreachable, "the coordinators have no leader yet")
-                .try_this("the same again in a moment"));
+        if !is_peer && !self.revocations.is_known() {
+            return Err(Error::new(Code::Unreachable, "the coordinators have no leader yet")
+                .with_help("the same again in a moment"));
         }
-        if self.expelled.has(facts) {
-            return Err(Problem::new(Code::Forbidden, "you were removed from this cluster")
-                .try_this("ask an admin for a new token: dagmar token create ROLE"));
+        if self.revocations.has(facts) {
+            return Err(Error::new(Code::Forbidden, "you were removed from this cluster")
+                .with_help("ask an admin for a new token: dagmar token create ROLE"));
         }
         match &facts.member {
             Some(member) if member.cluster == self.cluster => {
                 // Another authority may have signed a name that could not be revoked.
                 if !matches!(member.role, Role::Worker | Role::Peer) {
-                    let refused = |problem| Problem { code: Code::Forbidden, ..problem };
+                    let refused = |error| Error { code: Code::Forbidden, ..error };
                     check_client_name(&member.name).map_err(refused)?;
                 }
                 Ok(Caller::Member(member.clone()))
             }
-            _ => Err(Problem::new(
-                Code::Forbidden,
-                "your certificate names no member of this cluster",
-            )
-            .because(format!("it needs the URI dagmar://{}/ROLE/NAME", self.cluster))),
+            _ => {
+                Err(Error::new(Code::Forbidden, "your certificate names no member of this cluster")
+                    .with_detail(format!("it needs the URI dagmar://{}/ROLE/NAME", self.cluster)))
+            }
         }
     }
 }
 
-fn nobody(request: &Request) -> Problem {
+fn nobody(request: &Request) -> Error {
     let is_local = request.extensions().get::<Visitor>().is_some_and(|visitor| visitor.is_local);
     if is_local {
-        return Problem::new(Code::Forbidden, "the call carries no valid token")
-            .try_this("--token-file FILE    with the file `token` of the coordinator's data");
+        return Error::new(Code::Forbidden, "the call carries no valid token")
+            .with_help("--token-file FILE    with the file `token` of the coordinator's data");
     }
-    let problem = match request.headers().contains_key(header::AUTHORIZATION) {
-        true => Problem::new(Code::Forbidden, "the call shows a token that is not for programs"),
-        false => Problem::new(Code::Forbidden, "the call comes without a certificate or a token"),
+    let error = match request.headers().contains_key(header::AUTHORIZATION) {
+        true => Error::new(Code::Forbidden, "the call shows a token that is not for programs"),
+        false => Error::new(Code::Forbidden, "the call comes without a certificate or a token"),
     };
-    problem
-        .try_this("dagmar token create ROLE    on the coordinator's machine; it says how to join")
-        .try_this("dagmar token create ROLE --for PROGRAM    there, for `authorization: Bearer`")
+    error
+        .with_help("dagmar token create ROLE    on the coordinator's machine; it says how to join")
+        .with_help("dagmar token create ROLE --for PROGRAM    there, for `authorization: Bearer`")
 }
 
 /// The answer in the caller's protocol.
-fn refusal(request: &Request, problem: &Problem) -> Response {
+fn refusal(request: &Request, error: &Error) -> Response {
     if is_grpc(request) {
-        return to_status(problem).into_http::<Body>().map(axum::body::Body::new);
+        return to_status(error).into_http::<Body>().map(axum::body::Body::new);
     }
     if json::is_call(request) {
-        return json::refusal(problem).map(axum::body::Body::new);
+        return json::refusal(error).map(axum::body::Body::new);
     }
-    let status = match problem.code {
+    let status = match error.code {
         Code::Newer => StatusCode::NOT_FOUND,
         _ => StatusCode::FORBIDDEN,
     };
-    (status, problem.report() + "\n").into_response()
+    (status, error.report() + "\n").into_response()
 }
 
 pub(super) fn is_grpc(request: &Request) -> bool {

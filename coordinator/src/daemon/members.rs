@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::client::Address;
 use dagmar_storage::SharedStore;
 use tokio::runtime::{self, Runtime};
@@ -26,7 +26,7 @@ use crate::output::WorkerLogs;
 use crate::peers::{
     Leader, Network, Newcomer, PeerInput, Roster, identity, keep, member_of, watch_store,
 };
-use crate::services::PeerDoor;
+use crate::services::PeerGrpc;
 use crate::store::LocalStore;
 
 /// How long a leader that stops waits for the next one.
@@ -48,7 +48,7 @@ impl Members {
         (arguments, store): (&CoordinatorArguments, Option<SharedStore>),
         authority: &Arc<Authority>,
         around: (&Handle, &Runtime),
-    ) -> Result<(Option<Members>, Begin), Problem> {
+    ) -> Result<(Option<Members>, Begin), Error> {
         actions::compare(store.as_ref(), data, around.1)?;
         if !arguments.members.is_empty() {
             let (members, begin) = Members::open(data, (arguments, store), authority, around)?;
@@ -59,9 +59,9 @@ impl Members {
         let members = log.recovered.base.membership.voters.len();
         if members > 1 {
             let message = format!("this log belongs to a cluster of {members} coordinators");
-            return Err(Problem::new(Code::Usage, message)
+            return Err(Error::new(Code::Usage, message)
                 .at(data.display().to_string())
-                .try_this("--members HOST:PORT,HOST:PORT,…    with all of them"));
+                .with_help("--members HOST:PORT,HOST:PORT,…    with all of them"));
         }
         Ok((None, Begin::Log(Box::new(log))))
     }
@@ -72,9 +72,9 @@ impl Members {
         (arguments, store): (&CoordinatorArguments, Option<SharedStore>),
         authority: &Arc<Authority>,
         (driver, runtime): (&Handle, &Runtime),
-    ) -> Result<(Members, Begin), Problem> {
+    ) -> Result<(Members, Begin), Error> {
         let log = data.join("log");
-        let unknown = |error: String| Problem::new(Code::Internal, error);
+        let unknown = |error: String| Error::new(Code::Internal, error);
         let process = random().map_err(|error| unknown(error.to_string()))?;
         let network = Arc::new(Network::new(authority.clone(), runtime.handle().clone()));
         let stops = Arc::new(AtomicBool::new(false));
@@ -112,7 +112,7 @@ impl Members {
     /// Adds the methods for other members, and forwards calls that are for the leader.
     pub fn join(&self, routes: Routes, driver: &Handle, public: Option<&Address>) -> Router {
         let (roster, log) = (self.roster.clone(), self.log.clone());
-        let door = PeerDoor::server(roster, driver.clone(), log, public.cloned());
+        let door = PeerGrpc::server(roster, driver.clone(), log, public.cloned());
         let routes = routes.add_service(door).into_axum_router();
         Forward { roster: self.roster.clone(), network: self.network.clone() }.before(routes)
     }
@@ -127,11 +127,11 @@ impl Members {
         let began = Instant::now();
         let others = || self.roster.members().into_iter().filter(|it| !it.is_leader);
         let next = others().find(|it| it.is_voter && it.is_reachable);
-        let Some(next) = next.filter(|_| self.roster.leader() == Leader::Here) else { return };
+        let Some(next) = next.filter(|_| self.roster.leader() == Leader::LiveRuns) else { return };
         tracing::info!(to = next.address.map(tracing::field::display), "hands the leadership over");
         // A driver that has stopped leads nobody.
         let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
-        while self.roster.leader() == Leader::Here && began.elapsed() < HANDED_OVER_WITHIN {
+        while self.roster.leader() == Leader::LiveRuns && began.elapsed() < HANDED_OVER_WITHIN {
             tokio::time::sleep(BETWEEN_LOOKS).await;
         }
     }
@@ -145,7 +145,7 @@ pub fn share(
     output: &Arc<WorkerLogs>,
     driver: &Handle,
     (runtime, roster): (runtime::Handle, Option<Arc<Roster>>),
-) -> Result<(Arc<Mirror>, Arc<Backups>), Problem> {
+) -> Result<(Arc<Mirror>, Arc<Backups>), Error> {
     if let Some(roster) = &roster {
         runtime.spawn(watch_store(store.clone(), roster.clone()));
     }
@@ -155,7 +155,7 @@ pub fn share(
         driver: driver.clone(),
         runtime,
         scratch: history.directory().join("backup").into(),
-        leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::Here)),
+        leads: Box::new(move || roster.as_ref().is_none_or(|it| it.leader() == Leader::LiveRuns)),
     });
     let mirror = backups.clone().start().and_then(|()| {
         Mirror::start(store.clone(), history.clone(), output.clone(), around, quarantine)
@@ -164,13 +164,13 @@ pub fn share(
 }
 
 /// Gives `coordinator join` its list of members. The newcomer stands last, and so founds nothing.
-pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArguments, Problem> {
+pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArguments, Error> {
     let mut listed = arguments.clone();
     if let Some(CoordinatorAction::Join { through, own }) = &arguments.action {
         let own = own.clone().map_or_else(|| seen_from(through, arguments.listen), Ok)?;
         if own == *through {
-            return Err(Problem::new(Code::Usage, format!("{own} is this coordinator itself"))
-                .try_this("coordinator join ADDRESS    with that of another one"));
+            return Err(Error::new(Code::Usage, format!("{own} is this coordinator itself"))
+                .with_help("coordinator join ADDRESS    with that of another one"));
         }
         listed.members.extend([through.clone(), own]);
     }
@@ -178,35 +178,35 @@ pub fn with_list(arguments: &CoordinatorArguments) -> Result<CoordinatorArgument
 }
 
 /// The address at which another coordinator reaches this one.
-fn seen_from(other: &Address, listen: SocketAddr) -> Result<Address, Problem> {
+fn seen_from(other: &Address, listen: SocketAddr) -> Result<Address, Error> {
     // The socket sends nothing: the system only chooses the address with which it would.
     let socket = UdpSocket::bind((listen.ip(), 0));
     let own = socket.and_then(|it| it.connect(other.to_string()).and_then(|()| it.local_addr()));
     let own = own.map_err(|error| {
-        Problem::new(Code::Unreachable, format!("there is no way from {listen} to {other}"))
-            .because(error.to_string())
-            .try_this(format!("--listen 0.0.0.0:{}    serves other machines, too", listen.port()))
+        Error::new(Code::Unreachable, format!("there is no way from {listen} to {other}"))
+            .with_detail(error.to_string())
+            .with_help(format!("--listen 0.0.0.0:{}    serves other machines, too", listen.port()))
     })?;
     Address::parse(&SocketAddr::new(own.ip().to_canonical(), listen.port()).to_string())
 }
 
 /// Refuses a member without the things that all of them share.
-pub fn check(arguments: &CoordinatorArguments) -> Result<(), Problem> {
+pub fn check(arguments: &CoordinatorArguments) -> Result<(), Error> {
     if arguments.members.is_empty() {
         return Ok(());
     }
     let data = arguments.data.display();
     if !Authority::is_in(&arguments.data) {
-        return Err(Problem::new(Code::Usage, format!("there is no authority in {data}"))
-            .because("the coordinators of one cluster have the same one")
-            .try_this(format!("copy authority.pem and authority.key of another one into {data}"))
-            .try_this("coordinator init --data DIR    only if the cluster is new, on one host"));
+        return Err(Error::new(Code::Usage, format!("there is no authority in {data}"))
+            .with_detail("the coordinators of one cluster have the same one")
+            .with_help(format!("copy authority.pem and authority.key of another one into {data}"))
+            .with_help("coordinator init --data DIR    only if the cluster is new, on one host"));
     }
     match arguments.store.as_deref() {
         None | Some("memory:") => {
-            Err(Problem::new(Code::Usage, "several coordinators need a store that all can reach")
-                .because("each of them may have to serve the files of projects and steps")
-                .try_this("--store s3://BUCKET/PREFIX    or file:///DIRECTORY on a shared mount"))
+            Err(Error::new(Code::Usage, "several coordinators need a store that all can reach")
+                .with_detail("each of them may have to serve the files of projects and steps")
+                .with_help("--store s3://BUCKET/PREFIX    or file:///DIRECTORY on a shared mount"))
         }
         Some(_) => Ok(()),
     }

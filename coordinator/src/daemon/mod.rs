@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::problem::{Code, Problem, system_says};
+use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::manager;
 use dagmar_proto::DESCRIPTORS;
 use dagmar_proto::client::{Address, PORT, choose_cryptography};
@@ -46,7 +46,7 @@ use crate::peers::Roster;
 use crate::quarantine::Quarantine;
 use crate::recurring::{Needs, Scheduler};
 use crate::services::{
-    self, Blobs, ClusterStatus, Expelled, RunDoor, Runs, Schedules, WorkerList, Workers,
+    self, Blobs, ClusterStatus, Revocations, RunGrpc, RunService, Schedules, WorkerList, Workers,
     worker_streams,
 };
 use crate::sweeper::{Kept, Sweeper};
@@ -78,7 +78,7 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 const RESETS_MAX: usize = 20;
 
 /// Makes an authority, or serves until SIGTERM or SIGINT.
-pub fn run(arguments: &CoordinatorArguments) -> Result<(), Problem> {
+pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     arguments.log.begin();
     dagmar_daemon::open_more_files();
     choose_cryptography();
@@ -91,7 +91,7 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Problem> {
     done.and(given)
 }
 
-fn perform(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Problem> {
+fn perform(arguments: &CoordinatorArguments, data: &Path) -> Result<(), Error> {
     if matches!(arguments.action, Some(CoordinatorAction::Restore { .. })) {
         actions::need_authority(data)?;
     }
@@ -122,7 +122,7 @@ fn work(
     arguments: &CoordinatorArguments,
     data: &Path,
     authority: Arc<Authority>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let (address, listeners) = listen(arguments.listen)?;
     // Early, since workers that start at the same time look for the token.
     let access = Access::open(data, address.port())?;
@@ -157,30 +157,31 @@ fn work(
         Coordinator::start(config, (handle, inputs), links).map_err(|error| no_thread(&error))?;
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
     let runs = coordinator.all_runs(history.clone(), mirror.clone(), output.clone());
-    let runs: Arc<dyn Runs> = Arc::new(runs.reading(blobs.clone()).allowing(&messenger));
+    let runs: Arc<dyn RunService> = Arc::new(runs.reading(blobs.clone()).allowing(&messenger));
     let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &runs, &blobs));
     let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &messenger, arguments)?;
-    let expelled = Expelled::open(driver.clone(), authority.latest.clone(), members.is_none())?;
+    let revocations =
+        Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
     let pages = observe::routes(driver, data, figures, roster);
-    let (keys, list) = (authority.clone(), expelled.clone());
+    let (keys, list) = (authority.clone(), revocations.clone());
     let public = arguments.advertise.as_ref();
     let admission = services::Access::server(keys, list, elsewhere(public, address), used);
-    let routes = Routes::new(RunDoor::server(runs.clone(), Some(kept)))
-        .add_service(RunDoor::pictures(runs.clone()))
+    let routes = Routes::new(RunGrpc::server(runs.clone(), Some(kept)))
+        .add_service(RunGrpc::pictures(runs.clone()))
         .add_service(Schedules::server(coordinator.handle().clone(), runs, &messenger))
         .add_service(Workers::server(door, output.clone()))
-        .add_service(WorkerList::server(coordinator.live_runs(output), expelled.clone()))
+        .add_service(WorkerList::server(coordinator.live_runs(output), revocations.clone()))
         .add_service(blobs.server())
         .add_service(status)
         .add_service(admission);
     let routes = router(routes, members.as_ref(), coordinator.handle(), public)?;
-    let gate = Gate::of(&authority, access.token(), expelled.clone(), arguments.stall_timeout);
+    let gate = Gate::of(&authority, access.token(), revocations.clone(), arguments.stall_timeout);
     let routes = gate.before(web::serve(routes).merge(pages));
     let tls = tls::acceptor(data, authority)?;
     tell(address, data, members.is_none());
     let served = runtime.block_on(async {
-        let accepted = connections::accept(listeners, &tls, &expelled);
+        let accepted = connections::accept(listeners, &tls, &revocations);
         let accepted = accepted.map_err(|error| cannot_listen(address, &error))?;
         serve(routes, accepted, &coordinator, members.as_ref()).await
     });
@@ -193,7 +194,7 @@ fn router(
     members: Option<&Members>,
     driver: &Handle,
     public: Option<&Address>,
-) -> Result<axum::Router, Problem> {
+) -> Result<axum::Router, Error> {
     let routes = for_strangers(routes)?;
     Ok(match members {
         None => routes.into_axum_router(),
@@ -204,10 +205,10 @@ fn router(
 /// Starts the threads that no client asks for anything.
 fn work_by_itself(
     kept: Arc<Kept>,
-    (driver, runs, roster): (&Handle, &Arc<dyn Runs>, &Option<Arc<Roster>>),
+    (driver, runs, roster): (&Handle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
     messenger: &Messenger,
     arguments: &CoordinatorArguments,
-) -> Result<(Sweeper, Scheduler), Problem> {
+) -> Result<(Sweeper, Scheduler), Error> {
     let sweeper = Sweeper::start(kept, arguments.keep_runs, roster.clone());
     let sweeper = sweeper.map_err(|error| no_thread(&error))?;
     let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
@@ -217,13 +218,13 @@ fn work_by_itself(
 
 /// The network threads, which end with the process: other threads wait for the store on them until
 /// then, and would panic if the runtime were shut down.
-fn lasting_runtime() -> Result<&'static Runtime, Problem> {
+fn lasting_runtime() -> Result<&'static Runtime, Error> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build();
     Ok(Box::leak(Box::new(runtime.map_err(|error| no_thread(&error))?)))
 }
 
-fn end(mut coordinator: Coordinator) -> Result<(), Problem> {
+fn end(mut coordinator: Coordinator) -> Result<(), Error> {
     manager::stopping();
     coordinator.stop();
     coordinator.failure().map_or(Ok(()), |why| Err(had_to_stop(why)))
@@ -235,7 +236,7 @@ async fn serve(
     accepted: ReceiverStream<io::Result<Connection>>,
     coordinator: &Coordinator,
     members: Option<&Members>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let farewell = async {
         asked_to_stop().await;
         if let Some(members) = members {
@@ -245,7 +246,7 @@ async fn serve(
     };
     let served = tokio::select! {
         ended = server().add_routes(routes).serve_with_incoming(accepted) => {
-            ended.map_err(|error| Problem::new(Code::Internal, error.to_string()))
+            ended.map_err(|error| Error::new(Code::Internal, error.to_string()))
         }
         () = farewell => Ok(()),
         () = driver_ended(coordinator) => Ok(()),
@@ -254,10 +255,10 @@ async fn serve(
     served
 }
 
-fn had_to_stop(why: String) -> Problem {
-    Problem::new(Code::Storage, "the coordinator had to stop")
-        .because(why)
-        .try_this("make room if its disk is full, and start it again: every run goes on")
+fn had_to_stop(why: String) -> Error {
+    Error::new(Code::Storage, "the coordinator had to stop")
+        .with_detail(why)
+        .with_help("make room if its disk is full, and start it again: every run goes on")
 }
 
 /// Opens the store that all hosts share, if there is one, and tries it out. One that was in use
@@ -266,7 +267,7 @@ async fn open_store(
     arguments: &CoordinatorArguments,
     cluster: &str,
     data: &Path,
-) -> Result<Option<services::Shared>, Problem> {
+) -> Result<Option<services::Shared>, Error> {
     let Some(url) = arguments.store.as_deref() else { return Ok(None) };
     let (store, note) = (SharedStore::open(url)?, data.join(STORE));
     let before = fs::read_to_string(&note).unwrap_or_default();
@@ -280,22 +281,22 @@ async fn open_store(
         }
         (Ok(name), Some((_, known))) if name == known => name,
         (Ok(_), Some(_)) => return Err(another_store(url, &note)),
-        (Err(problem), Some((_, name))) => {
-            tracing::error!("{problem}; steps with files wait until it works again");
+        (Err(error), Some((_, name))) => {
+            tracing::error!("{error}; steps with files wait until it works again");
             name.to_owned()
         }
-        (Err(problem), None) => return Err(problem),
+        (Err(error), None) => return Err(error),
     };
     tracing::info!(store = url, "keeps files in a shared store");
     Ok(Some(services::Shared { store, name }))
 }
 
 /// The refusal of an empty directory to which nothing is mounted yet.
-fn another_store(url: &str, note: &Path) -> Problem {
-    Problem::new(Code::Storage, format!("{url} is not the store that was there before"))
-        .because("the files of earlier runs are not in it")
-        .try_this("mount it, and start this coordinator again")
-        .try_this(format!("rm {}    begins with what is there now", note.display()))
+fn another_store(url: &str, note: &Path) -> Error {
+    Error::new(Code::Storage, format!("{url} is not the store that was there before"))
+        .with_detail("the files of earlier runs are not in it")
+        .with_help("mount it, and start this coordinator again")
+        .with_help(format!("rm {}    begins with what is there now", note.display()))
 }
 
 /// The limits of every connection.
@@ -309,11 +310,11 @@ fn server() -> Server {
         .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
 }
 
-fn open_log(data: &Path) -> Result<OpenLog, Problem> {
+fn open_log(data: &Path) -> Result<OpenLog, Error> {
     OpenLog::open_or_begin(&data.join("log")).map_err(|error| {
-        Problem::new(Code::Storage, "the log of this coordinator cannot be opened")
+        Error::new(Code::Storage, "the log of this coordinator cannot be opened")
             .at(data.display().to_string())
-            .because(error.to_string())
+            .with_detail(error.to_string())
     })
 }
 
@@ -336,9 +337,9 @@ async fn driver_ended(coordinator: &Coordinator) {
 }
 
 /// Adds what clients without our files need: the description of all methods, and the health.
-fn for_strangers(routes: Routes) -> Result<Routes, Problem> {
+fn for_strangers(routes: Routes) -> Result<Routes, Error> {
     let fault = |error: tonic_reflection::server::Error| {
-        Problem::new(Code::Internal, format!("the methods cannot be described: {error}"))
+        Error::new(Code::Internal, format!("the methods cannot be described: {error}"))
     };
     let describe = || {
         tonic_reflection::server::Builder::configure()
@@ -354,7 +355,7 @@ fn for_strangers(routes: Routes) -> Result<Routes, Problem> {
 
 /// Listens on the address, and on loopback if the address is another: programs of this machine find
 /// their coordinator there.
-fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Problem> {
+fn listen(address: SocketAddr) -> Result<(SocketAddr, Vec<TcpListener>), Error> {
     let bind = |address: SocketAddr| {
         let listener = TcpListener::bind(address);
         let bound = listener.and_then(|listener| Ok((listener.local_addr()?, listener)));
@@ -388,23 +389,23 @@ fn elsewhere(public: Option<&Address>, address: SocketAddr) -> Option<String> {
     Some(format!("{host}:{}", address.port()))
 }
 
-fn cannot_listen(address: SocketAddr, error: &std::io::Error) -> Problem {
-    let problem = Problem::new(Code::Unreachable, format!("cannot listen on {address}"))
-        .because(system_says(error));
-    match error.kind() {
-        std::io::ErrorKind::AddrInUse => problem.try_this("--listen with another port"),
-        std::io::ErrorKind::PermissionDenied => problem.try_this("--listen with a port above 1023"),
-        std::io::ErrorKind::AddrNotAvailable => problem.try_this(format!(
+fn cannot_listen(address: SocketAddr, cause: &std::io::Error) -> Error {
+    let error = Error::new(Code::Unreachable, format!("cannot listen on {address}"))
+        .with_detail(describe_io_error(cause));
+    match cause.kind() {
+        std::io::ErrorKind::AddrInUse => error.with_help("--listen with another port"),
+        std::io::ErrorKind::PermissionDenied => error.with_help("--listen with a port above 1023"),
+        std::io::ErrorKind::AddrNotAvailable => error.with_help(format!(
             "--listen 0.0.0.0:{}    serves on every address of this machine",
             address.port()
         )),
-        _ => problem,
+        _ => error,
     }
 }
 
 /// Closes a directory that was there before. One with files of others is not ours to close.
-fn close(data: &Path) -> Result<(), Problem> {
-    let fault = |error| Problem::storage("close", data, &error);
+fn close(data: &Path) -> Result<(), Error> {
+    let fault = |error| Error::storage("close", data, &error);
     if fs::metadata(data).map_err(fault)?.permissions().mode() & 0o077 == 0 {
         return Ok(());
     }
@@ -414,27 +415,27 @@ fn close(data: &Path) -> Result<(), Problem> {
     if !Authority::is_in(data) && entries.any(|entry| is_foreign(&entry.file_name())) {
         let shown = data.display();
         let message = format!("{shown} has other files in it, and other users can enter it");
-        return Err(Problem::new(Code::Usage, message)
-            .because("a coordinator keeps secrets in its data directory")
-            .try_this("--data with a new directory")
-            .try_this(format!("chmod 700 {shown}    if only the coordinator needs it")));
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("a coordinator keeps secrets in its data directory")
+            .with_help("--data with a new directory")
+            .with_help(format!("chmod 700 {shown}    if only the coordinator needs it")));
     }
     fs::set_permissions(data, Permissions::from_mode(0o700)).map_err(fault)
 }
 
-fn no_thread(error: &std::io::Error) -> Problem {
-    Problem::new(Code::Busy, "this process cannot start its threads")
-        .because(error.to_string())
-        .try_this("fewer processes of this user, or a higher `ulimit -u`")
+fn no_thread(error: &std::io::Error) -> Error {
+    Error::new(Code::Busy, "this process cannot start its threads")
+        .with_detail(error.to_string())
+        .with_help("fewer processes of this user, or a higher `ulimit -u`")
 }
 
 /// Creates the data directory, closed to others, and returns its full name.
-fn prepare(arguments: &CoordinatorArguments) -> Result<PathBuf, Problem> {
+fn prepare(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
     members::check(arguments)?;
     let data = &arguments.data;
     let made = DirBuilder::new().recursive(true).mode(0o700).create(data);
-    made.map_err(|error| Problem::storage("make", data, &error))?;
+    made.map_err(|error| Error::storage("make", data, &error))?;
     close(data)?;
-    leave_out(data).map_err(|error| Problem::storage("write into", data, &error))?;
-    data.canonicalize().map_err(|error| Problem::storage("find", data, &error))
+    leave_out(data).map_err(|error| Error::storage("write into", data, &error))?;
+    data.canonicalize().map_err(|error| Error::storage("find", data, &error))
 }

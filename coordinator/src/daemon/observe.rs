@@ -10,8 +10,8 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{GPUS, MEMORY, Placement, amount_of};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator_core::State as Coordinated;
 use dagmar_coordinator_core::ask::{Demand, Totals};
 use metrics::gauge;
@@ -32,12 +32,12 @@ const KINDS_MAX: usize = 100;
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The figures of this process, which the whole crate counts into.
-pub fn record() -> Result<PrometheusHandle, Problem> {
+pub fn record() -> Result<PrometheusHandle, Error> {
     let writes = Matcher::Full(WRITE_SECONDS.to_owned());
     let builder = PrometheusBuilder::new().set_buckets_for_metric(writes, &WRITES);
     let installed = builder.and_then(PrometheusBuilder::install_recorder);
     installed.map_err(|error| {
-        Problem::new(Code::Internal, format!("the figures cannot be recorded: {error}"))
+        Error::new(Code::Internal, format!("the figures cannot be recorded: {error}"))
     })
 }
 

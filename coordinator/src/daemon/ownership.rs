@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_proto::client::CERTIFICATE;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, chownat, fstat, openat};
 use rustix::io::Errno;
@@ -52,11 +52,11 @@ impl Owner {
     }
 
     /// Gives the owner everything in the directory that belongs to root.
-    pub fn take_files(&self) -> Result<(), Problem> {
+    pub fn take_files(&self) -> Result<(), Error> {
         self.take(CWD, &self.top).map_err(|error| {
             let (user, top) = (self.ids.0.as_raw(), self.top.display());
-            Problem::storage("change the owner of", &self.top, &error.into())
-                .try_this(format!("chown -R {user} {top}"))
+            Error::storage("change the owner of", &self.top, &error.into())
+                .with_help(format!("chown -R {user} {top}"))
         })
     }
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::member::{MemberName, Role};
-use dagmar_common::problem::{Code, Problem};
 
 /// Streams of a person or a program; more are refused. A terminal that follows a run has two.
 const CLIENT_STREAMS_MAX: usize = 200;
@@ -37,7 +37,7 @@ pub struct Permit {
 }
 
 impl Quotas {
-    pub fn take(&self, member: &MemberName, resource: Resource) -> Result<Permit, Problem> {
+    pub fn take(&self, member: &MemberName, resource: Resource) -> Result<Permit, Error> {
         let (limit, noun) = match resource {
             Resource::Stream => (CLIENT_STREAMS_MAX, "streams"),
             Resource::Call => (CLIENT_CALLS_MAX, "calls"),
@@ -49,9 +49,9 @@ impl Quotas {
         let count = counts.entry(key.clone()).or_default();
         if *count >= limit {
             let message = format!("{} has {limit} {noun} open, which is the limit", member.name);
-            return Err(Problem::new(Code::Busy, message)
-                .try_this("the same again when some of them have ended")
-                .try_this(
+            return Err(Error::new(Code::Busy, message)
+                .with_help("the same again when some of them have ended")
+                .with_help(
                     "dagmar token create ROLE --for PROGRAM    gives a program its own limit",
                 ));
         }

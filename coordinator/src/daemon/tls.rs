@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::client::{CERTIFICATE, Certificate, Facts, now};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
@@ -14,18 +14,18 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 
 use crate::authority::Authority;
 
 /// Answers with a certificate of the authority, and asks for one without insisting. A certificate
 /// from outside in the data directory comes first, and its authorities are believed, too.
-pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, Problem> {
+pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let fault = |error: &dyn fmt::Display| {
-        Problem::new(Code::Damaged, format!("the authority of this cluster is not usable: {error}"))
+        Error::new(Code::Damaged, format!("the authority of this cluster is not usable: {error}"))
     };
     let mut roots = RootCertStore::empty();
     roots.add(authority.certificate().clone()).map_err(|error| fault(&error))?;
@@ -41,7 +41,7 @@ pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, P
     let (current, provider_of_own) = (Mutex::new(None), provider.clone());
     let own = OwnCertificate { authority, outside, provider: provider_of_own, current };
     // A certificate that cannot be made is better known now than at the first visit.
-    own.get().map_err(|problem| fault(&problem))?;
+    own.get().map_err(|error| fault(&error))?;
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| fault(&error))?
@@ -61,7 +61,7 @@ struct OwnCertificate {
 }
 
 impl OwnCertificate {
-    fn get(&self) -> Result<Arc<CertifiedKey>, Problem> {
+    fn get(&self) -> Result<Arc<CertifiedKey>, Error> {
         if let Some(path) = &self.outside {
             let Certificate { chain, key, .. } = Certificate::read(path)?;
             return self.certified(chain, key);
@@ -85,9 +85,9 @@ impl OwnCertificate {
         &self,
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
-    ) -> Result<Arc<CertifiedKey>, Problem> {
+    ) -> Result<Arc<CertifiedKey>, Error> {
         CertifiedKey::from_der(chain, key, &self.provider).map(Arc::new).map_err(|error| {
-            Problem::new(Code::Damaged, format!("the certificate is not usable: {error}"))
+            Error::new(Code::Damaged, format!("the certificate is not usable: {error}"))
         })
     }
 }
@@ -100,7 +100,7 @@ impl fmt::Debug for OwnCertificate {
 
 impl ResolvesServerCert for OwnCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.get().inspect_err(|problem| tracing::error!("{problem}")).ok()
+        self.get().inspect_err(|error| tracing::error!("{error}")).ok()
     }
 }
 
@@ -123,12 +123,13 @@ impl ClientCertVerifier for AtAnyTime {
         certificate: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<ClientCertVerified, Error> {
+    ) -> Result<ClientCertVerified, TlsError> {
         let then = match self.0.verify_client_cert(certificate, chain, now) {
-            Err(Error::InvalidCertificate(CertificateError::ExpiredContext {
-                not_after, ..
+            Err(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after,
+                ..
             })) => not_after,
-            Err(Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
                 not_before,
                 ..
             })) => not_before,
@@ -142,7 +143,7 @@ impl ClientCertVerifier for AtAnyTime {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
+    ) -> Result<HandshakeSignatureValid, TlsError> {
         self.0.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -151,7 +152,7 @@ impl ClientCertVerifier for AtAnyTime {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
+    ) -> Result<HandshakeSignatureValid, TlsError> {
         self.0.verify_tls13_signature(message, certificate, signature)
     }
 

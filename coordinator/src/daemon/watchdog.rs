@@ -13,7 +13,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_proto::convert::to_status;
 use http_body::{Frame, SizeHint};
 use tokio::time::Instant;
@@ -49,7 +49,7 @@ pub struct Watchdog {
     /// The longest wait for a client to send or to read. An idle stream waits for no client.
     pub stall_timeout: Duration,
     /// Fails once the caller is revoked or its credentials have expired.
-    pub check_access: Box<dyn Fn() -> Result<(), Problem> + Send>,
+    pub check_access: Box<dyn Fn() -> Result<(), Error> + Send>,
     pub connection: OpenCalls,
 }
 
@@ -119,8 +119,8 @@ impl Watchdog {
     }
 
     fn reason_to_end(&self, call: &Call) -> Option<Status> {
-        if let Err(problem) = (self.check_access)() {
-            return Some(to_status(&problem));
+        if let Err(error) = (self.check_access)() {
+            return Some(to_status(&error));
         }
         let has_stalled = |half: &Mutex<Half>| {
             lock(half).waits_since.is_some_and(|since| since.elapsed() > self.stall_timeout)

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{NodeRecord, StoryEntry};
+use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 use dagmar_storage::{Manifest, Sources};
 
 use super::mended;
-use crate::services::{Entries, Story};
+use crate::services::{Entries, RunLog};
 
 /// The key under which the context of a run names the manifest of its project.
 pub const PROJECT: &str = "code_snapshot";
@@ -23,26 +23,26 @@ pub const EXPORTED: &str = "exported_project";
 /// Visits every blob that a run names, some of them more than once. `read` returns the content of
 /// one.
 pub fn each(
-    story: Story,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Problem>,
+    run_log: RunLog,
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
     visit: &mut dyn FnMut(Digest),
-) -> Result<(), Problem> {
-    let record = &story.record;
+) -> Result<(), Error> {
+    let record = &run_log.record;
     each_in(&record.parameters_at_start, visit);
     each_in(&record.parameters_at_end, visit);
     let context = record.context.to_json();
     for manifest in mended::projects(&context).into_iter().chain(exported(&context)) {
         each_of_project(manifest, read, visit)?;
     }
-    each_of_steps(story.entries, visit)
+    each_of_steps(run_log.entries, visit)
 }
 
 /// Refuses to look for files without a run while there is damage in the list of runs.
-pub fn check_readable(damage: &[String]) -> Result<(), Problem> {
+pub fn check_readable(damage: &[String]) -> Result<(), Error> {
     let Some(damage) = damage.first() else { return Ok(()) };
-    Err(Problem::new(Code::Damaged, "nothing is removed: a run cannot be read")
-        .because(damage.clone())
-        .because("its files would look as if no run named them"))
+    Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
+        .with_detail(damage.clone())
+        .with_detail("its files would look as if no run named them"))
 }
 
 /// The manifest of the project whose files each step of a run gets a copy of.
@@ -58,15 +58,15 @@ pub fn exported(context: &serde_json::Value) -> Option<Digest> {
 /// Visits the manifest of a project, and its files.
 pub fn each_of_project(
     manifest: Digest,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Problem>,
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
     visit: &mut dyn FnMut(Digest),
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     visit(manifest);
     match read(manifest) {
         Ok(text) => Manifest::decode(&text)?.blobs().into_iter().for_each(visit),
         // Without it nobody can use the files of the project.
-        Err(problem) if problem.code == Code::NotFound => {}
-        Err(problem) => return Err(problem),
+        Err(error) if error.code == Code::NotFound => {}
+        Err(error) => return Err(error),
     }
     Ok(())
 }
@@ -74,22 +74,22 @@ pub fn each_of_project(
 /// The files of the project that each step of a run gets a copy of; None if steps run in place.
 pub fn project(
     context: &serde_json::Value,
-    read: &dyn Fn(Digest) -> Result<Vec<u8>, Problem>,
-) -> Result<Option<Sources>, Problem> {
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+) -> Result<Option<Sources>, Error> {
     let sources = |manifest| Ok(Sources::of(&Manifest::decode(&read(manifest)?)?));
     manifest_of(context).map(sources).transpose()
 }
 
 /// Visits the blobs that the steps of a run have got and handed on. A run of a single step has got
 /// its files from another run.
-pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<(), Problem> {
+pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
     for entry in entries {
         match entry? {
-            StoryEntry::Node(node) => each_of_step(&node, visit),
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Node(node) => each_of_step(&node, visit),
+            RunLogEntry::Alike(alike) => {
                 alike.nodes.iter().for_each(|node| each_of_step(node, visit));
             }
-            StoryEntry::Frame(_) => {}
+            RunLogEntry::Frame(_) => {}
         }
     }
     Ok(())
@@ -132,12 +132,12 @@ mod tests {
         let output = output.to_output();
         let mut step = node("step", NodeStatus::Succeeded);
         step.outputs = vec![(output.name, output.value), ("x".into(), large::reference(text, 9))];
-        let mut story = story_of(vec![StoryEntry::Node(step)]);
-        story.record.context =
+        let mut run_log = story_of(vec![RunLogEntry::Node(step)]);
+        run_log.record.context =
             Value::from_json(&serde_json::json!({PROJECT: of_project.to_string()}));
 
         let (mut found, read) = (Vec::new(), |_| Ok(project.clone()));
-        each(story, &read, &mut |blob| found.push(blob)).unwrap();
+        each(run_log, &read, &mut |blob| found.push(blob)).unwrap();
         assert_eq!(found, [of_project, source, file, text]);
     }
 }

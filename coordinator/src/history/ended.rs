@@ -4,32 +4,32 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{
     Change, Detail, LogPiece, LogQuestion, Progress, Reason, StepProgress, choose,
 };
 use dagmar_common::record::{
-    Alike, Counts, NodeRecord, RunSummary, StoryEntry, Submission, spread, words,
+    Alike, Counts, NodeRecord, RunLogEntry, RunSummary, Submission, spread, words,
 };
 
 use super::archive::Archive;
-use crate::services::{Logs, Runs, Story, explained, is_inside, missed, stored};
+use crate::services::{Logs, RunLog, RunService, explained, is_inside, missed, stored};
 
 /// An archive with the interface of a live run.
-pub struct Ended {
+pub struct ArchivedRuns {
     archive: Archive,
     logs: Arc<dyn Logs>,
 }
 
-impl Ended {
+impl ArchivedRuns {
     pub fn new(archive: Archive, logs: Arc<dyn Logs>) -> Self {
-        Ended { archive, logs }
+        ArchivedRuns { archive, logs }
     }
 
     /// The earlier generation that has a step, if the newest one has no such step: a retry can have
     /// other items and branches.
-    fn newest_with(&self, path: &str) -> Result<Option<Archive>, Problem> {
+    fn newest_with(&self, path: &str) -> Result<Option<Archive>, Error> {
         let is_first = self.archive.manifest.record.generation == 0;
         if is_first || has_step(&self.archive, path)? {
             return Ok(None);
@@ -42,50 +42,50 @@ impl Ended {
         Ok(None)
     }
 
-    fn refuse<T>(&self) -> Result<T, Problem> {
+    fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
         let (run, status) = (&record.run_id, words::run_status_spoken(record.status));
-        Err(Problem::new(Code::RunEnded, format!("{run} has ended: {status}"))
-            .try_this(format!("dagmar show {run}")))
+        Err(Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
+            .with_help(format!("dagmar show {run}")))
     }
 }
 
-impl Runs for Ended {
-    fn submit(&self, _submission: Submission) -> Result<RunId, Problem> {
+impl RunService for ArchivedRuns {
+    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
         self.refuse()
     }
 
-    fn summary(&self, _run: &RunId) -> Result<RunSummary, Problem> {
+    fn summary(&self, _run: &RunId) -> Result<RunSummary, Error> {
         Ok(self.archive.summary())
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         Ok(vec![self.archive.summary()])
     }
 
-    fn story(&self, _run: &RunId) -> Result<Story, Problem> {
+    fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
         // Verify everything first: an answer must not break off in the middle.
         self.archive.verify_segments()?;
-        self.archive.story()
+        self.archive.run_log()
     }
 
-    fn progress(&self, _run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, _run: &RunId, most: usize) -> Result<Progress, Error> {
         let mut steps: Vec<StepProgress> = Vec::new();
         for entry in self.archive.entries() {
             match entry? {
-                StoryEntry::Node(node) if !node.path.contains('.') => steps.push(step(&node)),
-                StoryEntry::Node(node) => {
+                RunLogEntry::Node(node) if !node.path.contains('.') => steps.push(step(&node)),
+                RunLogEntry::Node(node) => {
                     if let Some(step) = steps.last_mut() {
                         step.counts.add(node.status, 1);
                     }
                 }
-                StoryEntry::Frame(frame) => {
+                RunLogEntry::Frame(frame) => {
                     if let Some(step) = steps.last_mut() {
                         let is_own = frame.path.matches('.').count() == 1;
                         step.frames_ended += u32::from(is_own && frame.status.has_ended());
                     }
                 }
-                StoryEntry::Alike(alike) => {
+                RunLogEntry::Alike(alike) => {
                     if let Some(step) = steps.last_mut() {
                         count_alike(step, &alike);
                     }
@@ -96,7 +96,7 @@ impl Runs for Ended {
         Ok(Progress { summary: self.archive.summary(), steps, left_out })
     }
 
-    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
         let record = &self.archive.manifest.record;
         let (sender, receiver) = bounded(1);
         let at = record.ended.unwrap_or(record.submitted);
@@ -112,7 +112,7 @@ impl Runs for Ended {
         run: &RunId,
         detail: Detail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Problem> {
+    ) -> Result<Receiver<Change>, Error> {
         let again = missed(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
         let (sender, receiver) = bounded(again.len() + 1);
         let end = self.watch(run, detail)?;
@@ -127,7 +127,7 @@ impl Runs for Ended {
         &self,
         _run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         let archive = match &question.path {
             Some(path) => self.newest_with(path)?,
             None => None,
@@ -136,25 +136,25 @@ impl Runs for Ended {
         stored(entries, self.logs.clone(), question)
     }
 
-    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
         self.refuse()
     }
 
-    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
         self.refuse()
     }
 
-    fn why(&self, _run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, _run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         explained::why(&self.archive.manifest.record, self.archive.entries(), path)
     }
 }
 
-fn has_step(archive: &Archive, path: &str) -> Result<bool, Problem> {
+fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
     for entry in archive.entries() {
         let mut is_there = false;
         spread(entry?, &mut |entry| {
-            is_there |= matches!(&entry, StoryEntry::Node(node) if is_inside(&node.path, path));
-            Ok::<(), Problem>(())
+            is_there |= matches!(&entry, RunLogEntry::Node(node) if is_inside(&node.path, path));
+            Ok::<(), Error>(())
         })?;
         if is_there {
             return Ok(true);

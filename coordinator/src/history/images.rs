@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::code;
+use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::compare::general;
-use dagmar_common::record::{NodeRecord, NodeStatus, StoryEntry, spread};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, spread};
 use dagmar_common::value::Value;
 
 use super::archive::Archive;
@@ -26,10 +26,10 @@ pub struct Images {
 }
 
 impl Images {
-    pub fn of(archive: &Archive, now: Digests) -> Result<Images, Problem> {
+    pub fn of(archive: &Archive, now: Digests) -> Result<Images, Error> {
         let mut then = BTreeMap::<_, BTreeSet<_>>::new();
         if !now.is_empty() {
-            each(archive.story()?.entries, &mut |node, digest| {
+            each(archive.run_log()?.entries, &mut |node, digest| {
                 if node.status == NodeStatus::Succeeded {
                     then.entry(general(&node.path)).or_default().insert(digest);
                 }
@@ -40,7 +40,7 @@ impl Images {
 
     /// The same for a submission with this context. A client may have had other images than the
     /// workers all along, so only names that have moved there count.
-    pub fn of_client(archive: &Archive, context: &Value) -> Result<Images, Problem> {
+    pub fn of_client(archive: &Archive, context: &Value) -> Result<Images, Error> {
         let [before, mut now] = [&archive.manifest.record.context, context].map(|context| {
             let noted = context.to_json()[OF_CLIENT].clone();
             serde_json::from_value::<Digests>(noted).unwrap_or_default()
@@ -58,15 +58,15 @@ impl Images {
 }
 
 /// Visits each step that ran in a container, with the digest of its image.
-pub fn each(entries: Entries, visit: &mut dyn FnMut(&NodeRecord, String)) -> Result<(), Problem> {
+pub fn each(entries: Entries, visit: &mut dyn FnMut(&NodeRecord, String)) -> Result<(), Error> {
     for entry in entries {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 let mut outputs = node.outputs.iter();
                 let image = outputs.find(|(name, _)| code::kind_of(name) == Some(code::IMAGE));
                 image.into_iter().for_each(|(_, digest)| visit(&node, digest.bare()));
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     Ok(())

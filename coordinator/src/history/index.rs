@@ -8,8 +8,8 @@ use std::os::unix::fs::FileExt;
 
 use serde::{Deserialize, Serialize};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::Problem;
 use dagmar_common::record::{Counts, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 
@@ -30,9 +30,9 @@ pub struct Index {
 }
 
 /// Appends a run durably.
-pub fn append(history: &History, summary: &RunSummary) -> Result<(), Problem> {
+pub fn append(history: &History, summary: &RunSummary) -> Result<(), Error> {
     let path = history.index();
-    let fault = |error| Problem::storage("append to", &path, &error);
+    let fault = |error| Error::storage("append to", &path, &error);
     let mut options = OpenOptions::new();
     let mut file = options.create(true).read(true).append(true).open(&path).map_err(fault)?;
     file.lock().map_err(fault)?;
@@ -55,7 +55,7 @@ pub fn append(history: &History, summary: &RunSummary) -> Result<(), Problem> {
 
 /// Takes runs out of the index. A line that another process appends at this moment may get lost;
 /// then its archive is read instead.
-pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     let path = history.index();
     let Some(bytes) = files::read_if_there(&path)? else { return Ok(()) };
     let is_kept = |line: &&[u8]| !parse(line).is_ok_and(|run| runs.contains(&run.run_id));
@@ -64,7 +64,7 @@ pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Problem> 
 }
 
 /// Reads the index. Torn and damaged lines are reported and do not affect others.
-pub fn read(history: &History) -> Result<Index, Problem> {
+pub fn read(history: &History) -> Result<Index, Error> {
     let Some(file) = open(history)? else { return Ok(Index::default()) };
     let (runs, damage) = each(history, &file, |line, _| parse(line))?;
     Ok(Index { runs: last_of_each(runs, |run| run.run_id.clone()).0, damage })
@@ -72,7 +72,7 @@ pub fn read(history: &History) -> Result<Index, Problem> {
 
 /// Reads the runs that were submitted last, at most so many, and the names of all. Of the other
 /// lines only the names and times are read.
-pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>), Problem> {
+pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>), Error> {
     let Some(file) = open(history)? else { return Ok(Default::default()) };
     let read = |line: &[u8], offset| {
         let text = checked(line)?;
@@ -107,10 +107,10 @@ fn glance(text: &[u8]) -> Option<(RunId, WallTime)> {
     Some((RunId::new(run), WallTime(submitted.parse().ok()?)))
 }
 
-fn open(history: &History) -> Result<Option<File>, Problem> {
+fn open(history: &History) -> Result<Option<File>, Error> {
     match File::open(history.index()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        file => file.map(Some).map_err(|error| Problem::storage("read", &history.index(), &error)),
+        file => file.map(Some).map_err(|error| Error::storage("read", &history.index(), &error)),
     }
 }
 
@@ -119,12 +119,12 @@ fn each<T>(
     history: &History,
     file: &File,
     read: impl Fn(&[u8], u64) -> Result<T, String>,
-) -> Result<(Vec<T>, Vec<String>), Problem> {
+) -> Result<(Vec<T>, Vec<String>), Error> {
     let index = history.index();
     let (path, mut found, mut damage) = (index.display(), Vec::new(), Vec::new());
     let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
     let (mut whole, mut offset, mut number) = (Vec::new(), 0, 1);
-    let fault = |error| Problem::storage("read", &index, &error);
+    let fault = |error| Error::storage("read", &index, &error);
     while reader.read_until(b'\n', &mut whole).map_err(fault)? > 0 {
         let line = whole.strip_suffix(b"\n").unwrap_or(&whole);
         match read(line, offset) {
@@ -152,19 +152,19 @@ fn last_of_each<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, Ha
 }
 
 /// The length of the index in bytes: whatever is appended from now on lies behind it.
-pub fn length(history: &History) -> Result<u64, Problem> {
+pub fn length(history: &History) -> Result<u64, Error> {
     let path = history.index();
     match std::fs::metadata(&path) {
         Ok(file) => Ok(file.len()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(Problem::storage("read", &path, &error)),
+        Err(error) => Err(Error::storage("read", &path, &error)),
     }
 }
 
 /// The runs in the lines from an offset on.
-pub fn after(history: &History, offset: u64) -> Result<Vec<RunSummary>, Problem> {
+pub fn after(history: &History, offset: u64) -> Result<Vec<RunSummary>, Error> {
     let path = history.index();
-    let fault = |error| Problem::storage("read", &path, &error);
+    let fault = |error| Error::storage("read", &path, &error);
     if length(history)? <= offset {
         return Ok(Vec::new());
     }
@@ -181,9 +181,9 @@ pub fn back(
     history: &History,
     offset: u64,
     take: &mut dyn FnMut(RunSummary) -> bool,
-) -> Result<u64, Problem> {
+) -> Result<u64, Error> {
     let path = history.index();
-    let fault = |error| Problem::storage("read", &path, &error);
+    let fault = |error| Error::storage("read", &path, &error);
     let mut begin = offset.min(length(history)?);
     if begin == 0 {
         return Ok(0);

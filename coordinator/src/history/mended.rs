@@ -1,15 +1,15 @@
 //! The projects of a run that a retry has mended: steps that kept their results had other files.
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::again::{OF_STEPS, REPLACED};
-use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord, StoryEntry, Submission, spread};
+use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunRecord, Submission, spread};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json, json};
 
 use super::blobs::{PROJECT, manifest_of};
 use crate::clock;
-use crate::services::Story;
+use crate::services::RunLog;
 
 /// Steps that get another project than their run. With more, all get the last project.
 const STEPS_MAX: usize = 5_000;
@@ -31,23 +31,23 @@ pub fn note(next: &mut Submission, record: &RunRecord) {
 
 /// Gives each step of a submission the project with which the step ran last in a story. Returns
 /// false if all steps get the last project.
-pub fn pin(again: &mut Submission, story: Story) -> Result<bool, Problem> {
-    let then = story.record.context.to_json();
+pub fn pin(again: &mut Submission, run_log: RunLog) -> Result<bool, Error> {
+    let then = run_log.record.context.to_json();
     let mut steps = then[OF_STEPS].as_object().cloned().unwrap_or_default();
     let mut context = again.context.to_json();
     if let Some(replaced) = then[REPLACED].as_array() {
         // The paths of the steps of each project, the last project included.
         let mut paths = vec![Vec::new(); replaced.len() + 1];
-        for entry in story.entries {
+        for entry in run_log.entries {
             spread(entry?, &mut |entry| {
-                if let StoryEntry::Node(node) = entry
+                if let RunLogEntry::Node(node) = entry
                     && node.frames == 0
                 {
                     // Results of `--use-cached` have no attempts, and fit the first project.
                     let began = node.attempts.last().map(|last| last.began.0);
                     paths[replaced.partition_point(|it| it[0].as_i64() < began)].push(node.path);
                 }
-                Ok::<(), Problem>(())
+                Ok::<(), Error>(())
             })?;
         }
         let project = |place: usize| replaced.get(place).map_or(&then[PROJECT], |it| &it[1]);

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::RunSummary;
 use dagmar_storage::SharedStore;
 use tokio::runtime::Handle;
@@ -103,8 +103,8 @@ impl Mirror {
             let mut offered =
                 isolated(|| mirror.history.complete_index().and_then(|()| mirror.offer()));
             loop {
-                if let Err(problem) = offered.and_then(|()| mirror.bring()) {
-                    tracing::warn!("ended runs cannot be exchanged: {problem}; tries again");
+                if let Err(error) = offered.and_then(|()| mirror.bring()) {
+                    tracing::warn!("ended runs cannot be exchanged: {error}; tries again");
                 }
                 std::thread::sleep(LOOK_EVERY);
                 offered = Ok(());
@@ -147,7 +147,7 @@ impl Mirror {
     }
 
     /// Stores the archives that only this coordinator has, from the time when it was alone.
-    fn offer(&self) -> Result<(), Problem> {
+    fn offer(&self) -> Result<(), Error> {
         let marks = [ENDED, REMOVED].map(|folder| self.marks(folder));
         let marks = marks.into_iter().collect::<Result<Vec<_>, _>>()?;
         let stored: BTreeSet<_> = marks.iter().flatten().map(Mark::place).collect();
@@ -161,14 +161,14 @@ impl Mirror {
     }
 
     /// Stores the archive of a run for the other coordinators.
-    pub fn send(&self, summary: &RunSummary) -> Result<(), Problem> {
+    pub fn send(&self, summary: &RunSummary) -> Result<(), Error> {
         // An earlier leader may have marked runs with later times.
         self.catch_up()?;
         self.offer_output(&summary.run_id);
         let mut mark = Mark::of(summary);
         mark.order = mark.order.max(self.until.fetch_max(mark.order, Ordering::Relaxed));
         let (home, mut all) = (self.history.runs().join(mark.place()), Vec::new());
-        list(&home, &mut all).map_err(|error| Problem::storage("read", &home, &error))?;
+        list(&home, &mut all).map_err(|error| Error::storage("read", &home, &error))?;
         let name = |path: PathBuf| {
             let inside = path.strip_prefix(&home).unwrap_or(&path).display().to_string();
             (format!("{RUNS}/{}/{inside}", mark.place()), path)
@@ -182,7 +182,7 @@ impl Mirror {
     }
 
     /// Fetches what earlier leaders have stored, unless that was done since this one leads.
-    pub fn catch_up(&self) -> Result<(), Problem> {
+    pub fn catch_up(&self) -> Result<(), Error> {
         let asked = *self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         match self.leads_since() {
             Some(since) if asked.is_none_or(|asked| asked < since) => self.bring(),
@@ -191,7 +191,7 @@ impl Mirror {
     }
 
     /// Fetches the archives that are not here yet.
-    pub fn bring(&self) -> Result<(), Problem> {
+    pub fn bring(&self) -> Result<(), Error> {
         let _alone = self.bringing.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let until = self.until.load(Ordering::Relaxed);
@@ -211,7 +211,7 @@ impl Mirror {
         Ok(())
     }
 
-    fn fetch(&self, mark: &Mark) -> Result<(), Problem> {
+    fn fetch(&self, mark: &Mark) -> Result<(), Error> {
         let home = self.history.runs().join(mark.run.as_str());
         let aside = home.join(format!(".{}.fetched", mark.generation));
         let from = format!("{RUNS}/{}", mark.place());
@@ -221,28 +221,28 @@ impl Mirror {
                 let path = aside.join(&name);
                 let directory = path.parent().unwrap_or(&aside);
                 let made = fs::create_dir_all(directory);
-                made.map_err(|error| Problem::storage("make", directory, &error))?;
+                made.map_err(|error| Error::storage("make", directory, &error))?;
                 self.store.get_file(&format!("{from}/{name}"), &path).await?;
                 written.push(path);
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
         files::sync_all(&written)?;
         let summary = Archive::fetched(&aside)?.summary();
         let place = home.join(mark.generation.to_string());
-        fs::rename(&aside, &place).map_err(|error| Problem::storage("name", &place, &error))?;
+        fs::rename(&aside, &place).map_err(|error| Error::storage("name", &place, &error))?;
         files::sync_all(&[home, self.history.runs()])?;
         self.offer_output(&mark.run);
         index::append(&self.history, &summary)
     }
 
-    fn marks(&self, folder: &str) -> Result<Vec<Mark>, Problem> {
+    fn marks(&self, folder: &str) -> Result<Vec<Mark>, Error> {
         let names = self.runtime.block_on(self.store.names_after(folder, ""))?;
         Ok(names.iter().filter_map(|name| Mark::parse(name)).collect())
     }
 
     /// Deletes runs from the store, and tells the other coordinators to do the same.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         for mark in self.marks(ENDED)?.iter().filter(|mark| runs.contains(&mark.run)) {
             self.runtime.block_on(self.store.put_mark(&format!("{REMOVED}/{mark}")))?;
         }
@@ -250,19 +250,19 @@ impl Mirror {
     }
 
     /// All runs that were removed on request, with their generations.
-    pub fn removals(&self) -> Result<Vec<(RunId, u32)>, Problem> {
+    pub fn removals(&self) -> Result<Vec<(RunId, u32)>, Error> {
         Ok(self.marks(REMOVED)?.into_iter().map(|mark| (mark.run, mark.generation)).collect())
     }
 
     /// The runs that another coordinator has removed, and that are still here.
-    pub fn removed(&self) -> Result<BTreeSet<RunId>, Problem> {
+    pub fn removed(&self) -> Result<BTreeSet<RunId>, Error> {
         let mut marks = self.marks(REMOVED)?;
         marks.retain(|mark| self.history.runs().join(mark.place()).exists());
         Ok(marks.into_iter().map(|mark| mark.run).collect())
     }
 
     /// Deletes runs from the store, for all coordinators.
-    pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         self.output.as_ref().map_or(Ok(()), |output| output.forget(runs))?;
         self.runtime.block_on(async {
             for name in self.store.names_after(ENDED, "").await? {

@@ -22,13 +22,13 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use dagmar_common::error::{Error, shell_word};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Problem, shell_word};
 
 use self::archive::Archive;
 use self::index::Index;
 
-pub use self::ended::Ended;
+pub use self::ended::ArchivedRuns;
 pub use self::mirror::{LOOK_EVERY, Mirror};
 
 /// The directory in which ended runs are kept.
@@ -52,7 +52,7 @@ impl History {
     }
 
     /// The directory with the archives of one run, after a check that it contains no links.
-    pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Problem> {
+    pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Error> {
         let directory = self.runs().join(run.as_str());
         crate::files::refuse_links(&directory, |_| true).map(|()| directory)
     }
@@ -62,27 +62,27 @@ impl History {
     }
 
     /// Whether a run has an archive, readable or not.
-    pub fn contains(&self, run: &RunId) -> Result<bool, Problem> {
+    pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
         let home = self.runs().join(run.as_str());
-        home.try_exists().map_err(|error| Problem::storage("look for", &home, &error))
+        home.try_exists().map_err(|error| Error::storage("look for", &home, &error))
     }
 
     /// The size of all archives of a run.
-    pub fn bytes_of(&self, run: &RunId) -> Result<u64, Problem> {
+    pub fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
         let home = self.run_directory(run)?;
-        size_of(&home).map_err(|error| Problem::storage("read", &home, &error))
+        size_of(&home).map_err(|error| Error::storage("read", &home, &error))
     }
 
     /// Deletes runs for good.
-    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let gone = self.directory.join("removed");
         for run in runs {
             // Renamed first, so that a crash leaves no half of a run.
-            fs::create_dir_all(&gone).map_err(|error| Problem::storage("make", &gone, &error))?;
+            fs::create_dir_all(&gone).map_err(|error| Error::storage("make", &gone, &error))?;
             let home = self.runs().join(run.as_str());
             match fs::rename(&home, gone.join(run.as_str())) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(Problem::storage("remove", &home, &error));
+                    return Err(Error::storage("remove", &home, &error));
                 }
                 _ => {}
             }
@@ -92,7 +92,7 @@ impl History {
         }
         match fs::remove_dir_all(&gone) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(Problem::storage("remove", &gone, &error))
+                Err(Error::storage("remove", &gone, &error))
             }
             _ => Ok(()),
         }
@@ -100,7 +100,7 @@ impl History {
 
     /// Lists all ended runs. The index is only a shortcut: archives that are missing from it are
     /// read directly. `name` accepts the names of directories that may be runs.
-    pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Problem> {
+    pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Error> {
         let (mut index, folders) = self.with_folders(|| index::read(self))?;
         let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
         self.add_unlisted(&mut index, &listed, &folders, name);
@@ -112,7 +112,7 @@ impl History {
         &self,
         most: usize,
         name: impl Fn(&str) -> Option<RunId>,
-    ) -> Result<(Index, usize), Problem> {
+    ) -> Result<(Index, usize), Error> {
         let ((mut index, listed), folders) = self.with_folders(|| index::newest(self, most))?;
         let before = index.runs.len();
         self.add_unlisted(&mut index, &listed, &folders, name);
@@ -123,8 +123,8 @@ impl History {
     /// Reads the index while another thread lists the folders of runs, which takes as long.
     fn with_folders<T>(
         &self,
-        read: impl FnOnce() -> Result<T, Problem>,
-    ) -> Result<(T, Vec<OsString>), Problem> {
+        read: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<(T, Vec<OsString>), Error> {
         let list = || -> Vec<OsString> {
             let found = std::fs::read_dir(self.runs()).into_iter().flatten().flatten();
             found.map(|entry| entry.file_name()).collect()
@@ -147,14 +147,14 @@ impl History {
             match Archive::newest(self, &run) {
                 Ok(Some(archive)) => index.runs.push(archive.summary()),
                 Ok(None) => {}
-                Err(problem) => index.damage.push(problem.message),
+                Err(error) => index.damage.push(error.message),
             }
         }
     }
 
     /// Adds the runs to the index that have an archive and no line: a process can die between the
     /// two.
-    pub fn complete_index(&self) -> Result<(), Problem> {
+    pub fn complete_index(&self) -> Result<(), Error> {
         let listed = index::read(self)?.runs.len();
         let all = self.list(|name| Some(RunId::new(name)))?;
         all.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))

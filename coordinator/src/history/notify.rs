@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{
-    NodeRecord, NodeStatus, RunStatus, RunSummary, StoryEntry, spread, words,
+    NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, spread, words,
 };
 use dagmar_daemon::program;
 use dagmar_web::webhook;
@@ -27,7 +27,7 @@ pub fn is_wanted(status: RunStatus, context: &Json) -> bool {
 }
 
 /// Notifies the notifier of an archived run of its end.
-pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Result<(), Problem> {
+pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let (summary, context) = (archive.summary(), archive.manifest.record.context.to_json());
     if !is_wanted(summary.status, &context) {
@@ -39,10 +39,10 @@ pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Resul
         _ => failed_steps(archive.entries())?,
     };
     send(&notifier.target, &ended(&summary, &failed))
-        .map_err(|problem| problem.try_this("dagmar config check    shows the notifier"))
+        .map_err(|error| error.with_help("dagmar config check    shows the notifier"))
 }
 
-pub fn send(notifier: &Notifier, message: &Json) -> Result<(), Problem> {
+pub fn send(notifier: &Notifier, message: &Json) -> Result<(), Error> {
     let sent = match notifier {
         Notifier::Program(name) => {
             let (program, message) = (format!("dagmar-{name}"), format!("{message}\n"));
@@ -53,7 +53,7 @@ pub fn send(notifier: &Notifier, message: &Json) -> Result<(), Problem> {
         Notifier::Webhook(url) => webhook::tell(url.as_str(), &[], message)
             .map_err(|why| format!("the webhook says: {why}")),
     };
-    sent.map_err(|why| Problem::new(Code::Unreachable, format!("a notification failed: {why}")))
+    sent.map_err(|why| Error::new(Code::Unreachable, format!("a notification failed: {why}")))
 }
 
 /// The message that a step waits for an approval.
@@ -79,8 +79,8 @@ pub fn event(event: &str, text: &str) -> Json {
 
 /// The names of failed steps, except those that hold others.
 pub fn failed_steps(
-    entries: impl Iterator<Item = Result<StoryEntry, Problem>>,
-) -> Result<Vec<String>, Problem> {
+    entries: impl Iterator<Item = Result<RunLogEntry, Error>>,
+) -> Result<Vec<String>, Error> {
     let mut failed = Vec::new();
     let is_failed = |node: &NodeRecord| node.status == NodeStatus::Failed && node.frames == 0;
     for entry in entries {
@@ -88,13 +88,13 @@ pub fn failed_steps(
             break;
         }
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && is_failed(&node)
                 && failed.len() < FAILED_MAX
             {
                 failed.push(node.path.to_string());
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     Ok(failed)

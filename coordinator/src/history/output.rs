@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{StoryEntry, spread};
+use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_storage::SharedStore;
 use dagmar_storage::segments::chunk::{self, Body};
 use dagmar_storage::segments::{LogText, whole_chunks};
@@ -77,7 +77,7 @@ impl SharedOutput {
     }
 
     /// Deletes the output of runs from the store.
-    pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let mut forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
         forgotten.retain(|run| self.history.contains(run).unwrap_or(true));
         forgotten.extend(runs.iter().cloned());
@@ -101,8 +101,8 @@ impl SharedOutput {
                 if quarantine.contains(&run) {
                     continue;
                 }
-                let is_whole = isolated(|| self.send(&run)).unwrap_or_else(|problem| {
-                    tracing::warn!(%run, "output cannot be stored: {problem}; tries again");
+                let is_whole = isolated(|| self.send(&run)).unwrap_or_else(|error| {
+                    tracing::warn!(%run, "output cannot be stored: {error}; tries again");
                     false
                 });
                 if !is_whole {
@@ -113,7 +113,7 @@ impl SharedOutput {
     }
 
     /// Stores what is here of a run and not there; true if the store has all of its output then.
-    fn send(&self, run: &RunId) -> Result<bool, Problem> {
+    fn send(&self, run: &RunId) -> Result<bool, Error> {
         let archives = Archive::all(&self.history, run)?;
         let note = self.history.runs().join(format!("{run}/.output-{}", archives.len()));
         if archives.is_empty() || note.exists() {
@@ -141,7 +141,7 @@ impl SharedOutput {
     }
 
     /// Adds the output of an attempt to a pack; false if it is not here.
-    fn add(&self, place: &LogPlace, pack: &mut Vec<u8>) -> Result<bool, Problem> {
+    fn add(&self, place: &LogPlace, pack: &mut Vec<u8>) -> Result<bool, Error> {
         let mut body = Body::new(place.fence);
         let is_here = self.logs.read_at_hand(place, &mut |text| {
             if body.len() >= CHUNK_BYTES {
@@ -155,7 +155,7 @@ impl SharedOutput {
         Ok(is_here)
     }
 
-    fn put(&self, run: &RunId, pack: &Fences, bytes: Vec<u8>) -> Result<(), Problem> {
+    fn put(&self, run: &RunId, pack: &Fences, bytes: Vec<u8>) -> Result<(), Error> {
         let forgotten = self.forgotten.lock().unwrap_or_else(PoisonError::into_inner);
         if forgotten.contains(run) || !self.history.contains(run)? {
             return Ok(());
@@ -163,7 +163,7 @@ impl SharedOutput {
         self.runtime.block_on(self.store.put_bytes(&name(run, pack), bytes))
     }
 
-    fn packs(&self, run: &RunId) -> Result<Vec<Fences>, Problem> {
+    fn packs(&self, run: &RunId) -> Result<Vec<Fences>, Error> {
         let folder = format!("{OUTPUT}/{run}");
         let names = self.store.while_it_answers(self.store.names_after(&folder, ""));
         let parse = |name: &String| {
@@ -179,11 +179,11 @@ fn name(run: &RunId, pack: &Fences) -> String {
 }
 
 /// The attempts that have output, or may have some.
-fn places(archives: &[Archive]) -> Result<BTreeMap<Fence, LogPlace>, Problem> {
+fn places(archives: &[Archive]) -> Result<BTreeMap<Fence, LogPlace>, Error> {
     let mut places = BTreeMap::new();
     for entry in archives.iter().flat_map(Archive::entries) {
-        spread::<Problem>(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+        spread::<Error>(entry?, &mut |entry| {
+            if let RunLogEntry::Node(node) = entry {
                 let logs = node.attempts.iter().filter_map(|attempt| attempt.log);
                 let logs = logs.filter(|log| log.length > 0 || log.is_cut());
                 places.extend(logs.map(|log| (log.fence, log)));
@@ -198,7 +198,7 @@ fn places(archives: &[Archive]) -> Result<BTreeMap<Fence, LogPlace>, Problem> {
 struct Reader {
     shared: Arc<SharedOutput>,
     run: RunId,
-    packs: OnceLock<Result<Vec<Fences>, Problem>>,
+    packs: OnceLock<Result<Vec<Fences>, Error>>,
     open: Mutex<VecDeque<Arc<Pack>>>,
 }
 
@@ -214,7 +214,7 @@ impl Logs for Reader {
         &self,
         place: &LogPlace,
         take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let mut wanted = true;
         let visit = &mut |text: LogText<&[u8]>| wanted = wanted && take(text);
         if self.shared.logs.read_at_hand(place, visit)? {
@@ -232,19 +232,19 @@ impl Logs for Reader {
         Ok(())
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Problem> {
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
         self.shared.logs.live(fence, from)
     }
 }
 
 impl Reader {
-    fn pack_with(&self, fence: Fence) -> Result<Option<Arc<Pack>>, Problem> {
+    fn pack_with(&self, fence: Fence) -> Result<Option<Arc<Pack>>, Error> {
         let SharedOutput { store, history, runtime, .. } = &*self.shared;
         if !history.contains(&self.run)? {
             return Ok(None);
         }
         let packs = self.packs.get_or_init(|| self.shared.packs(&self.run));
-        let packs = packs.as_ref().map_err(Problem::clone)?;
+        let packs = packs.as_ref().map_err(Error::clone)?;
         let Some(fences) = packs.iter().find(|pack| pack.contains(&fence)) else { return Ok(None) };
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(pack) = open.iter().find(|pack| pack.fences == *fences) {
@@ -262,9 +262,9 @@ impl Reader {
         Ok(open.back().cloned())
     }
 
-    fn damaged(&self, pack: &Fences, why: &dyn std::fmt::Display) -> Problem {
-        Problem::new(Code::Damaged, "the output of this step cannot be read")
+    fn damaged(&self, pack: &Fences, why: &dyn std::fmt::Display) -> Error {
+        Error::new(Code::Damaged, "the output of this step cannot be read")
             .at(self.shared.store.url().to_owned())
-            .because(format!("{} {why}", name(&self.run, pack)))
+            .with_detail(format!("{} {why}", name(&self.run, pack)))
     }
 }

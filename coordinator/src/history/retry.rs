@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::segment::Unreadable;
-use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, StoryEntry, Submission, spread};
+use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_common::{data, large};
 use dagmar_coordinator_core::retry::{
-    Changes, ListEdit, NoRetry, Plan, Planner, Surroundings, Wanted, Written,
+    Changes, ExternalChanges, ListEdit, NoRetry, Plan, Planner, RetrySelection, Written,
 };
 use dagmar_storage::{Sources, Store};
 
@@ -38,8 +38,8 @@ const FILE_TIMES_DIFFER: i64 = 10_000;
 pub fn plan(
     archive: &Archive,
     graph: &Graph,
-    wanted: Wanted,
-) -> Result<Result<Plan, NoRetry>, Problem> {
+    wanted: RetrySelection,
+) -> Result<Result<Plan, NoRetry>, Error> {
     archive.verify_segments()?;
     finish(archive, Planner::new(graph, wanted))
 }
@@ -57,7 +57,7 @@ pub struct Differing<'a> {
 }
 
 /// Returns those of the blobs that a store has, each with its bytes.
-pub type Sizes<'a> = dyn Fn(&[Digest]) -> Result<Vec<(Digest, u64)>, Problem> + 'a;
+pub type Sizes<'a> = dyn Fn(&[Digest]) -> Result<Vec<(Digest, u64)>, Error> + 'a;
 
 /// The projects with which the steps of a run got their results. A retry may have had another one
 /// than the steps whose results it kept.
@@ -72,8 +72,8 @@ impl Projects {
     /// `read` finds the files of the project that a context names.
     pub fn of(
         archive: &Archive,
-        read: &dyn Fn(&Value) -> Result<Sources, Problem>,
-    ) -> Result<Projects, Problem> {
+        read: &dyn Fn(&Value) -> Result<Sources, Error>,
+    ) -> Result<Projects, Error> {
         let newest = &archive.manifest.record;
         let (mut all, mut earlier) =
             (vec![read(&newest.context)?], BTreeMap::<_, BTreeSet<_>>::new());
@@ -114,7 +114,7 @@ impl Projects {
         }
         for entry in archive.entries() {
             let read = spread(entry?, &mut |entry| {
-                let StoryEntry::Node(node) = entry else { return Ok(()) };
+                let RunLogEntry::Node(node) = entry else { return Ok(()) };
                 // A run that was fetched has no archives of its earlier generations.
                 let noted = mended::other_project(&last, &node, None);
                 let noted = noted.map(|manifest| place_of(Some(manifest), &mut all));
@@ -149,11 +149,11 @@ pub fn plan_changed(
     submission: &Submission,
     differing: &Differing<'_>,
     is_new: bool,
-) -> Result<Plan, Problem> {
+) -> Result<Plan, Error> {
     archive.verify_segments()?;
     let decode = |graph: &[u8]| {
         graph::decode(graph).map_err(|error| {
-            Problem::new(Code::Damaged, format!("the graph cannot be read: {error}"))
+            Error::new(Code::Damaged, format!("the graph cannot be read: {error}"))
         })
     };
     let record = &archive.manifest.record;
@@ -169,7 +169,7 @@ pub fn plan_changed(
         found.extend(gone.get(path).cloned());
         found
     };
-    let surroundings = Surroundings {
+    let surroundings = ExternalChanges {
         given: changed_parameters([&record.parameters_at_start, &submission.parameters]),
         reads_list: differing.reads_list,
         files: &files,
@@ -183,9 +183,11 @@ pub fn plan_changed(
         Ok(plan) => plan,
         Err(NoRetry::RunsTwice { path }) => {
             let message = format!("{run} would run {path} again, which must not run twice");
-            return Err(Problem::new(Code::NothingToRetry, message)
-                .because("it has `idempotent: false`, has run, and something has changed for it")
-                .try_this(format!("dagmar run FILE --use-cached {run}    runs it in a new run")));
+            return Err(Error::new(Code::NothingToRetry, message)
+                .with_detail(
+                    "it has `idempotent: false`, has run, and something has changed for it",
+                )
+                .with_help(format!("dagmar run FILE --use-cached {run}    runs it in a new run")));
         }
         Err(why) => return Err(refusal(record, why)),
     };
@@ -193,18 +195,18 @@ pub fn plan_changed(
     let is_same = keeps_all && earlier == changed && surroundings.given.is_empty();
     if !is_new && is_same && record.status == RunStatus::Succeeded {
         let message = format!("{run} has succeeded, and nothing has changed since");
-        return Err(Problem::new(Code::NothingToRetry, message)
-            .try_this(format!("dagmar rerun {run}    runs all of it again")));
+        return Err(Error::new(Code::NothingToRetry, message)
+            .with_help(format!("dagmar rerun {run}    runs all of it again")));
     }
     Ok(plan)
 }
 
 /// The tasks with a result that the store has lost, by path, each with its reason to run again.
-fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>, Problem> {
+fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>, Error> {
     let mut named = Vec::new();
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && node.status == NodeStatus::Succeeded
             {
                 for (name, value) in &node.outputs {
@@ -212,7 +214,7 @@ fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>
                     named.extend(blobs.map(|blob| (blob, node.path.clone(), name.clone())));
                 }
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     let mut missing: HashSet<Digest> = named.iter().map(|(blob, ..)| *blob).collect();
@@ -265,7 +267,7 @@ fn writers<'f>(
     }
     for entry in archive.entries().flatten() {
         let read = spread(entry, &mut |entry| {
-            let StoryEntry::Node(node) = entry else { return Ok::<(), Infallible>(()) };
+            let RunLogEntry::Node(node) = entry else { return Ok::<(), Infallible>(()) };
             for attempt in &node.attempts {
                 let from = attempt.began.0 - FILE_TIMES_DIFFER;
                 let until = attempt.began.0 + attempt.took.0 as i64 + FILE_TIMES_DIFFER;
@@ -286,7 +288,7 @@ fn written(archive: &Archive) -> Written {
     let mut written = Written::default();
     for entry in archive.entries().flatten() {
         let read = spread(entry, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 written.push(&node);
             }
             Ok::<(), Infallible>(())
@@ -297,20 +299,20 @@ fn written(archive: &Archive) -> Written {
 }
 
 /// The import of the next generation, for rules of this level.
-pub fn steps(plan: &Plan, level: u32) -> Result<Vec<u8>, Problem> {
+pub fn steps(plan: &Plan, level: u32) -> Result<Vec<u8>, Error> {
     plan.steps(level).map_err(internal)
 }
 
 /// The results for a cluster elsewhere.
-pub fn taken(plan: &Plan, generation: u32) -> Result<Taken, Problem> {
+pub fn taken(plan: &Plan, generation: u32) -> Result<Taken, Error> {
     plan.taken(generation).map_err(internal)
 }
 
-fn internal(error: Unreadable) -> Problem {
-    Problem::new(Code::Internal, error.to_string())
+fn internal(error: Unreadable) -> Error {
+    Error::new(Code::Internal, error.to_string())
 }
 
-fn finish(archive: &Archive, mut planner: Planner<'_>) -> Result<Result<Plan, NoRetry>, Problem> {
+fn finish(archive: &Archive, mut planner: Planner<'_>) -> Result<Result<Plan, NoRetry>, Error> {
     for entry in archive.entries() {
         planner.push(&entry?);
     }
@@ -333,7 +335,7 @@ fn finish(archive: &Archive, mut planner: Planner<'_>) -> Result<Result<Plan, No
 
 /// Refuses to continue with results whose files are not in the store, as after an import without
 /// them.
-pub fn check_files(run: &RunId, plan: &Plan, store: &Store) -> Result<(), Problem> {
+pub fn check_files(run: &RunId, plan: &Plan, store: &Store) -> Result<(), Error> {
     refuse_lost(run, plan, &|blob| !store.has(blob))
 }
 
@@ -342,7 +344,7 @@ pub fn refuse_lost(
     run: &RunId,
     plan: &Plan,
     is_lost: &dyn Fn(Digest) -> bool,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let missing = plan.blobs().filter(|(blob, ..)| is_lost(*blob));
     let mut missing: Vec<_> = missing.map(|(_, step, name)| (step, name)).collect();
     missing.sort_unstable();
@@ -360,39 +362,39 @@ pub fn refuse_lost(
         steps.map(|step| format!(" --step {}", shell_word(step))).collect();
     let steps: String = steps.into_iter().collect();
     let message = format!("{run} has results that are not here: {}", named.join(", "));
-    Err(Problem::new(Code::FilesMissing, message)
-        .because("it was imported without its files, or a damaged one was removed")
-        .try_this(format!("dagmar export {run}    where it ran; then import that file here"))
-        .try_this(format!("dagmar retry {run}{steps}    makes them again")))
+    Err(Error::new(Code::FilesMissing, message)
+        .with_detail("it was imported without its files, or a damaged one was removed")
+        .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
+        .with_help(format!("dagmar retry {run}{steps}    makes them again")))
 }
 
 /// The answer to a retry that would run nothing.
-pub fn refusal(record: &RunRecord, why: NoRetry) -> Problem {
+pub fn refusal(record: &RunRecord, why: NoRetry) -> Error {
     let run = &record.run_id;
     if let NoRetry::NoSuchStep { path } = why {
-        return Problem::new(Code::NotFound, format!("{run} has no step {path}"))
-            .try_this(format!("dagmar show {run}"));
+        return Error::new(Code::NotFound, format!("{run} has no step {path}"))
+            .with_help(format!("dagmar show {run}"));
     }
     if let NoRetry::RunsTwice { path } = why {
         let (around, _) = path.split_once('.').unwrap_or((&path, ""));
         let message = format!("{run} would run {path} again, which must not run twice");
-        return Problem::new(Code::NothingToRetry, message)
-            .because("it has `idempotent: false`, and it may have run")
-            .try_this(format!("add --step {} if it may run again", shell_word(around)));
+        return Error::new(Code::NothingToRetry, message)
+            .with_detail("it has `idempotent: false`, and it may have run")
+            .with_help(format!("add --step {} if it may run again", shell_word(around)));
     }
-    let problem = match record.status {
+    let error = match record.status {
         RunStatus::Succeeded => {
             let message = format!("{run} has succeeded, so there is nothing to retry");
-            Problem::new(Code::NothingToRetry, message)
+            Error::new(Code::NothingToRetry, message)
         }
         _ => {
             let message = format!("no failed step of {run} would run again by itself");
-            Problem::new(Code::NothingToRetry, message).because(
+            Error::new(Code::NothingToRetry, message).with_detail(
                 "a step led to `fail` without a failure, or may have run and must not run twice",
             )
         }
     };
-    problem.try_this(format!(
+    error.with_help(format!(
         "dagmar retry {run} --step NAME    runs that step and all that follows from it again"
     ))
 }

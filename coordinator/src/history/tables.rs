@@ -1,10 +1,10 @@
 //! Ended runs as tables of a database, so that people ask with SQL and draw their own dashboards.
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{NodeRecord, RunRecord, StoryEntry, spread, words};
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_tables::Kind::{Real, Text, Time, Whole};
@@ -81,14 +81,14 @@ const TABLES: [Table; 6] = [
 ];
 
 /// Writes an archived run into a database.
-pub fn end(history: &History, run: &RunId, database: &Database) -> Result<(), Problem> {
+pub fn end(history: &History, run: &RunId, database: &Database) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let rows = |table: &Table, take: Take<'_>| rows(&archive, table.name, take);
     let written = dagmar_tables::replace(database, &TABLES, run.as_str(), &rows);
     written.map_err(|why| {
-        Problem::new(Code::Unreachable, format!("the database does not take the run: {why}"))
-            .because("its run log is complete all the same")
-            .try_this(format!("dagmar show {run}"))
+        Error::new(Code::Unreachable, format!("the database does not take the run: {why}"))
+            .with_detail("its run log is complete all the same")
+            .with_help(format!("dagmar show {run}"))
     })
 }
 
@@ -101,9 +101,9 @@ fn rows(archive: &Archive, table: &str, take: Take<'_>) -> Result<(), String> {
     }
     let run = record.run_id.as_str();
     for entry in archive.entries() {
-        let entry = entry.map_err(|problem| problem.to_string())?;
+        let entry = entry.map_err(|error| error.to_string())?;
         spread(entry, &mut |entry| {
-            let StoryEntry::Node(node) = entry else { return Ok(()) };
+            let RunLogEntry::Node(node) = entry else { return Ok(()) };
             of_node(run, &node, table).into_iter().try_for_each(&mut *take)
         })?;
     }

@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::record::{
-    CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus, RunRecord, RunStatus, RunSummary,
-    StoryEntry,
+    CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunStatus,
+    RunSummary,
 };
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 
 use super::{History, archive, index};
-use crate::services::Story;
+use crate::services::RunLog;
 
 /// The name of the run.
 pub const RUN: &str = "greedy-yonath-1608";
@@ -71,10 +71,10 @@ pub fn summary(run: &str, status: RunStatus) -> RunSummary {
 pub fn archived(history: &History, run: &str, status: RunStatus) -> RunSummary {
     let summary = summary(run, status);
     let record = RunRecord { run_id: RunId::new(run), status, ..record() };
-    let story = Story { record, ..story_of(entries()) };
+    let run_log = RunLog { record, ..story_of(entries()) };
     let extras =
         archive::Extras { pipeline: "hello.yaml", code: Vec::new(), logs: None, sources: None };
-    archive::write(history, story, extras).unwrap();
+    archive::write(history, run_log, extras).unwrap();
     index::append(history, &summary).unwrap();
     summary
 }
@@ -104,16 +104,16 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
 }
 
 /// A map of one item.
-pub fn entries() -> Vec<StoryEntry> {
+pub fn entries() -> Vec<RunLogEntry> {
     let (path, label) = ("square.0".into(), "1".into());
     vec![
-        StoryEntry::Node(NodeRecord { frames: 1, ..node("square", NodeStatus::Failed) }),
-        StoryEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
-        StoryEntry::Node(node("square.0.work", NodeStatus::Failed)),
+        RunLogEntry::Node(NodeRecord { frames: 1, ..node("square", NodeStatus::Failed) }),
+        RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
+        RunLogEntry::Node(node("square.0.work", NodeStatus::Failed)),
     ]
 }
 
-pub fn story_of(entries: Vec<StoryEntry>) -> Story {
+pub fn story_of(entries: Vec<RunLogEntry>) -> RunLog {
     let entries = Box::new(entries.into_iter().map(Ok));
-    Story { record: record(), graph: GRAPH.into(), entries }
+    RunLog { record: record(), graph: GRAPH.into(), entries }
 }

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::env;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, StoryEntry, spread, words};
+use dagmar_common::record::{AttemptStatus, NodeRecord, RunLogEntry, RunStatus, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, exported, span_id, trace_id};
 use dagmar_web::webhook;
@@ -39,7 +39,7 @@ pub fn is_wanted() -> bool {
 }
 
 /// Sends the trace of an archived run.
-pub fn end(history: &History, run: &RunId) -> Result<(), Problem> {
+pub fn end(history: &History, run: &RunId) -> Result<(), Error> {
     let Some(url) = endpoint() else { return Ok(()) };
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let spans = spans(&archive)?;
@@ -47,9 +47,9 @@ pub fn end(history: &History, run: &RunId) -> Result<(), Problem> {
     for some in spans.chunks(SPANS_A_REQUEST) {
         webhook::tell(&url, &headers, &message(some)).map_err(|why| {
             let message = format!("the trace of {run} was not taken: {why}");
-            Problem::new(Code::Unreachable, message)
+            Error::new(Code::Unreachable, message)
                 .at(url.clone())
-                .try_this(format!("{ENDPOINT}=http://HOST:4318    the port for HTTP; or unset it"))
+                .with_help(format!("{ENDPOINT}=http://HOST:4318    the port for HTTP; or unset it"))
         })?;
     }
     Ok(())
@@ -98,7 +98,7 @@ fn unescaped(text: &str) -> String {
 }
 
 /// The spans of a run: of itself, of each attempt, and of what holds steps.
-fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
+fn spans(archive: &Archive) -> Result<Vec<Json>, Error> {
     let record = &archive.manifest.record;
     let run = &record.run_id;
     let ended = record.ended.unwrap_or(record.submitted);
@@ -106,10 +106,10 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Problem> {
     let mut trace = Trace { run, retried, ended, spans: Vec::new(), around: BTreeMap::new() };
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 trace.add(&node);
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     let Trace { mut spans, around, .. } = trace;

@@ -1,10 +1,10 @@
 //! MLflow, if the configuration of a run names a tracking server: its steps find a run of MLflow in
 //! their environment, and that gets the metrics of all steps when the run has ended.
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::{NodeRecord, RunRecord, RunStatus, StoryEntry, spread};
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, RunStatus, spread};
 use dagmar_common::time::WallTime;
 use dagmar_web::WebUrl;
 use dagmar_web::mlflow::{Credentials, Ended, Mlflow, Point};
@@ -22,7 +22,7 @@ const EXPERIMENT: &str = "Default";
 
 /// Creates a run of MLflow, and notes it in the context. Returns the variables with which steps
 /// find it: the client of MLflow reads them.
-pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, String)>, Problem> {
+pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
     // Only a coordinator knows the URL of a named tracker.
     let url = context[TRACKER]["server_url"].as_str().map(str::to_owned);
     let Some(url) = url else { return Ok(Vec::new()) };
@@ -44,7 +44,7 @@ pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, S
 }
 
 /// Tells MLflow the metrics and the end of an archived run.
-pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Problem> {
+pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let record = &archive.manifest.record;
     let context = record.context.to_json();
@@ -58,10 +58,10 @@ pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Res
     let (mut points, mut others) = (Vec::new(), Vec::new());
     for entry in archive.entries() {
         spread(entry?, &mut |entry| {
-            if let StoryEntry::Node(node) = entry {
+            if let RunLogEntry::Node(node) = entry {
                 collect(&node, &mut points, &mut others);
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     let told = Mlflow::at(&tracker.target, credentials)
@@ -128,8 +128,8 @@ fn milliseconds(at: WallTime) -> i64 {
     at.0 / 1_000
 }
 
-fn unreachable(why: &str) -> Problem {
-    Problem::new(Code::Unreachable, format!("MLflow does not take the metrics: {why}"))
-        .because("they are in the run log all the same")
-        .try_this("dagmar show RUN")
+fn unreachable(why: &str) -> Error {
+    Error::new(Code::Unreachable, format!("MLflow does not take the metrics: {why}"))
+        .with_detail("they are in the run log all the same")
+        .with_help("dagmar show RUN")
 }

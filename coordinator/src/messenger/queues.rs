@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::Problem;
 use dagmar_daemon::panics;
 
 /// The pauses before further attempts.
@@ -41,7 +41,7 @@ pub struct Address {
 }
 
 /// One attempt at a delivery. Each client that it uses has a deadline.
-pub type Attempt = Box<dyn Fn() -> Result<(), Problem> + Send>;
+pub type Attempt = Box<dyn Fn() -> Result<(), Error> + Send>;
 
 pub struct Delivery {
     run: Option<RunId>,
@@ -115,7 +115,7 @@ impl Delivery {
     /// Returns the pause before the next attempt, if there is to be one.
     fn attempt(&mut self) -> Option<Duration> {
         let run = self.run.as_ref().map(RunId::as_str);
-        let problem = match panics::isolate(&self.attempt) {
+        let error = match panics::isolate(&self.attempt) {
             Ok(result) => result.err()?,
             Err(panicked) => {
                 tracing::error!(run, "not delivered: {panicked}");
@@ -125,8 +125,8 @@ impl Delivery {
         let pause = PAUSES.get(self.failures).copied();
         self.failures += 1;
         match pause {
-            Some(pause) => tracing::warn!(run, "{problem}; next attempt in {} s", pause.as_secs()),
-            None => tracing::warn!(run, "not delivered: {problem}"),
+            Some(pause) => tracing::warn!(run, "{error}; next attempt in {} s", pause.as_secs()),
+            None => tracing::warn!(run, "not delivered: {error}"),
         }
         pause
     }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
-use dagmar_common::problem::Problem;
 use dagmar_proto::client::Address;
 use dagmar_replica::Recovered;
 use dagmar_storage::SharedStore;
@@ -40,16 +40,16 @@ enum Step {
 }
 
 /// The id of a disk without a log, which is durable before anybody hears of it.
-pub fn identity(log: &Path) -> Result<StorageId, Problem> {
+pub fn identity(log: &Path) -> Result<StorageId, Error> {
     let path = log.join(IDENTITY);
     let known = files::read_if_there(&path)?
         .and_then(|bytes| u128::from_str_radix(std::str::from_utf8(&bytes).ok()?.trim(), 16).ok());
     if let Some(id) = known {
         return Ok(StorageId(id));
     }
-    fs::create_dir_all(log).map_err(|error| Problem::storage("make", log, &error))?;
+    fs::create_dir_all(log).map_err(|error| Error::storage("make", log, &error))?;
     let id = random()
-        .map_err(|error| Problem::new(dagmar_common::problem::Code::Internal, error.to_string()))?;
+        .map_err(|error| Error::new(dagmar_common::error::Code::Internal, error.to_string()))?;
     files::replace(&path, format!("{id:032x}\n").as_bytes())?;
     files::sync_all(&[path, log.to_owned()])?;
     Ok(StorageId(id))
@@ -99,7 +99,7 @@ impl Newcomer {
                 }
                 Step::Ask(address) => match self.network.ask_for_admission(&address, own) {
                     Ok(()) => format!("waits until the cluster of {address} has let it in"),
-                    Err(problem) => format!("is not let in by {address}: {problem}"),
+                    Err(error) => format!("is not let in by {address}: {error}"),
                 },
                 Step::Wait(why) => why,
             };
@@ -128,7 +128,7 @@ impl Newcomer {
                 url = store.url(),
                 made = made.rfc3339(),
             )),
-            Err(problem) => Step::Wait(format!("cannot look for backups: {problem}")),
+            Err(error) => Step::Wait(format!("cannot look for backups: {error}")),
         }
     }
 }

@@ -55,7 +55,7 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
             );
         }
         was_removed = roster.is_removed();
-        if roster.leader() != Leader::Here {
+        if roster.leader() != Leader::LiveRuns {
             continue;
         }
         let members = roster.members();
@@ -105,7 +105,7 @@ fn recall(places: &Path) -> BTreeMap<ReplicaId, Address> {
 fn note(places: &Path, addresses: &BTreeMap<ReplicaId, Address>) -> bool {
     let lines = addresses.iter().map(|(replica, address)| format!("{} {address}\n", replica.0));
     let written = files::replace(places, lines.collect::<String>().as_bytes());
-    written.inspect_err(|problem| tracing::debug!("{problem}")).is_ok()
+    written.inspect_err(|error| tracing::debug!("{error}")).is_ok()
 }
 
 /// Reports a difference between the states, and stops this member if it is the one that is wrong.
@@ -151,11 +151,11 @@ pub async fn watch_store(store: SharedStore, roster: Arc<Roster>) {
             Err(_) => store.check().await.err(),
         };
         match (&fault, roster.store_fault()) {
-            (Some(problem), None) => tracing::error!("{}", problem.report()),
+            (Some(error), None) => tracing::error!("{}", error.report()),
             (None, Some(_)) => tracing::info!("can use the store again"),
             _ => {}
         }
-        roster.note_store_fault(fault.map(|problem| problem.message));
+        roster.note_store_fault(fault.map(|error| error.message));
         tokio::time::sleep(STORE_TRIED_EVERY).await;
     }
 }

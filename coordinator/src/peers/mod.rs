@@ -120,8 +120,8 @@ impl Peers {
             let driver = self.driver.clone();
             self.network.runtime().spawn(async move {
                 let sent = sending.send().await;
-                if let Err(problem) = &sent {
-                    tracing::warn!(member = to.0, %problem, "a snapshot was not sent");
+                if let Err(error) = &sent {
+                    tracing::warn!(member = to.0, %error, "a snapshot was not sent");
                 }
                 // A driver that has stopped needs no report.
                 let _ = driver.send(DriverInput::Peer(PeerInput::SnapshotSent(to, sent.is_ok())));

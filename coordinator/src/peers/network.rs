@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_member::Check;
 use dagmar_proto::client::{self, Address, Certificate, Facts, now};
@@ -48,18 +48,18 @@ impl Network {
     /// A connection for the call of a client, over which the other one has just answered: a call
     /// that was sent cannot be sent again. Several connections take turns: each has room for some
     /// hundred calls, and one that follows a run stays for long.
-    pub async fn for_client(&self, address: &Address) -> Result<Channel, Problem> {
+    pub async fn for_client(&self, address: &Address) -> Result<Channel, Error> {
         let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
         let channel = self.shared(address, lane)?;
         let mut service = PeerServiceClient::new(channel.clone());
         let greeted = service.greet(v1::GreetRequest::default());
         match tokio::time::timeout(ANSWERS_WITHIN, greeted).await {
             Ok(answer) => answer.map(|_| channel).map_err(|status| from_status(&status)),
-            Err(_) => Err(Problem::new(Code::Unreachable, "it does not answer")),
+            Err(_) => Err(Error::new(Code::Unreachable, "it does not answer")),
         }
     }
 
-    fn shared(&self, address: &Address, lane: usize) -> Result<Channel, Problem> {
+    fn shared(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         let place = (address.clone(), lane);
         if let Some(channel) = channels.get(&place) {
@@ -71,27 +71,27 @@ impl Network {
     }
 
     /// A connection of its own, which no other call holds up.
-    pub fn channel(&self, address: &Address) -> Result<Channel, Problem> {
+    pub fn channel(&self, address: &Address) -> Result<Channel, Error> {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
         let authority = self.authority.clone();
         client::peer(address, move || {
             let identity = authority.server_identity(now())?;
             let facts = identity.chain.first().and_then(|own| Facts::of(own));
-            let unreadable = || Problem::new(Code::Internal, "our own certificate is not readable");
+            let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");
             let facts = facts.ok_or_else(unreadable)?;
             Ok(Certificate { places: None, chain: identity.chain, key: identity.key, facts })
         })
     }
 
     /// Asks the leader to make this coordinator a member. For threads outside of the runtime.
-    pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Problem> {
+    pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Error> {
         let mut service = PeerServiceClient::new(self.shared(through, 0)?);
         let asked = service.admit(v1::AdmitRequest { replica_id: own.0 });
         let asked = async { tokio::time::timeout(ANSWERS_WITHIN, asked).await };
         match self.runtime.block_on(asked) {
             Ok(answer) => answer.map(|_| ()).map_err(|status| from_status(&status)),
-            Err(_) => Err(Problem::new(
+            Err(_) => Err(Error::new(
                 Code::Unreachable,
                 "no leader answers there; start most of the old coordinators, or, if these are \
                  gone for good, type `coordinator recover` on one that is left",
@@ -111,7 +111,7 @@ impl Network {
                 });
                 greetings.spawn(async move {
                     let answer = network.greet(&place, v1::GreetRequest { caller }).await;
-                    roster.hears(&place, answer.map_err(|problem| why_silent(&problem)));
+                    roster.hears(&place, answer.map_err(|error| why_silent(&error)));
                 });
             }
             greetings.join_all().await;
@@ -120,14 +120,13 @@ impl Network {
         }
     }
 
-    async fn greet(&self, place: &Address, request: v1::GreetRequest) -> Result<Greeting, Problem> {
+    async fn greet(&self, place: &Address, request: v1::GreetRequest) -> Result<Greeting, Error> {
         let mut service = PeerServiceClient::new(self.shared(place, 0)?);
         let answer = tokio::time::timeout(ANSWERS_WITHIN, service.greet(request)).await;
-        let silent = || Problem::new(Code::Unreachable, format!("{place} does not answer"));
+        let silent = || Error::new(Code::Unreachable, format!("{place} does not answer"));
         let answer = answer.map_err(|_| silent())?.map_err(|status| from_status(&status))?;
-        read(answer.into_inner()).ok_or_else(|| {
-            Problem::new(Code::Newer, format!("the answer of {place} cannot be read"))
-        })
+        read(answer.into_inner())
+            .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {place} cannot be read")))
     }
 }
 
@@ -156,13 +155,13 @@ fn read(greeting: v1::GreetResponse) -> Option<Greeting> {
     Some(Greeting { process, replica, cluster, members, report })
 }
 
-fn why_silent(problem: &Problem) -> String {
-    match problem.code {
+fn why_silent(error: &Error) -> String {
+    match error.code {
         Code::Forbidden => format!(
             "{}; all coordinators of a cluster have the same authority: copy authority.pem and \
              authority.key from there into --data, and start this one again",
-            problem.message
+            error.message
         ),
-        _ => problem.message.clone(),
+        _ => error.message.clone(),
     }
 }

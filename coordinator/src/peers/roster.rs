@@ -95,7 +95,7 @@ pub enum Comparison {
 /// The coordinator to which a call belongs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leader {
-    Here,
+    LiveRuns,
     At(Address),
     Unknown,
 }
@@ -278,7 +278,7 @@ impl Roster {
     pub fn leader(&self) -> Leader {
         let known = self.lock();
         match known.leader {
-            Some(leader) if leader == self.own => Leader::Here,
+            Some(leader) if leader == self.own => Leader::LiveRuns,
             Some(leader) => known
                 .addresses
                 .get(&leader)

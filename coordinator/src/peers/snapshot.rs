@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, ReplicaId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_coordinator_core::State;
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
@@ -40,9 +40,9 @@ pub struct Sending {
 
 impl Sending {
     /// Returns when the snapshot is durable at its receiver.
-    pub async fn send(self) -> Result<(), Problem> {
+    pub async fn send(self) -> Result<(), Error> {
         let address = self.roster.address(ReplicaId(self.head.to));
-        let unknown = || Problem::new(Code::Unreachable, "its address is not known yet");
+        let unknown = || Error::new(Code::Unreachable, "its address is not known yet");
         let channel = self.network.channel(&address.ok_or_else(unknown)?)?;
         let (pieces, stream) = mpsc::channel(CHUNKS_AHEAD_MAX);
         let first = v1::StoreSnapshotRequest {
@@ -57,12 +57,12 @@ impl Sending {
         let mut answers = answers.map_err(|status| from_status(&status))?.into_inner();
         let mut next = async || match answers.message().await {
             Ok(Some(answer)) => Ok(answer),
-            Ok(None) => Err(Problem::new(Code::Unreachable, "its receiver has gone")),
+            Ok(None) => Err(Error::new(Code::Unreachable, "its receiver has gone")),
             Err(status) => Err(from_status(&status)),
         };
         let there = next().await?.chunks;
         let read = tokio::task::spawn_blocking(move || self.read(there, &pieces));
-        let unread = |why: String| Problem::new(Code::Storage, "it cannot be read").because(why);
+        let unread = |why: String| Error::new(Code::Storage, "it cannot be read").with_detail(why);
         let stored = next().await;
         read.await.map_err(|error| unread(error.to_string()))?.map_err(unread)?;
         stored.map(|_| ())
@@ -115,8 +115,8 @@ pub fn receive(
     first: v1::StoreSnapshotRequest,
     mut pieces: Streaming<v1::StoreSnapshotRequest>,
     (runtime, answers): (&Handle, &Answers),
-) -> Result<ReceivedSnapshot, Problem> {
-    let unreadable = || Problem::new(Code::Usage, "the message announces no snapshot");
+) -> Result<ReceivedSnapshot, Error> {
+    let unreadable = || Error::new(Code::Usage, "the message announces no snapshot");
     let head = first.head.as_ref().ok_or_else(unreadable)?;
     let (from, cluster) = (ReplicaId(head.from), cluster_of(head).ok_or_else(unreadable)?);
     let meta = announced_snapshot(&first.announcement).ok_or_else(unreadable)?;
@@ -139,7 +139,7 @@ pub fn receive(
         }
     });
     let unusable = |why: String| {
-        Problem::new(Code::Storage, "the snapshot of the leader cannot be kept").because(why)
+        Error::new(Code::Storage, "the snapshot of the leader cannot be kept").with_detail(why)
     };
     let snapshots = LocalSnapshots::new(log, cluster);
     let begun = snapshots.begin(&meta, true).map_err(|error| unusable(error.to_string()))?;

@@ -1,6 +1,6 @@
 //! The past of a schedule: the moments about which a leader has decided.
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
 use dagmar_compiler::latest_time;
@@ -34,7 +34,7 @@ impl Past {
         format!("schedule {name}")
     }
 
-    pub fn read(driver: &Handle, schedule: &v1::Schedule) -> Result<Past, Problem> {
+    pub fn read(driver: &Handle, schedule: &v1::Schedule) -> Result<Past, Error> {
         let created = schedule.create_time.as_ref().map(wall_time).unwrap_or_default();
         let note = notes::read(driver, Past::subject(&schedule.name))?;
         let time = |json: &Json| json.as_i64().map(WallTime);
@@ -45,7 +45,7 @@ impl Past {
         Ok(Past { created, decided: time(&note["decided"]).unwrap_or(created), begun })
     }
 
-    pub fn write(&self, driver: &Handle, name: &str) -> Result<(), Problem> {
+    pub fn write(&self, driver: &Handle, name: &str) -> Result<(), Error> {
         let older = self.begun.len().saturating_sub(RECENT_MAX);
         let begun: Vec<i64> = self.begun[older..].iter().map(|moment| moment.0).collect();
         let note = json!({ "created": self.created.0, "decided": self.decided.0, "begun": begun });

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::{MemberName, Role, is_name};
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::client::now;
 use dagmar_proto::convert::{role, span, timestamp, to_status};
@@ -13,7 +13,7 @@ use dagmar_storage::SharedStore;
 use tonic::{Request, Response, Status};
 
 use super::worker::blocking;
-use super::{Caller, Expelled};
+use super::{Caller, Revocations};
 use crate::authority::{Admission, Authority, Grant, check_client_name, is_coordinator_name};
 
 /// The usual and the longest time in which a token can be used.
@@ -28,7 +28,7 @@ const PROGRAM_LIFETIME_MAX: Span = Span::from_secs(366 * 24 * 3_600);
 
 pub struct Access {
     authority: Arc<Authority>,
-    expelled: Arc<Expelled>,
+    revocations: Arc<Revocations>,
     /// Where other machines reach this coordinator; None if they cannot.
     address: Option<String>,
     /// The store in which several coordinators tell each other of used tokens.
@@ -41,25 +41,25 @@ const USED: &str = "tokens";
 impl Access {
     pub fn server(
         authority: Arc<Authority>,
-        expelled: Arc<Expelled>,
+        revocations: Arc<Revocations>,
         address: Option<String>,
         shared: Option<SharedStore>,
     ) -> AccessServiceServer<Access> {
-        AccessServiceServer::new(Access { authority, expelled, address, shared })
+        AccessServiceServer::new(Access { authority, revocations, address, shared })
             .max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
-    fn for_program(&self, role: Role, name: String, until: WallTime) -> Result<String, Problem> {
+    fn for_program(&self, role: Role, name: String, until: WallTime) -> Result<String, Error> {
         // Headers of HTTP have no @ in a token.
         if !is_name(&name) || name.contains('@') {
             let message = format!("\"{}\" cannot be a program's name", shown(&name));
-            return Err(Problem::new(Code::Usage, message)
-                .because("it has up to 64 letters, digits, dots, - and _"));
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("it has up to 64 letters, digits, dots, - and _"));
         }
         check_client_name(&name)?;
         if role == Role::Worker {
-            return Err(Problem::new(Code::Usage, "a worker needs a certificate")
-                .try_this("dagmar token create worker    without --for"));
+            return Err(Error::new(Code::Usage, "a worker needs a certificate")
+                .with_help("dagmar token create worker    without --for"));
         }
         let program = MemberName { cluster: self.authority.cluster().to_owned(), role, name };
         let from = now();
@@ -87,10 +87,10 @@ impl AccessService for Access {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinResponse>, Status> {
         let v1::JoinRequest { token, signing_request, name } = request.into_inner();
-        let expelled = self.expelled.clone();
+        let revocations = self.revocations.clone();
         let sign = move |authority: &Authority| {
             let (token, signing_request) = (&*token, &*signing_request);
-            let removed = &|name: &str| expelled.until(name);
+            let removed = &|name: &str| revocations.until(name);
             let admission = Admission { token, signing_request, name: &name, removed };
             authority.admit(&admission, now())
         };
@@ -107,11 +107,11 @@ impl AccessService for Access {
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::RenewResponse>, Status> {
         let Caller::Member(member) = Caller::of(request.extensions()) else {
-            let problem = Problem::new(Code::Forbidden, "only a certificate can be renewed");
-            return Err(to_status(&problem));
+            let error = Error::new(Code::Forbidden, "only a certificate can be renewed");
+            return Err(to_status(&error));
         };
         let request = request.into_inner().signing_request;
-        let after = self.expelled.until(&member.name);
+        let after = self.revocations.until(&member.name);
         let sign = move |authority: &Authority| {
             // A member that was removed and came back has a later certificate, and keeps one.
             authority.sign(&request, (member.role, &member.name), after, now())
@@ -128,17 +128,17 @@ impl AccessService for Access {
         let name = request.into_inner().name;
         if !is_name(&name) {
             let message = format!("\"{}\" cannot be a member's name", shown(&name));
-            return Err(to_status(&Problem::new(Code::Usage, message)));
+            return Err(to_status(&Error::new(Code::Usage, message)));
         }
         if is_coordinator_name(&name) {
-            let problem = Problem::new(Code::Usage, "coordinators cannot be revoked")
-                .because(format!(
+            let error = Error::new(Code::Usage, "coordinators cannot be revoked")
+                .with_detail(format!(
                     "the name {name} is theirs, and each has the key of the authority"
                 ))
-                .try_this("dagmar cluster remove ADDRESS    takes one out of the cluster");
-            return Err(to_status(&problem));
+                .with_help("dagmar cluster remove ADDRESS    takes one out of the cluster");
+            return Err(to_status(&error));
         }
-        blocking(&self.expelled, move |expelled| expelled.add(&name)).await?;
+        blocking(&self.revocations, move |revocations| revocations.add(&name)).await?;
         Ok(Response::new(v1::RemoveMemberResponse {}))
     }
 
@@ -148,11 +148,11 @@ impl AccessService for Access {
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
         let request = request.into_inner();
         let role = role(request.role)
-            .map_err(|malformed| to_status(&Problem::new(Code::Usage, malformed.to_string())))?;
+            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
         if role == Role::Peer {
-            let problem = Problem::new(Code::Usage, "a coordinator does not join with a token")
-                .try_this("copy authority.pem and authority.key into its data directory");
-            return Err(to_status(&problem));
+            let error = Error::new(Code::Usage, "a coordinator does not join with a token")
+                .with_help("copy authority.pem and authority.key into its data directory");
+            return Err(to_status(&error));
         }
         let lifetime = request.lifetime.as_ref().map(span);
         let (token, until) = if request.program.is_empty() {
@@ -165,7 +165,7 @@ impl AccessService for Access {
             let until = now().plus(lifetime.min(PROGRAM_LIFETIME_MAX));
             (self.for_program(role, request.program, until), until)
         };
-        let token = token.map_err(|problem| to_status(&problem))?;
+        let token = token.map_err(|error| to_status(&error))?;
         Ok(Response::new(v1::CreateTokenResponse {
             token,
             address: self.address.clone().unwrap_or_default(),

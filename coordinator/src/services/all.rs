@@ -1,13 +1,13 @@
-//! All runs of a coordinator as one [`Runs`]: those in its state, and those in its archives.
+//! All runs of a coordinator as one [`RunService`]: those in its state, and those in its archives.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::again::{Earlier, Planned, Taken};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
@@ -16,15 +16,15 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_storage::{Comparison, Given, HandedOn, Sources};
 
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::Wanted;
+use dagmar_coordinator_core::retry::RetrySelection;
 
 use super::blobs::Beginning;
-use super::{Approval, Blobs, Here, Logs, NewCode, Runs, Story, paging};
+use super::{Approval, Blobs, LiveRuns, Logs, NewCode, RunLog, RunService, paging};
 use crate::destinations::Destinations;
 use crate::history::archive::Archive;
 use crate::history::images::Images;
 use crate::history::retry::{Differing, Projects};
-use crate::history::{Ended, History, Mirror, blobs, mended, retry};
+use crate::history::{ArchivedRuns, History, Mirror, blobs, mended, retry};
 use crate::messenger::Messenger;
 use crate::room;
 
@@ -37,7 +37,7 @@ const CHECKED_MAX: usize = 1_000;
 /// Live and ended runs.
 #[derive(Clone)]
 pub struct AllRuns {
-    live: Here,
+    live: LiveRuns,
     history: History,
     mirror: Option<Arc<Mirror>>,
     logs: Arc<dyn Logs>,
@@ -48,7 +48,7 @@ pub struct AllRuns {
 
 impl AllRuns {
     pub fn new(
-        live: Here,
+        live: LiveRuns,
         (history, mirror): (History, Option<Arc<Mirror>>),
         logs: Arc<dyn Logs>,
     ) -> Self {
@@ -66,7 +66,7 @@ impl AllRuns {
     }
 
     /// The files of a project, by its place in the context of a run.
-    fn project(&self, context: &Value) -> Result<Sources, Problem> {
+    fn project(&self, context: &Value) -> Result<Sources, Error> {
         let Some(blobs) = &self.blobs else { return Ok(Sources::default()) };
         let sources = blobs::project(&context.to_json(), &|blob| blobs.read(blob))?;
         Ok(sources.unwrap_or_default())
@@ -74,7 +74,7 @@ impl AllRuns {
 
     /// Checks the destinations of a run, and keeps removals of files away until it is in the state.
     /// Every way to start a run comes through here.
-    fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Problem> {
+    fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Error> {
         self.destinations.check(&submission.context.to_json())?;
         self.blobs.as_ref().map(|blobs| blobs.turn_to_begin(&submission.context)).transpose()
     }
@@ -84,13 +84,13 @@ impl AllRuns {
     fn ask<T>(
         &self,
         run: &RunId,
-        question: impl Fn(&dyn Runs) -> Result<T, Problem>,
-    ) -> Result<T, Problem> {
+        question: impl Fn(&dyn RunService) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         match question(&self.live) {
-            Err(problem) if problem.code == Code::NotFound => {
+            Err(error) if error.code == Code::NotFound => {
                 match Archive::newest(self.history()?, run)? {
-                    Some(archive) => question(&Ended::new(archive, self.logs.clone())),
-                    None => Err(problem),
+                    Some(archive) => question(&ArchivedRuns::new(archive, self.logs.clone())),
+                    None => Err(error),
                 }
             }
             answer => answer,
@@ -98,7 +98,7 @@ impl AllRuns {
     }
 
     /// Waits for the archive of a run that has just ended.
-    fn until_archived(&self, run: &RunId) -> Result<(), Problem> {
+    fn until_archived(&self, run: &RunId) -> Result<(), Error> {
         for _ in 0..LOOKS_MAX {
             match self.live.progress(run, 0) {
                 Ok(now) if now.summary.status != RunStatus::Running => {
@@ -108,32 +108,32 @@ impl AllRuns {
                 _ => return Ok(()),
             }
         }
-        Err(Problem::new(Code::Busy, format!("the record of {run} is still being written"))
-            .try_this("the same again in a moment"))
+        Err(Error::new(Code::Busy, format!("the record of {run} is still being written"))
+            .with_help("the same again in a moment"))
     }
 
     /// The archives, with all that earlier leaders have stored.
-    fn history(&self) -> Result<&History, Problem> {
+    fn history(&self) -> Result<&History, Error> {
         self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
         Ok(&self.history)
     }
 }
 
-impl Runs for AllRuns {
-    fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
+impl RunService for AllRuns {
+    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         room::check(self.history.directory())?;
         let _turn = self.admit(&submission)?;
         self.live.submit(submission)
     }
 
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Problem> {
+    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
         let _turn = self.admit(&submission)?;
         let archive = match earlier.goes_on && earlier.only_plan {
             // A paused run is ended only for a plan that is accepted.
-            true => Some(Archive::draft(self.history()?, self.story(run)?, Sources::default())?),
+            true => Some(Archive::draft(self.history()?, self.run_log(run)?, Sources::default())?),
             false => Archive::newest(self.history()?, run)?,
         };
         let Some(archive) = archive else {
@@ -144,7 +144,7 @@ impl Runs for AllRuns {
         let then = Projects::of(&archive, &|context| self.project(context))?;
         let now = self.project(&submission.context)?;
         let graph = graph::decode(&submission.graph);
-        let graph = graph.map_err(|error| Problem::new(Code::BadGraph, error.to_string()))?;
+        let graph = graph.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
         let pipeline = submission.context.to_json()["pipeline_file"].to_string();
         let values = submission.parameters.iter();
         let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
@@ -177,15 +177,15 @@ impl Runs for AllRuns {
         Ok(planned)
     }
 
-    fn submit_taking(&self, mut submission: Submission, taken: Taken) -> Result<RunId, Problem> {
+    fn submit_taking(&self, mut submission: Submission, taken: Taken) -> Result<RunId, Error> {
         room::check(self.history.directory())?;
         let run = &submission.run;
         if let Some(known) = Archive::newest(self.history()?, run)?.filter(|_| taken.generation > 0)
             && known.manifest.record.generation >= taken.generation
         {
             let message = format!("{run} has gone on here already");
-            return Err(Problem::new(Code::RunIdTaken, message)
-                .try_this(format!("dagmar show {run} --on ADDRESS")));
+            return Err(Error::new(Code::RunIdTaken, message)
+                .with_help(format!("dagmar show {run} --on ADDRESS")));
         }
         let _turn = self.admit(&submission)?;
         if let Some(blobs) = &self.blobs {
@@ -194,11 +194,11 @@ impl Runs for AllRuns {
         self.live.submit_taking(submission, taken)
     }
 
-    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Problem> {
+    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Error> {
         self.live.misfits(run)
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         // The live runs first: a run that ends in between is then listed twice, not never.
         let live = self.live.list()?;
         let names: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
@@ -213,36 +213,36 @@ impl Runs for AllRuns {
         Ok(runs)
     }
 
-    fn page(&self, question: &ListQuestion) -> Result<Page, Problem> {
+    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
         // Commands find live runs in this list, and these need no store.
         let is_away = self.mirror.as_ref().is_some_and(|mirror| mirror.is_away());
         let history = if is_away { &self.history } else { self.history()? };
         paging::page(self.live.list()?, history, question)
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
-        self.ask(run, |runs| runs.story(run))
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
+        self.ask(run, |runs| runs.run_log(run))
     }
 
-    fn summary(&self, run: &RunId) -> Result<RunSummary, Problem> {
+    fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         self.ask(run, |runs| runs.summary(run))
     }
 
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Problem> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
         self.ask(run, |runs| runs.timeline(run, question))
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         self.ask(run, |runs| runs.progress(run, most))
     }
 
-    fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn Runs>> {
+    fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn RunService>> {
         let mut all = self.clone();
         all.live.closed = closed;
         Some(Box::new(all))
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
         self.ask(run, |runs| runs.watch(run, detail))
     }
 
@@ -251,7 +251,7 @@ impl Runs for AllRuns {
         run: &RunId,
         detail: Detail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Problem> {
+    ) -> Result<Receiver<Change>, Error> {
         self.ask(run, |runs| runs.watch_after(run, detail, after))
     }
 
@@ -259,7 +259,7 @@ impl Runs for AllRuns {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         let mut all = self.clone();
         if let Some(logs) = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run)) {
             // A live run has the output of its earlier generations, too.
@@ -268,19 +268,19 @@ impl Runs for AllRuns {
         all.ask(run, |runs| runs.logs(run, question.clone()))
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.ask(run, |runs| runs.cancel(run, request, reason))
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.ask(run, |runs| runs.leave(run, request, reason))
     }
 
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         self.ask(run, |runs| runs.pause(run, request, by))
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Problem> {
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
         self.ask(run, |runs| runs.approve(run, answer))
     }
 
@@ -289,23 +289,21 @@ impl Runs for AllRuns {
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: Wanted,
+        wanted: RetrySelection,
         code: Option<NewCode>,
-    ) -> Result<u64, Problem> {
+    ) -> Result<u64, Error> {
         self.until_archived(run)?;
         let standing = self.live.progress(run, 0);
         let archive = match &standing {
-            Err(problem) if problem.code == Code::NotFound => {
-                Archive::newest(self.history()?, run)?
-            }
+            Err(error) if error.code == Code::NotFound => Archive::newest(self.history()?, run)?,
             _ => None,
         };
         let Some(archive) = archive else {
             return standing.and_then(|_| self.live.retry(run, request, wanted, code));
         };
         let record = archive.manifest.record.clone();
-        let story = archive.story()?;
-        let planned = retry::plan(&archive, &story.decode_graph()?, wanted)?;
+        let run_log = archive.run_log()?;
+        let planned = retry::plan(&archive, &run_log.decode_graph()?, wanted)?;
         let plan = planned.map_err(|why| retry::refusal(&record, why))?;
         if let Some(blobs) = &self.blobs {
             let named: Vec<Digest> =
@@ -315,7 +313,7 @@ impl Runs for AllRuns {
             retry::refuse_lost(run, &plan, &|blob| lost.contains(&blob))?;
         }
         let generation = record.generation + 1;
-        let mut submission = Submission::again(record, story.graph, request);
+        let mut submission = Submission::again(record, run_log.graph, request);
         if let Some(code) = code {
             let mut context = submission.context.to_json();
             context[blobs::PROJECT] = code.manifest.to_string().into();
@@ -327,15 +325,15 @@ impl Runs for AllRuns {
         let _turn = self.admit(&submission)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.
-            Err(problem) if problem.code == Code::RunIdTaken => {
-                Err(Problem::new(Code::StillRunning, format!("{run} is being retried already"))
-                    .try_this(format!("dagmar logs -f {run}")))
+            Err(error) if error.code == Code::RunIdTaken => {
+                Err(Error::new(Code::StillRunning, format!("{run} is being retried already"))
+                    .with_help(format!("dagmar logs -f {run}")))
             }
             begun => begun.map(|_| plan.kept()),
         }
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         self.ask(run, |runs| runs.why(run, path))
     }
 }

@@ -1,10 +1,10 @@
-//! The service [`Runs`] for the coordinator in this process.
+//! The service [`RunService`] for the coordinator in this process.
 
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem, shell_word};
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
@@ -12,20 +12,22 @@ use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_coordinator_core::ask::{self, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Import, RetryStep, StagedPart, Submit};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::retry::{Wanted, gathered};
+use dagmar_coordinator_core::retry::{RetrySelection, gathered};
 use dagmar_coordinator_core::{State, stored};
 
-use super::here::{Here, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary};
+use super::here::{
+    LiveRuns, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary,
+};
 use super::why::{self, Holders, Pace};
-use super::{Approval, NewCode, Runs, Story, explained, goes_on, reading, watching};
+use super::{Approval, NewCode, RunLog, RunService, explained, goes_on, reading, watching};
 use crate::{clock, quarantine};
 
 /// Steps that wait for an approval, as an error names them.
 const APPROVALS_NAMED_MAX: usize = 5;
 
-impl Here {
+impl LiveRuns {
     /// The step that an answer of a person belongs to.
-    fn asked_for(&self, run: &RunId, answer: &Approval) -> Result<ask::Approval, Problem> {
+    fn asked_for(&self, run: &RunId, answer: &Approval) -> Result<ask::Approval, Error> {
         let id = run.clone();
         let look = move |state: &State| Some(ask::approvals(state, state.find_run(&id)?.number()));
         let open = self.handle.read(look).map_err(|stopped| self.stopped(stopped))?;
@@ -39,7 +41,7 @@ impl Here {
     }
 
     /// Sentences about workers that are here and cannot work at the moment.
-    fn host_faults(&self) -> Result<Vec<Reason>, Problem> {
+    fn host_faults(&self) -> Result<Vec<Reason>, Error> {
         let faults = self.logs.host_faults();
         if faults.is_empty() {
             return Ok(Vec::new());
@@ -73,12 +75,12 @@ impl Here {
     }
 
     /// Watches the only run of this process from its beginning, even if it is not submitted yet.
-    pub fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    pub fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error> {
         watching::follow(self, detail)
     }
 
     /// The level of the rules that are in force.
-    pub fn level(&self) -> Result<u32, Problem> {
+    pub fn level(&self) -> Result<u32, Error> {
         self.handle.read(|state| state.level()).map_err(|stopped| self.stopped(stopped))
     }
 
@@ -89,7 +91,7 @@ impl Here {
         submission: &Submission,
         generation: u32,
         steps: &[u8],
-    ) -> Result<RunId, Problem> {
+    ) -> Result<RunId, Error> {
         self.begin(submission, |submit| {
             let steps = self.payload(StagedPart::Steps, steps)?;
             let import = |steps| Command::Import(Box::new(Import { submit, generation, steps }));
@@ -102,8 +104,8 @@ impl Here {
     fn begin(
         &self,
         submission: &Submission,
-        command: impl Fn(Submit) -> Result<Option<Command>, Problem>,
-    ) -> Result<RunId, Problem> {
+        command: impl Fn(Submit) -> Result<Option<Command>, Error>,
+    ) -> Result<RunId, Error> {
         let bytes = stored::encode_parameters(&submission.parameters);
         for _ in 0..TRIES_MAX {
             let graph = self.payload(StagedPart::Graph, &submission.graph)?;
@@ -127,7 +129,7 @@ impl Here {
                 Reply::Refused(refusal) => return Err(refused(refusal)),
                 _ => {
                     let what = "a submission was answered with nothing";
-                    return Err(Problem::new(Code::Internal, what));
+                    return Err(Error::new(Code::Internal, what));
                 }
             }
         }
@@ -135,18 +137,18 @@ impl Here {
     }
 }
 
-impl Runs for Here {
-    fn submit(&self, submission: Submission) -> Result<RunId, Problem> {
+impl RunService for LiveRuns {
+    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         self.begin(&submission, |submit| Ok(Some(Command::Submit(submit))))
     }
 
-    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Problem> {
+    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Error> {
         let steps = gathered(taken.steps.into_iter());
-        let steps = steps.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+        let steps = steps.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
         self.import(&submission, taken.generation, &steps)
     }
 
-    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Problem> {
+    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Error> {
         let id = run.clone();
         let ask = move |state: &State| {
             let members = || state.workers().filter(|worker| !worker.is_removed);
@@ -159,21 +161,21 @@ impl Runs for Here {
         self.handle.read(ask).map_err(|stopped| self.stopped(stopped))
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         let list = |state: &State, begun: &RunningTrials| {
             state.runs().map(|view| summary(&view.with(begun))).collect()
         };
         self.handle.read_with_begun(list).map_err(|stopped| self.stopped(stopped))
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let (state, begun) =
             self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
         story_of(state, begun, run)
     }
 
     /// Reads the state itself: the page asks again and again, also about large runs.
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Problem> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
         let (state, begun) =
             self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?.with(&begun);
@@ -181,11 +183,11 @@ impl Runs for Here {
         timeline(view.graph(), &view.record(), entries, question)
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         self.look(run, move |view| progress_of(view, most))
     }
 
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
         watching::watch(self, run, detail)
     }
 
@@ -194,7 +196,7 @@ impl Runs for Here {
         run: &RunId,
         detail: Detail,
         after: LogIndex,
-    ) -> Result<Receiver<Change>, Problem> {
+    ) -> Result<Receiver<Change>, Error> {
         watching::watch_after(self, run, detail, after)
     }
 
@@ -202,11 +204,11 @@ impl Runs for Here {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
         reading::logs(self, run, question)
     }
 
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         if self.handle.quarantine().contains(run) {
             // Closing steps would wait for their conditions for ever.
             return self.leave(run, request, reason);
@@ -215,7 +217,7 @@ impl Runs for Here {
         self.propose(&Command::Cancel { request, run, reason }).map(|_| ())
     }
 
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Problem> {
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         // The second cancel ends closing steps. In one entry with the first, none of them begins.
         let cancel = |request| Command::Cancel {
             request: RequestId(request),
@@ -225,7 +227,7 @@ impl Runs for Here {
         self.propose_together(&[cancel(request.0), cancel(!request.0)])
     }
 
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
         let (run, by) = (run.clone(), by.map(str::to_owned));
         self.propose(&Command::Pause { request, run, by }).map(|_| ())
     }
@@ -235,25 +237,25 @@ impl Runs for Here {
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: Wanted,
+        wanted: RetrySelection,
         _code: Option<NewCode>,
-    ) -> Result<u64, Problem> {
-        let Wanted::Named(steps) = wanted else { return Err(goes_on(run)) };
+    ) -> Result<u64, Error> {
+        let RetrySelection::Named(steps) = wanted else { return Err(goes_on(run)) };
         // Each step is a request of its own, with the same id when the client repeats all.
         for (place, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(place));
             let later =
                 format!("dagmar retry {run} --step {}    when it has ended", shell_word(&path));
             self.propose(&Command::RetryStep(RetryStep { request, run: run.clone(), path }))
-                .map_err(|problem| match problem.code {
-                    Code::StillRunning => problem.try_this(later),
-                    _ => problem,
+                .map_err(|error| match error.code {
+                    Code::StillRunning => error.with_help(later),
+                    _ => error,
                 })?;
         }
         Ok(0)
     }
 
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Problem> {
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
         for _ in 0..TRIES_MAX {
             let approval = self.asked_for(run, answer)?;
             let Approval { is_approved, by, comment, .. } = answer;
@@ -269,7 +271,7 @@ impl Runs for Here {
         Err(deposed())
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         let (id, path) = (run.clone(), path.map(str::to_owned));
         let ask = move |state: &State, begun: &RunningTrials| {
             let number = state.find_run(&id)?.number();
@@ -285,8 +287,8 @@ impl Runs for Here {
         };
         if let [ask::Reason::RunEnded { .. }] = reasons[..] {
             // The run is not archived yet.
-            let story = self.story(run)?;
-            let reasons = explained::why(&story.record, story.entries, path.as_deref())?;
+            let run_log = self.run_log(run)?;
+            let reasons = explained::why(&run_log.record, run_log.entries, path.as_deref())?;
             return Ok(with_quarantine(reasons));
         }
         let holders = Holders {
@@ -300,18 +302,18 @@ impl Runs for Here {
 }
 
 /// The problem of an answer that belongs to no step, or to any of several.
-fn which_approval(run: &RunId, answer: &Approval, open: &[ask::Approval]) -> Problem {
+fn which_approval(run: &RunId, answer: &Approval, open: &[ask::Approval]) -> Error {
     let what = match (&answer.path, open) {
         (Some(path), _) => format!("{run}/{path} waits for no approval"),
         (None, []) => format!("{run} waits for no approval"),
         (None, several) => format!("{} steps of {run} wait for an approval", several.len()),
     };
-    let problem = Problem::new(Code::NotFound, what);
+    let error = Error::new(Code::NotFound, what);
     match open {
-        [] => problem.try_this(format!("dagmar why {run}")),
-        open => open.iter().take(APPROVALS_NAMED_MAX).fold(problem, |problem, one| {
-            problem
-                .try_this(format!("dagmar approve {}", shell_word(&format!("{run}/{}", one.path))))
+        [] => error.with_help(format!("dagmar why {run}")),
+        open => open.iter().take(APPROVALS_NAMED_MAX).fold(error, |error, one| {
+            error
+                .with_help(format!("dagmar approve {}", shell_word(&format!("{run}/{}", one.path))))
         }),
     }
 }

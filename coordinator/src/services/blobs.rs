@@ -13,10 +13,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{Malformed, blob_piece, digest_bytes, digests, from_status, to_status};
 use dagmar_proto::v1;
@@ -60,7 +60,7 @@ impl Blobs {
         directory: &Path,
         shared: Option<Shared>,
         runtime: &Handle,
-    ) -> Result<Blobs, Problem> {
+    ) -> Result<Blobs, Error> {
         let store = match &shared {
             Some(shared) => {
                 hand_over(directory, shared, runtime)?;
@@ -90,12 +90,12 @@ impl Blobs {
     }
 
     /// Reads a blob. For threads outside of the runtime.
-    pub fn read(&self, blob: Digest) -> Result<Vec<u8>, Problem> {
+    pub fn read(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         self.bring(blob)?;
         self.store.content(blob)
     }
 
-    fn bring(&self, blob: Digest) -> Result<(), Problem> {
+    fn bring(&self, blob: Digest) -> Result<(), Error> {
         match &self.shared {
             Some(shared) if !self.store.has(blob) => {
                 self.runtime.block_on(shared.store.fetch(&self.store, &[blob]))
@@ -105,7 +105,7 @@ impl Blobs {
     }
 
     /// The blobs that nobody has needed for [`OLD_AFTER`]. For threads outside of the runtime.
-    pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Problem> {
+    pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
         let before = clock::system(now) - OLD_AFTER;
         progress::forget(&self.store, before)?;
         self.older_than(before)
@@ -116,7 +116,7 @@ impl Blobs {
     }
 
     /// Those of the blobs that are there, each with its bytes. For threads outside of the runtime.
-    pub fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Problem> {
+    pub fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.sizes(blobs)),
             None => Ok(self.store.sizes(blobs)),
@@ -124,7 +124,7 @@ impl Blobs {
     }
 
     /// The blobs that nobody has stored since this time. For threads outside of the runtime.
-    pub fn older_than(&self, before: SystemTime) -> Result<Vec<Digest>, Problem> {
+    pub fn older_than(&self, before: SystemTime) -> Result<Vec<Digest>, Error> {
         match &self.shared {
             Some(shared) => self.runtime.block_on(shared.store.older_than(before)),
             None => self.store.older_than(before),
@@ -132,7 +132,7 @@ impl Blobs {
     }
 
     /// Removes blobs for good. For threads outside of the runtime.
-    pub fn remove(&self, blobs: &[Digest]) -> Result<(), Problem> {
+    pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         self.removed_of_late().push((Instant::now(), blobs.to_vec()));
         if let Some(shared) = &self.shared {
             self.runtime.block_on(shared.store.remove(blobs))?;
@@ -155,14 +155,14 @@ impl Blobs {
     }
 
     /// Removes copies of blobs of the shared store.
-    pub fn forget_copies(&self, blobs: &[Digest]) -> Result<(), Problem> {
+    pub fn forget_copies(&self, blobs: &[Digest]) -> Result<(), Error> {
         if self.shared.is_some() { self.store.remove(blobs) } else { Ok(()) }
     }
 
     /// Removes the notes on results of these runs. For threads outside of the runtime.
-    pub fn forget_results(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn forget_results(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         let notes = self.results();
-        let fault = |error| Problem::storage("clean up", &notes.path(""), &error);
+        let fault = |error| Error::storage("clean up", &notes.path(""), &error);
         let Some(store) = self.shared_results() else {
             return notes.forget(|run| runs.contains(run)).map(drop).map_err(fault);
         };
@@ -195,8 +195,8 @@ impl Blobs {
         let (path, notes) = (self.results().path(name), self.results());
         let made = std::fs::create_dir_all(notes.path(""));
         let found = store.get_file(&format!("{RESULTS}/{name}"), &path).await;
-        if let (Ok(()), Err(problem)) = (made, found) {
-            tracing::debug!("no result {name}: {problem}");
+        if let (Ok(()), Err(error)) = (made, found) {
+            tracing::debug!("no result {name}: {error}");
             let _ = std::fs::remove_file(path);
         }
     }
@@ -211,7 +211,7 @@ impl Blobs {
 
 /// Sends blobs from the time without this shared store to it, before the directory becomes a cache
 /// that forgets them.
-fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), Problem> {
+fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), Error> {
     let note = directory.with_extension("shared");
     if shared.store.is_private()
         || files::read_if_there(&note)?.as_deref() == Some(shared.name.as_bytes())
@@ -228,9 +228,9 @@ fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), 
 }
 
 /// A fault of the store for a reader on another machine, who would take `this host` for that one.
-fn of_this_host(problem: Problem) -> Status {
+fn of_this_host(error: Error) -> Status {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    to_status(&problem.because(format!("this has happened to the coordinator on {host}")))
+    to_status(&error.with_detail(format!("this has happened to the coordinator on {host}")))
 }
 
 #[tonic::async_trait]
@@ -270,7 +270,7 @@ impl BlobService for Blobs {
         request: Request<Streaming<v1::BlobPiece>>,
     ) -> Result<Response<v1::PutBlobsResponse>, Status> {
         let came = put(&self.store, request.into_inner()).await;
-        let came = came.map_err(|problem| to_status(&may_pass(problem, &self.store)))?;
+        let came = came.map_err(|error| to_status(&may_pass(error, &self.store)))?;
         if let Some(Shared { store, .. }) = &self.shared {
             let sent = store.while_it_answers(store.send(&self.store, &came)).await;
             sent.map_err(of_this_host)?;
@@ -300,7 +300,7 @@ impl BlobService for Blobs {
         let (key, list) = (one_digest(&key)?, (!digest.is_empty()).then(|| one_digest(&digest)));
         let list = list.transpose()?;
         if let Some(list) = list {
-            self.mark_kept(&run_id, list).await.map_err(|problem| to_status(&problem))?;
+            self.mark_kept(&run_id, list).await.map_err(|error| to_status(&error))?;
         }
         blocking(&self.store, move |store| progress::keep(store, key, (&run_id, fence), list))
             .await?;
@@ -317,11 +317,11 @@ impl BlobService for Blobs {
             (self.results(), (format!("{RESULTS}/{name}"), self.results().path(&name)));
         let write = move |_: &Store| {
             let written = notes.write(&name, &note);
-            written.map_err(|error| Problem::storage("write", &notes.path(&name), &error))
+            written.map_err(|error| Error::storage("write", &notes.path(&name), &error))
         };
         blocking(&self.store, write).await?;
         if let Some(store) = self.shared_results() {
-            store.put_files(&[file]).await.map_err(|problem| to_status(&problem))?;
+            store.put_files(&[file]).await.map_err(|error| to_status(&error))?;
         }
         Ok(Response::new(v1::KeepResultResponse {}))
     }
@@ -338,7 +338,7 @@ impl BlobService for Blobs {
         let notes = self.results();
         let read = move |_: &Store| {
             let read = notes.read(&name);
-            read.map_err(|error| Problem::storage("read", &notes.path(&name), &error))
+            read.map_err(|error| Error::storage("read", &notes.path(&name), &error))
         };
         Ok(Response::new(v1::FindResultResponse { note: blocking(&self.store, read).await? }))
     }
@@ -365,7 +365,7 @@ fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
 
 /// Returns the blobs when all of them are durable. Blocks a thread only while it writes, never
 /// while it waits for the client.
-async fn put(store: &Store, mut pieces: Streaming<v1::BlobPiece>) -> Result<Vec<Digest>, Problem> {
+async fn put(store: &Store, mut pieces: Streaming<v1::BlobPiece>) -> Result<Vec<Digest>, Error> {
     let mut intake = block_in_place(|| store.intake())?;
     while let Some(piece) = pieces.message().await.map_err(|it| from_status(&it))? {
         let (blob, bytes, is_last) = blob_piece(piece).map_err(malformed)?;
@@ -377,10 +377,10 @@ async fn put(store: &Store, mut pieces: Streaming<v1::BlobPiece>) -> Result<Vec<
 }
 
 /// A disk that is full now has room later, so workers keep their files and try again.
-fn may_pass(problem: Problem, store: &Store) -> Problem {
-    match problem.code == Code::Storage && room::check(store.root()).is_err() {
-        true => Problem { code: Code::Busy, ..problem },
-        false => problem,
+fn may_pass(error: Error, store: &Store) -> Error {
+    match error.code == Code::Storage && room::check(store.root()).is_err() {
+        true => Error { code: Code::Busy, ..error },
+        false => error,
     }
 }
 
@@ -388,9 +388,9 @@ fn may_pass(problem: Problem, store: &Store) -> Problem {
 fn pieces(
     store: Arc<Store>,
     blobs: Vec<Digest>,
-) -> impl Iterator<Item = Result<v1::BlobPiece, Problem>> {
+) -> impl Iterator<Item = Result<v1::BlobPiece, Error>> {
     let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
-    let mut next = move || -> Result<_, Problem> {
+    let mut next = move || -> Result<_, Error> {
         let (blob, file) = match open.take() {
             Some(open) => open,
             None => {
@@ -400,7 +400,7 @@ fn pieces(
         };
         let mut data = Vec::new();
         let read = (&file).take(FILE_PIECE_BYTES).read_to_end(&mut data);
-        read.map_err(|error| Problem::storage("read", &store.path(blob), &error))?;
+        read.map_err(|error| Error::storage("read", &store.path(blob), &error))?;
         let is_last = (data.len() as u64) < FILE_PIECE_BYTES;
         open = (!is_last).then_some((blob, file));
         Ok(Some(v1::BlobPiece { digest: blob.0.to_vec(), data, is_last }))
@@ -408,8 +408,8 @@ fn pieces(
     std::iter::from_fn(move || next().transpose())
 }
 
-fn malformed(malformed: Malformed) -> Problem {
-    Problem::new(Code::Usage, malformed.to_string())
+fn malformed(malformed: Malformed) -> Error {
+    Error::new(Code::Usage, malformed.to_string())
 }
 
 fn refused(why: Malformed) -> Status {

@@ -1,9 +1,9 @@
 //! The reasons for the end of a run and of its steps, from the record of the run.
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::follow::Reason;
 use dagmar_common::record::{
-    FrameRecord, NodeRecord, NodeStatus, RunRecord, StoryEntry, spread, words,
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread, words,
 };
 
 use super::{Entries, is_inside};
@@ -12,11 +12,7 @@ use super::{Entries, is_inside};
 const REASONS_MAX: usize = 10;
 
 /// Explains the end of the run, or that of the step at `path`, and every failed step inside.
-pub fn why(
-    record: &RunRecord,
-    entries: Entries,
-    path: Option<&str>,
-) -> Result<Vec<Reason>, Problem> {
+pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<Vec<Reason>, Error> {
     let mut reasons = Vec::new();
     if path.is_none() {
         let mut sentence =
@@ -30,12 +26,12 @@ pub fn why(
     for entry in entries {
         spread(entry?, &mut |entry| {
             let node = match entry {
-                StoryEntry::Node(node) => node,
-                StoryEntry::Frame(frame) => {
+                RunLogEntry::Node(node) => node,
+                RunLogEntry::Frame(frame) => {
                     item = Some(frame);
                     return Ok(());
                 }
-                StoryEntry::Alike(_) => return Ok(()),
+                RunLogEntry::Alike(_) => return Ok(()),
             };
             let has_failed = node.status == NodeStatus::Failed;
             let is_asked = match path {
@@ -50,7 +46,7 @@ pub fn why(
                 let item = item.as_ref().filter(|item| is_inside(&node.path, &item.path));
                 reasons.push(why_node(&node, item));
             }
-            Ok::<(), Problem>(())
+            Ok::<(), Error>(())
         })?;
     }
     if more > 0 {

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded, never};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{Digest, Fence, RunId, WorkerId};
 use dagmar_common::lease::LogPlace;
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{LogText, Progress, choose};
-use dagmar_common::record::{Folder, RunRecord, RunSummary, StoryEntry, pipeline_of, words};
+use dagmar_common::record::{Folder, RunLogEntry, RunRecord, RunSummary, pipeline_of, words};
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{RunView, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 
-use super::{Entries, Story};
+use super::{Entries, RunLog};
 use crate::handle::{Handle, Stopped};
 use crate::quarantine::isolated;
 
@@ -37,11 +37,11 @@ pub trait Logs: Send + Sync + 'static {
         &self,
         place: &LogPlace,
         take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Problem>;
+    ) -> Result<(), Error>;
 
     /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
     /// running.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Problem>;
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error>;
 
     /// The trial of another run that holds a mutex, as `RUN/STEP`, if runs share mutexes beside
     /// their coordinators.
@@ -71,29 +71,29 @@ pub struct Live {
 
 /// The runs of the coordinator in this process.
 #[derive(Clone)]
-pub struct Here {
+pub struct LiveRuns {
     pub(super) handle: Handle,
     pub(super) logs: Arc<dyn Logs>,
-    /// Disconnects when the client of a stream has gone; see [`super::Runs::for_stream`].
+    /// Disconnects when the client of a stream has gone; see [`super::RunService::for_stream`].
     pub(super) closed: Receiver<()>,
     /// The reason why the driver ended, once it has.
     broken: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
 
-impl Here {
+impl LiveRuns {
     pub fn new(
         handle: Handle,
         logs: Arc<dyn Logs>,
         broken: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Self {
-        Here { handle, logs, closed: never(), broken: Arc::new(broken) }
+        LiveRuns { handle, logs, closed: never(), broken: Arc::new(broken) }
     }
 
-    pub(super) fn stopped(&self, stopped: Stopped) -> Problem {
-        let problem = Problem::new(Code::Interrupted, stopped.to_string());
+    pub(super) fn stopped(&self, stopped: Stopped) -> Error {
+        let error = Error::new(Code::Interrupted, stopped.to_string());
         match (self.broken)() {
-            Some(why) => problem.because(why),
-            None => problem,
+            Some(why) => error.with_detail(why),
+            None => error,
         }
     }
 
@@ -101,7 +101,7 @@ impl Here {
         &self,
         run: &RunId,
         look: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, Error> {
         let id = run.clone();
         let found = self.handle.read_with_begun(move |state, begun| {
             state.find_run(&id).map(|view| look(&view.with(begun)))
@@ -113,13 +113,13 @@ impl Here {
     pub(super) fn look_at_workers<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State, LogTime) -> T + Send + 'static,
-    ) -> Result<T, Problem> {
+    ) -> Result<T, Error> {
         let look =
             |state: &State, begun: &RunningTrials| look(state, state.log_time().max(begun.now));
         self.handle.read_with_begun(look).map_err(|stopped| self.stopped(stopped))
     }
 
-    pub(super) fn propose(&self, command: &Command) -> Result<Reply, Problem> {
+    pub(super) fn propose(&self, command: &Command) -> Result<Reply, Error> {
         match self.answer(command)? {
             Reply::Refused(refusal) => Err(refused(refusal)),
             reply => Ok(reply),
@@ -127,7 +127,7 @@ impl Here {
     }
 
     /// Proposes commands that share an entry of the log.
-    pub(super) fn propose_together(&self, commands: &[Command]) -> Result<(), Problem> {
+    pub(super) fn propose_together(&self, commands: &[Command]) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
             let replies = self.handle.propose_all(commands.to_vec());
             let replies = replies.map_err(|stopped| self.stopped(stopped))?;
@@ -144,7 +144,7 @@ impl Here {
     }
 
     /// Proposes a command, and repeats the same request where a change of leader dropped it.
-    pub(super) fn answer(&self, command: &Command) -> Result<Reply, Problem> {
+    pub(super) fn answer(&self, command: &Command) -> Result<Reply, Error> {
         let mut tries = 0;
         while tries < TRIES_MAX {
             match self.handle.propose(command.clone()) {
@@ -160,11 +160,7 @@ impl Here {
 
     /// Stages a part that is too large for the submission itself. None if a chunk was lost and
     /// everything must be staged again.
-    pub(super) fn payload(
-        &self,
-        part: StagedPart,
-        bytes: &[u8],
-    ) -> Result<Option<Payload>, Problem> {
+    pub(super) fn payload(&self, part: StagedPart, bytes: &[u8]) -> Result<Option<Payload>, Error> {
         match stage(&self.handle, part, bytes).map_err(|stopped| self.stopped(stopped))? {
             Ok(payload) => Ok(Some(payload)),
             Err(Refusal::NotStaged) => Ok(None),
@@ -204,7 +200,7 @@ pub(crate) fn stage(
 }
 
 /// One run as told by a copied state.
-pub(crate) fn story_of(state: State, begun: RunningTrials, run: &RunId) -> Result<Story, Problem> {
+pub(crate) fn story_of(state: State, begun: RunningTrials, run: &RunId) -> Result<RunLog, Error> {
     folded_story(state, begun, run, None)
 }
 
@@ -215,11 +211,11 @@ pub(crate) fn folded_story(
     begun: RunningTrials,
     run: &RunId,
     folder: Option<Folder>,
-) -> Result<Story, Problem> {
+) -> Result<RunLog, Error> {
     let Some(view) = state.find_run(run) else { return Err(no_such_run(run)) };
     let (record, graph) = (view.with(&begun).record(), Bytes::from(encode(view.graph())));
     let entries = entries(state, begun, run.clone(), folder)?;
-    Ok(Story { record, graph, entries })
+    Ok(RunLog { record, graph, entries })
 }
 
 /// Reads the entries of one run from a copied state, on a thread that ends with them or with their
@@ -229,8 +225,8 @@ fn entries(
     begun: RunningTrials,
     run: RunId,
     mut folder: Option<Folder>,
-) -> Result<Entries, Problem> {
-    let (sender, receiver) = bounded::<Result<StoryEntry, Problem>>(ENTRIES_MAX);
+) -> Result<Entries, Error> {
+    let (sender, receiver) = bounded::<Result<RunLogEntry, Error>>(ENTRIES_MAX);
     let failures = sender.clone();
     let send_all = move || {
         let view = state.find_run(&run).ok_or_else(|| no_such_run(&run))?;
@@ -251,21 +247,21 @@ fn entries(
     };
     let tell = move || {
         // Without the error, the reader would take the entries so far for all, and archive them.
-        if let Err(problem) = isolated(send_all) {
+        if let Err(error) = isolated(send_all) {
             // The reader may have gone away.
-            let _ = failures.send(Err(problem));
+            let _ = failures.send(Err(error));
         }
     };
     spawn("story", tell)?;
     Ok(Box::new(receiver.into_iter()))
 }
 
-pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
+pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work);
     thread.map(|_| ()).map_err(|error| {
-        Problem::new(Code::Busy, "there is no room for another thread")
-            .because(error.to_string())
-            .try_this("fewer processes of this user, or a higher `ulimit -u`")
+        Error::new(Code::Busy, "there is no room for another thread")
+            .with_detail(error.to_string())
+            .with_help("fewer processes of this user, or a higher `ulimit -u`")
     })
 }
 
@@ -297,51 +293,52 @@ fn light_record(view: &RunView<'_>) -> RunRecord {
 
 /// The problem of a call that was under way when another coordinator took over. Clients repeat it,
 /// and the new leader finds out whether it took effect.
-pub(super) fn deposed() -> Problem {
-    Problem::new(Code::Unreachable, "another coordinator leads now").try_this("the same again")
+pub(super) fn deposed() -> Error {
+    Error::new(Code::Unreachable, "another coordinator leads now").with_help("the same again")
 }
 
-pub(super) fn no_such_run(run: &RunId) -> Problem {
-    Problem::new(Code::NotFound, format!("there is no run {run} here")).try_this("dagmar ls")
+pub(super) fn no_such_run(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("there is no run {run} here")).with_help("dagmar ls")
 }
 
-pub(super) fn refused(refusal: Refusal) -> Problem {
+pub(super) fn refused(refusal: Refusal) -> Error {
     match refusal {
         Refusal::RunIdTaken { run } => {
-            Problem::new(Code::RunIdTaken, format!("the run id {run} is taken by another request"))
-                .try_this("leave --run-id out, or choose another")
+            Error::new(Code::RunIdTaken, format!("the run id {run} is taken by another request"))
+                .with_help("leave --run-id out, or choose another")
         }
         Refusal::NoSuchRun { run } => no_such_run(&run),
         Refusal::RunEnded { run, status } => {
             let status = words::run_status_spoken(status);
-            Problem::new(Code::RunEnded, format!("{run} has ended: {status}"))
-                .try_this(format!("dagmar show {run}"))
+            Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
+                .with_help(format!("dagmar show {run}"))
         }
         Refusal::BadGraph { why } => {
-            Problem::new(Code::BadGraph, "the graph is not one that runs").because(why)
+            Error::new(Code::BadGraph, "the graph is not one that runs").with_detail(why)
         }
         Refusal::BadParameters { why } => {
-            Problem::new(Code::BadPipeline, "the parameters cannot be read").because(why)
+            Error::new(Code::BadPipeline, "the parameters cannot be read").with_detail(why)
         }
         Refusal::BadSteps { why } => {
-            Problem::new(Code::Internal, "the steps of the earlier run cannot be read").because(why)
+            Error::new(Code::Internal, "the steps of the earlier run cannot be read")
+                .with_detail(why)
         }
         Refusal::StepStays { path, why } => {
             let message = format!("{path} cannot run again while its run goes on");
-            Problem::new(Code::StillRunning, message)
-                .because(why)
-                .try_this("the same again when the run has ended")
+            Error::new(Code::StillRunning, message)
+                .with_detail(why)
+                .with_help("the same again when the run has ended")
         }
         Refusal::NotStaged | Refusal::StagingFull => {
-            Problem::new(Code::Busy, "too much is being submitted at once; submit again later")
+            Error::new(Code::Busy, "too much is being submitted at once; submit again later")
         }
         Refusal::OldReplicas => {
-            Problem::new(Code::Newer, "a coordinator of this cluster has an older version")
-                .because("it does not know this request")
-                .try_this("the same again when all coordinators have the new version")
+            Error::new(Code::Newer, "a coordinator of this cluster has an older version")
+                .with_detail("it does not know this request")
+                .with_help("the same again when all coordinators have the new version")
         }
         Refusal::RequestReused => {
-            Problem::new(Code::RequestReused, "this request id was used before, for something else")
+            Error::new(Code::RequestReused, "this request id was used before, for something else")
         }
     }
 }

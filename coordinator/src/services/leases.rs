@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker};
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::time::BootTime;
 use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
@@ -127,10 +127,10 @@ impl WorkerDoor {
         if self.tell(Arrival::Opened(stream, sender)).await {
             let door = self.clone();
             tokio::spawn(async move {
-                if let Err(problem) = door.read(stream, &caller, requests).await {
-                    tracing::warn!(?caller, "a worker's stream is closed: {problem}");
+                if let Err(error) = door.read(stream, &caller, requests).await {
+                    tracing::warn!(?caller, "a worker's stream is closed: {error}");
                     // Before the stream is closed, else it would end without the reason.
-                    let _ = refusal.send(Err(to_status(&problem))).await;
+                    let _ = refusal.send(Err(to_status(&error))).await;
                 }
                 door.tell(Arrival::Stream(stream, FromStream::Closed)).await;
             });
@@ -144,13 +144,13 @@ impl WorkerDoor {
         stream: StreamNo,
         caller: &Caller,
         mut requests: Streaming<v1::LeaseRequest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         while let Ok(Some(request)) = requests.message().await {
             if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
                 check(caller, hello)?;
             }
             let mut message = from_worker(request)
-                .map_err(|malformed| Problem::new(Code::Usage, malformed.to_string()))?;
+                .map_err(|malformed| Error::new(Code::Usage, malformed.to_string()))?;
             if let FromWorker::Hello(hello) = &mut message.message {
                 let Some(worker) = self.id_here(hello.worker).await else { break };
                 hello.worker = worker;
@@ -188,19 +188,19 @@ fn responses(
 }
 
 /// Refuses a worker that speaks another version, or for another worker.
-fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Problem> {
+fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
     if hello.protocol_version != PROTOCOL {
         let (theirs, ours) = (shown(&hello.program_version), env!("CARGO_PKG_VERSION"));
         let message = format!("a worker of version {theirs} cannot work for this coordinator");
-        return Err(Problem::new(Code::Newer, message)
-            .because(format!("the coordinator has version {ours}"))
-            .try_this(format!("install dagmar {ours} on the worker's machine")));
+        return Err(Error::new(Code::Newer, message)
+            .with_detail(format!("the coordinator has version {ours}"))
+            .with_help(format!("install dagmar {ours} on the worker's machine")));
     }
     match worker_id(&hello.worker_id) {
         Ok(worker) if !caller.is_worker(worker) => {
-            Err(Problem::new(Code::Forbidden, "the certificate belongs to another worker")
-                .because("a copied data directory has the certificate of its original")
-                .try_this("worker --data DIR    with an empty directory, and a new token"))
+            Err(Error::new(Code::Forbidden, "the certificate belongs to another worker")
+                .with_detail("a copied data directory has the certificate of its original")
+                .with_help("worker --data DIR    with an empty directory, and a new token"))
         }
         // A malformed id is refused with the rest of the message.
         _ => Ok(()),
@@ -246,7 +246,7 @@ mod tests {
             let program_version = "0.0.9".to_owned();
             let hello =
                 v1::Hello { worker_id, protocol_version, program_version, ..v1::Hello::default() };
-            check(&caller, &hello).map_err(|problem| problem.report())
+            check(&caller, &hello).map_err(|error| error.report())
         };
         assert_eq!(said(7, PROTOCOL), Ok(()));
         assert!(said(8, PROTOCOL).is_err_and(|it| it.contains("belongs to another worker")));

@@ -1,10 +1,10 @@
 //! Changes that a client missed while it was cut off, told again from the record of its run.
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::LogIndex;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{Detail, StepChange};
 use dagmar_common::record::{
-    AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunRecord, StoryEntry, spread,
+    AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread,
 };
 use dagmar_common::time::WallTime;
 
@@ -18,20 +18,20 @@ pub fn missed(
     detail: Detail,
     after: LogIndex,
     run: &RunRecord,
-) -> Result<Vec<StepChange>, Problem> {
+) -> Result<Vec<StepChange>, Error> {
     let (mut changes, mut around) = (Vec::new(), None);
     // The first entry of a retry has all steps that it keeps.
     let after = if run.generation > 0 { after.max(run.first_index) } else { after };
     for entry in entries {
-        spread::<Problem>(entry?, &mut |entry| {
+        spread::<Error>(entry?, &mut |entry| {
             match entry {
-                StoryEntry::Frame(frame) => around = Some(frame),
-                StoryEntry::Node(node) if is_wanted(&node, detail) => {
+                RunLogEntry::Frame(frame) => around = Some(frame),
+                RunLogEntry::Node(node) if is_wanted(&node, detail) => {
                     let change =
                         latest(&node, around.as_ref()).filter(|change| change.index > after);
                     changes.extend(change);
                 }
-                StoryEntry::Node(_) | StoryEntry::Alike(_) => {}
+                RunLogEntry::Node(_) | RunLogEntry::Alike(_) => {}
             }
             Ok(())
         })?;
@@ -87,7 +87,7 @@ mod tests {
     fn only_later_changes_are_told_again_and_in_their_order() {
         let ended = |path: &str, status, index| {
             let ended = Some(LogIndex(index));
-            Ok(StoryEntry::Node(NodeRecord { ended, ..node(path, status) }))
+            Ok(RunLogEntry::Node(NodeRecord { ended, ..node(path, status) }))
         };
         let first_index = LogIndex(2);
         let run = RunRecord { submitted: WallTime(5), generation: 1, first_index, ..record() };

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::follow::{LogEnd, LogPiece, LogQuestion, LogText, Stream};
-use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, StoryEntry, spread};
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, spread};
 
 use super::Entries;
 use super::here::{Logs, spawn};
@@ -19,7 +19,7 @@ pub fn stored(
     entries: Entries,
     logs: Arc<dyn Logs>,
     question: LogQuestion,
-) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
     let (pieces, receiver) = bounded(PIECES_MAX);
     let failures = pieces.clone();
     let send_all = move || {
@@ -30,29 +30,29 @@ pub fn stored(
             }
             let told = entry.and_then(|entry| {
                 spread(entry, &mut |entry| {
-                    let StoryEntry::Node(node) = entry else { return Ok(()) };
+                    let RunLogEntry::Node(node) = entry else { return Ok(()) };
                     for attempt in asked(&question, &node) {
                         let mut send = |piece| pieces.send(Ok(piece)).is_ok();
                         // Damage in the output of one step is no reason to hide the others'.
                         match tell(&*logs, &node.path, attempt, question.from, &mut send) {
                             Ok(is_heard) => is_read &= is_heard,
-                            Err(problem) => _ = unread.get_or_insert(problem),
+                            Err(error) => _ = unread.get_or_insert(error),
                         }
                     }
                     Ok(())
                 })
             });
-            if let Err(problem) = told {
-                unread = Some(problem);
+            if let Err(error) = told {
+                unread = Some(error);
                 break;
             }
         }
         unread.map_or(Ok(()), Err)
     };
     spawn("logs", move || {
-        if let Err(problem) = isolated(send_all) {
+        if let Err(error) = isolated(send_all) {
             // The reader may have gone away.
-            let _ = failures.send(Err(problem));
+            let _ = failures.send(Err(error));
         }
     })?;
     Ok(receiver)
@@ -77,7 +77,7 @@ pub(super) fn tell(
     attempt: &AttemptRecord,
     mut from: u64,
     send: &mut dyn FnMut(LogPiece) -> bool,
-) -> Result<bool, Problem> {
+) -> Result<bool, Error> {
     let Some(place) = attempt.log else { return Ok(true) };
     let (mut is_heard, mut omitted) = (true, 0);
     logs.read(&place, &mut |text| {

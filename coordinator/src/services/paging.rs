@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::{Code, Problem, shown};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
@@ -33,7 +33,7 @@ fn place(run: &RunSummary) -> Place {
 }
 
 /// A page of runs that are all at hand.
-pub fn page_of(mut runs: Vec<RunSummary>, question: &ListQuestion) -> Result<Page, Problem> {
+pub fn page_of(mut runs: Vec<RunSummary>, question: &ListQuestion) -> Result<Page, Error> {
     let before = match &*question.after {
         "" => None,
         text => match Mark::parse(text) {
@@ -60,8 +60,8 @@ fn cut(
     runs.last().filter(|_| has_more).map(place)
 }
 
-fn no_mark(text: &str) -> Problem {
-    Problem::new(Code::Usage, format!("\"{}\" is the end of no page", shown(text)))
+fn no_mark(text: &str) -> Error {
+    Error::new(Code::Usage, format!("\"{}\" is the end of no page", shown(text)))
 }
 
 /// A page of all runs, newest first; `live` are those in the state.
@@ -69,7 +69,7 @@ pub fn page(
     mut live: Vec<RunSummary>,
     history: &History,
     question: &ListQuestion,
-) -> Result<Page, Problem> {
+) -> Result<Page, Error> {
     let mark = match &*question.after {
         "" => Mark::Live { length: index::length(history)?, before: None },
         text => Mark::parse(text).ok_or_else(|| no_mark(text))?,
@@ -112,7 +112,7 @@ pub fn page(
 
 /// Takes out runs that have ended and stand in the index already: readers can hold them in the
 /// state for a while.
-fn drop_listed(live: &mut Vec<RunSummary>, history: &History, length: u64) -> Result<(), Problem> {
+fn drop_listed(live: &mut Vec<RunSummary>, history: &History, length: u64) -> Result<(), Error> {
     if live.iter().all(|run| run.status == RunStatus::Running) {
         return Ok(());
     }

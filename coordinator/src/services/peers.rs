@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_member::Check;
 use dagmar_proto::client::Address;
 use dagmar_proto::convert::to_status;
@@ -25,7 +25,7 @@ const ANSWERS_MAX: usize = 2;
 /// A message of consensus, or a chunk of a snapshot.
 const REQUEST_BYTES_MAX: usize = 16 << 20;
 
-pub struct PeerDoor {
+pub struct PeerGrpc {
     roster: Arc<Roster>,
     driver: Handle,
     /// The directory of the log.
@@ -36,14 +36,14 @@ pub struct PeerDoor {
     receives: Arc<Mutex<()>>,
 }
 
-impl PeerDoor {
+impl PeerGrpc {
     pub fn server(
         roster: Arc<Roster>,
         driver: Handle,
         log: PathBuf,
         public: Option<Address>,
-    ) -> PeerServiceServer<PeerDoor> {
-        let door = PeerDoor { roster, driver, log, public, receives: Arc::default() };
+    ) -> PeerServiceServer<PeerGrpc> {
+        let door = PeerGrpc { roster, driver, log, public, receives: Arc::default() };
         PeerServiceServer::new(door).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
@@ -54,13 +54,13 @@ impl PeerDoor {
             Some(head) if head.to == self.roster.own().0 && cluster == cluster_of(head) => {
                 Ok(ReplicaId(head.from))
             }
-            _ => Err(to_status(&Problem::new(Code::NotFound, "another member serves here now"))),
+            _ => Err(to_status(&Error::new(Code::NotFound, "another member serves here now"))),
         }
     }
 }
 
 #[tonic::async_trait]
-impl PeerService for PeerDoor {
+impl PeerService for PeerGrpc {
     async fn greet(
         &self,
         request: Request<v1::GreetRequest>,
@@ -99,8 +99,8 @@ impl PeerService for PeerDoor {
             Some(Ok(()) | Err(ChangeError::AlreadyMember(_))) => {
                 Ok(Response::new(v1::AdmitResponse {}))
             }
-            Some(Err(refused)) => Err(to_status(&Problem::new(Code::Busy, refused.to_string()))),
-            None => Err(to_status(&Problem::new(Code::Interrupted, "the coordinator stops"))),
+            Some(Err(refused)) => Err(to_status(&Error::new(Code::Busy, refused.to_string()))),
+            None => Err(to_status(&Error::new(Code::Interrupted, "the coordinator stops"))),
         }
     }
 
@@ -113,7 +113,7 @@ impl PeerService for PeerDoor {
         let from = self.check(first.and_then(|first| first.head).as_ref())?;
         while let Some(message) = messages.message().await? {
             tell(&self.driver, PeerInput::Message(from, message.data))
-                .map_err(|problem| to_status(&problem))?;
+                .map_err(|error| to_status(&error))?;
         }
         Ok(Response::new(v1::ExchangeResponse {}))
     }
@@ -128,8 +128,8 @@ impl PeerService for PeerDoor {
         let first = pieces.message().await?.unwrap_or_default();
         self.check(first.head.as_ref())?;
         let Ok(only) = self.receives.clone().try_lock_owned() else {
-            let problem = Problem::new(Code::Busy, "another snapshot is on its way");
-            return Err(to_status(&problem));
+            let error = Error::new(Code::Busy, "another snapshot is on its way");
+            return Err(to_status(&error));
         };
         let (answers, responses) = mpsc::channel(ANSWERS_MAX);
         let (log, driver, runtime) = (self.log.clone(), self.driver.clone(), Runtime::current());
@@ -140,13 +140,13 @@ impl PeerService for PeerDoor {
                 .and_then(|received| tell(&driver, PeerInput::Snapshot(Box::new(received))));
             let answer = told.map(|()| v1::StoreSnapshotResponse::default());
             // The sender may have gone away.
-            let _ = answers.blocking_send(answer.map_err(|problem| to_status(&problem)));
+            let _ = answers.blocking_send(answer.map_err(|error| to_status(&error)));
         });
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 }
 
-fn tell(driver: &Handle, input: PeerInput) -> Result<(), Problem> {
+fn tell(driver: &Handle, input: PeerInput) -> Result<(), Error> {
     let told = driver.send(DriverInput::Peer(input));
-    told.map_err(|stopped| Problem::new(Code::Interrupted, stopped.to_string()))
+    told.map_err(|stopped| Error::new(Code::Interrupted, stopped.to_string()))
 }

@@ -7,10 +7,10 @@ use dagmar_proto::v1::picture_service_server::PictureService;
 use tonic::{Request, Response, Status};
 
 use super::runs::{malformed, run_id};
-use super::{RunDoor, Runs};
+use super::{RunGrpc, RunService};
 
 #[tonic::async_trait]
-impl PictureService for RunDoor {
+impl PictureService for RunGrpc {
     async fn get_timeline(
         &self,
         request: Request<v1::GetTimelineRequest>,
@@ -32,13 +32,13 @@ impl PictureService for RunDoor {
     ) -> Result<Response<v1::GetPictureResponse>, Status> {
         let request = request.into_inner();
         let run = run_id(&request.run_id)?;
-        let draw = move |runs: &dyn Runs| {
-            let story = runs.story(&run)?;
+        let draw = move |runs: &dyn RunService| {
+            let run_log = runs.run_log(&run)?;
             let links = match &*request.link {
                 "" => Links::None,
                 address => Links::To(address),
             };
-            draw(&story.decode_graph()?, story.entries, links)
+            draw(&run_log.decode_graph()?, run_log.entries, links)
         };
         Ok(Response::new(v1::GetPictureResponse { svg: self.ask(draw).await? }))
     }

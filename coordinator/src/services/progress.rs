@@ -8,8 +8,8 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::Problem;
 use dagmar_storage::Store;
 
 use crate::files;
@@ -32,7 +32,7 @@ pub fn keep(
     key: Digest,
     (run, fence): (&str, u64),
     list: Option<Digest>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     if let Some(list) = list {
         remember(store, run, list)?;
     }
@@ -43,14 +43,14 @@ pub fn keep(
     match list {
         Some(list) => {
             let made = fs::create_dir_all(&folder);
-            made.map_err(|error| Problem::storage("make", &folder, &error))?;
+            made.map_err(|error| Error::storage("make", &folder, &error))?;
             files::replace(&path, format!("{fence} {list} {run}").as_bytes())
         }
         None => remove(&path),
     }
 }
 
-fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Problem> {
+fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Error> {
     let path = file_of(store, run);
     let written = fs::create_dir_all(folder_of_runs(store)).and_then(|()| {
         let mut file = fs::File::options().create(true).append(true).open(&path)?;
@@ -58,32 +58,32 @@ fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Problem> {
         file.write_all(format!("\n{list}").as_bytes())?;
         file.sync_data()
     });
-    written.map_err(|error| Problem::storage("write", &path, &error))
+    written.map_err(|error| Error::storage("write", &path, &error))
 }
 
 /// All lists that were ever noted for a run.
-pub fn ever_of(store: &Store, run: &RunId) -> Result<Vec<Digest>, Problem> {
+pub fn ever_of(store: &Store, run: &RunId) -> Result<Vec<Digest>, Error> {
     let text = files::read_if_there(&file_of(store, run.as_str()))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 
 /// Removes all notes of these runs.
-pub fn forget_runs(store: &Store, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+pub fn forget_runs(store: &Store, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     of(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
     runs.iter().try_for_each(|run| remove(&file_of(store, run.as_str())))
 }
 
-fn remove(path: &Path) -> Result<(), Problem> {
+fn remove(path: &Path) -> Result<(), Error> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Problem::storage("remove", path, &error))
+            Err(Error::storage("remove", path, &error))
         }
         _ => Ok(()),
     }
 }
 
 /// The last note, with the fence of its lease.
-pub fn find(store: &Store, key: Digest) -> Result<Option<(u64, Digest)>, Problem> {
+pub fn find(store: &Store, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
     let text = files::read_if_there(&folder(store).join(key.to_string()))?.unwrap_or_default();
     Ok(read(&String::from_utf8_lossy(&text)).map(|(fence, list, _)| (fence, list)))
 }
@@ -107,7 +107,7 @@ pub fn of(store: &Store, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, Pat
 }
 
 /// Removes notes from before this time. Their steps have ended, or began anew elsewhere.
-pub fn forget(store: &Store, before: SystemTime) -> Result<(), Problem> {
+pub fn forget(store: &Store, before: SystemTime) -> Result<(), Error> {
     let folders = [folder(store), folder_of_runs(store)].map(fs::read_dir);
     for entry in folders.into_iter().flatten().flatten().flatten() {
         let is_old = entry.metadata().and_then(|it| it.modified()).is_ok_and(|at| at < before);

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
-use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{LogPiece, LogQuestion};
 use dagmar_common::record::{
-    AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunStatus, StoryEntry, spread,
+    AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunStatus, spread,
 };
 use dagmar_coordinator_core::effect::RunEvent;
 
-use super::here::{Here, no_such_run, spawn};
+use super::here::{LiveRuns, no_such_run, spawn};
 use super::output::{self, PIECES_MAX, is_inside};
 use crate::handle::{Hold, Interest, Watched};
 use crate::quarantine::isolated;
@@ -29,10 +29,10 @@ use merge::Merge;
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 pub fn logs(
-    here: &Here,
+    here: &LiveRuns,
     run: &RunId,
     question: LogQuestion,
-) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
+) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
     let number = here.look(run, |view| view.number())?;
     let hold = here.handle.hold(number);
     // Subscribing comes before the first read: a change in between is then seen twice, not never.
@@ -54,11 +54,11 @@ pub fn logs(
     let tell = move || {
         let followed = isolated(|| match follower.run(&events, has_ended) {
             Ok(()) | Err(Ended::ClientGone) => Ok(()),
-            Err(Ended::Problem(problem)) => Err(problem),
+            Err(Ended::Error(error)) => Err(error),
         });
-        if let Err(problem) = followed {
+        if let Err(error) = followed {
             // The reader may have gone away.
-            let _ = pieces.send(Err(problem));
+            let _ = pieces.send(Err(error));
         }
     };
     spawn("logs", tell)?;
@@ -66,11 +66,11 @@ pub fn logs(
 }
 
 struct Follower {
-    here: Here,
+    here: LiveRuns,
     run: RunId,
     number: RunNo,
     question: LogQuestion,
-    pieces: Sender<Result<LogPiece, Problem>>,
+    pieces: Sender<Result<LogPiece, Error>>,
     /// Attempts whose output is not sent completely.
     open: BTreeMap<Name, Open>,
     finished: BTreeSet<Name>,
@@ -92,12 +92,12 @@ struct Open {
 enum Ended {
     /// The client closed the stream.
     ClientGone,
-    Problem(Problem),
+    Error(Error),
 }
 
-impl From<Problem> for Ended {
-    fn from(problem: Problem) -> Self {
-        Ended::Problem(problem)
+impl From<Error> for Ended {
+    fn from(error: Error) -> Self {
+        Ended::Error(error)
     }
 }
 
@@ -147,21 +147,21 @@ impl Follower {
     }
 
     /// Reads all attempts from a copy of the state; true if the run has ended.
-    fn list(&mut self) -> Result<bool, Problem> {
+    fn list(&mut self) -> Result<bool, Error> {
         let copied = self.here.handle.copy_of_run(&self.run);
         let (state, _) = copied.map_err(|stopped| self.here.stopped(stopped))?;
         // Without the knowledge of what has begun, attempts that wait for cpus on their worker
         // count as running: they may begin at any moment, without an event.
         let view = state.run(self.number).ok_or_else(|| no_such_run(&self.run))?;
         for entry in view.node_records() {
-            spread::<Problem>(entry, &mut |entry| {
+            spread::<Error>(entry, &mut |entry| {
                 self.has_step_ended |= match entry {
-                    StoryEntry::Node(node) => {
+                    RunLogEntry::Node(node) => {
                         self.add(&node);
                         self.ends_answer(&node.path, node.status)
                     }
-                    StoryEntry::Frame(frame) => self.ends_answer(&frame.path, frame.status),
-                    StoryEntry::Alike(_) => false,
+                    RunLogEntry::Frame(frame) => self.ends_answer(&frame.path, frame.status),
+                    RunLogEntry::Alike(_) => false,
                 };
                 Ok(())
             })?;
@@ -263,7 +263,7 @@ impl Follower {
 
 /// Sends the output of an attempt from where the last look stopped, live or from its record.
 fn look(
-    here: &Here,
+    here: &LiveRuns,
     merge: &mut Merge<'_>,
     path: &Arc<str>,
     open: &mut Open,

@@ -1,4 +1,4 @@
-//! `dagmar.v1.RunService`: checks each request, asks [`Runs`], and converts the answer.
+//! `dagmar.v1.RunService`: checks each request, asks [`RunService`], and converts the answer.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,20 +6,20 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tonic::{Request, Response, Status};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
-use dagmar_common::problem::{Code, Problem};
-use dagmar_common::record::StoryEntry;
+use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::again::{Earlier, Taken};
 use dagmar_common::record::follow::{Detail, LogQuestion};
 use dagmar_proto::convert::{Malformed, digests, list_question, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureServiceServer;
-use dagmar_proto::v1::run_service_server::{RunService, RunServiceServer};
+use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 
-use dagmar_coordinator_core::retry::Wanted;
+use dagmar_coordinator_core::retry::RetrySelection;
 
 use super::streams::{Messages, on_demand, relay};
-use super::{Approval, Caller, NewCode, Runs, Story, outlook, source};
+use super::{Approval, Caller, NewCode, RunLog, RunService, eta, source};
 use crate::quarantine::isolated;
 use crate::sweeper::Kept;
 
@@ -36,47 +36,45 @@ const PROGRESS_STEPS_MAX: usize = 1_000;
 /// The longest comment of an approval, with the name of who gives it.
 const APPROVAL_BYTES_MAX: usize = 1 << 10;
 
-/// The gRPC service on top of any [`Runs`].
-pub struct RunDoor {
-    runs: Arc<dyn Runs>,
+/// The gRPC service on top of any [`RunService`].
+pub struct RunGrpc {
+    runs: Arc<dyn RunService>,
     /// Removes runs, where that is possible.
     kept: Option<Arc<Kept>>,
 }
 
-impl RunDoor {
-    pub fn server(runs: Arc<dyn Runs>, kept: Option<Arc<Kept>>) -> RunServiceServer<RunDoor> {
-        let door = RunDoor { runs, kept };
+impl RunGrpc {
+    pub fn server(runs: Arc<dyn RunService>, kept: Option<Arc<Kept>>) -> RunServiceServer<RunGrpc> {
+        let door = RunGrpc { runs, kept };
         RunServiceServer::new(door).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// The service for pictures of the same runs.
-    pub fn pictures(runs: Arc<dyn Runs>) -> PictureServiceServer<RunDoor> {
-        PictureServiceServer::new(RunDoor { runs, kept: None })
+    pub fn pictures(runs: Arc<dyn RunService>) -> PictureServiceServer<RunGrpc> {
+        PictureServiceServer::new(RunGrpc { runs, kept: None })
     }
 
     /// Runs a question on a thread that may block.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn Runs) -> Result<T, Problem> + Send + 'static,
+        question: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Status> {
         let runs = self.runs.clone();
         let answer = tokio::task::spawn_blocking(move || isolated(|| question(&*runs))).await;
         match answer {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(problem)) => Err(to_status(&problem)),
-            Err(_) => {
-                Err(to_status(&Problem::new(Code::Internal, "the question ended in a panic")))
-            }
+            Ok(Err(error)) => Err(to_status(&error)),
+            Err(_) => Err(to_status(&Error::new(Code::Internal, "the question ended in a panic"))),
         }
     }
 
     /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
     async fn subscribe<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn Runs) -> Result<Receiver<T>, Problem> + Send + 'static,
+        question: impl FnOnce(&dyn RunService) -> Result<Receiver<T>, Error> + Send + 'static,
     ) -> Result<(Receiver<T>, Sender<()>), Status> {
         let (open, closed) = bounded(0);
-        let ask = move |runs: &dyn Runs| match runs.for_stream(closed) {
+        let ask = move |runs: &dyn RunService| match runs.for_stream(closed) {
             Some(runs) => question(&*runs),
             None => question(runs),
         };
@@ -85,7 +83,7 @@ impl RunDoor {
 }
 
 #[tonic::async_trait]
-impl RunService for RunDoor {
+impl run_service_server::RunService for RunGrpc {
     type GetRunStream = Messages<v1::GetRunResponse>;
     type WatchRunStream = Messages<v1::WatchRunResponse>;
     type ReadLogsStream = Messages<v1::ReadLogsResponse>;
@@ -97,7 +95,7 @@ impl RunService for RunDoor {
         let mut request = request.into_inner();
         let earlier = request.earlier.take().map(Earlier::from);
         let taken = request.taken.take().map(Taken::try_from).transpose().map_err(malformed)?;
-        let submit = move |runs: &dyn Runs| {
+        let submit = move |runs: &dyn RunService| {
             let submission = submission(source::compiled(request)?);
             let submission = submission.map_err(|fault| unreadable(&fault))?;
             // The name becomes a directory.
@@ -141,8 +139,8 @@ impl RunService for RunDoor {
     ) -> Result<Response<Self::GetRunStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let run = run_id(&request.run_id)?;
-        let story = self.ask(move |runs| runs.story(&run)).await?;
-        Ok(Response::new(on_demand(extensions, story_messages(story))))
+        let run_log = self.ask(move |runs| runs.run_log(&run)).await?;
+        Ok(Response::new(on_demand(extensions, story_messages(run_log))))
     }
 
     async fn get_progress(
@@ -188,8 +186,8 @@ impl RunService for RunDoor {
         let (mut offsets, from) = (HashMap::new(), request.offset);
         let run = run_id(&request.run_id)?;
         let (pieces, open) = self.subscribe(move |runs| runs.logs(&run, question)).await?;
-        let message = move |piece: Result<_, Problem>| {
-            let piece = piece.map_err(|problem| to_status(&problem))?;
+        let message = move |piece: Result<_, Error>| {
+            let piece = piece.map_err(|error| to_status(&error))?;
             let mut message = v1::ReadLogsResponse::from(piece);
             let attempt = (message.path.clone(), message.attempt);
             let sent = offsets.entry(attempt).or_insert(from);
@@ -210,7 +208,7 @@ impl RunService for RunDoor {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
-        let cancel = move |runs: &dyn Runs| match request.goes_on {
+        let cancel = move |runs: &dyn RunService| match request.goes_on {
             true => runs.leave(&run, id, &request.reason),
             false => runs.cancel(&run, id, &request.reason),
         };
@@ -227,7 +225,7 @@ impl RunService for RunDoor {
         let runs: BTreeSet<RunId> = named(&run_ids)?.into_iter().collect();
         let bound = bound.map(|it| named(&it.run_ids).map(|runs| (runs, it.bytes))).transpose()?;
         let kept = self.kept.clone();
-        let remove = move |_: &dyn Runs| match kept {
+        let remove = move |_: &dyn RunService| match kept {
             Some(kept) => {
                 let (files, spared_files) = kept.remove(&runs)?;
                 Ok(v1::RemoveRunsResponse {
@@ -239,7 +237,7 @@ impl RunService for RunDoor {
                         .transpose()?,
                 })
             }
-            None => Err(Problem::new(Code::Usage, "this process does not keep ended runs")),
+            None => Err(Error::new(Code::Usage, "this process does not keep ended runs")),
         };
         Ok(Response::new(self.ask(remove).await?))
     }
@@ -280,8 +278,8 @@ impl RunService for RunDoor {
             Caller::Local | Caller::Nobody => local,
         };
         if by.len() + comment.len() > APPROVAL_BYTES_MAX {
-            let problem = Problem::new(Code::Usage, "the comment is too long");
-            return Err(to_status(&problem.because(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
+            let error = Error::new(Code::Usage, "the comment is too long");
+            return Err(to_status(&error.with_detail(format!("limit {APPROVAL_BYTES_MAX} bytes"))));
         }
         let run = run_id(&run)?;
         let path = (!path.is_empty()).then_some(path);
@@ -298,9 +296,9 @@ impl RunService for RunDoor {
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
         let wanted = match (request.steps.is_empty(), request.all_failed) {
-            (false, _) => Wanted::Named(request.steps.into_iter().collect()),
-            (true, true) => Wanted::AllFailed,
-            (true, false) => Wanted::Failed,
+            (false, _) => RetrySelection::Named(request.steps.into_iter().collect()),
+            (true, true) => RetrySelection::AllFailed,
+            (true, false) => RetrySelection::Failed,
         };
         let code = (!request.code_snapshot.is_empty()).then_some(request.code_snapshot);
         let code = digests(code.as_slice()).map_err(malformed)?.pop();
@@ -328,15 +326,15 @@ impl RunService for RunDoor {
         request: Request<v1::EstimateEndRequest>,
     ) -> Result<Response<v1::EstimateEndResponse>, Status> {
         let run = run_id(&request.into_inner().run_id)?;
-        let ask = move |runs: &dyn Runs| outlook(runs, &runs.summary(&run)?);
+        let ask = move |runs: &dyn RunService| eta(runs, &runs.summary(&run)?);
         Ok(Response::new(self.ask(ask).await?.into()))
     }
 }
 
 /// The record, the graph and the entries of a run, in this order.
-fn story_messages(story: Story) -> impl Iterator<Item = Result<v1::GetRunResponse, Problem>> {
+fn story_messages(run_log: RunLog) -> impl Iterator<Item = Result<v1::GetRunResponse, Error>> {
     use v1::get_run_response::Part;
-    let Story { record, mut graph, entries } = story;
+    let RunLog { record, mut graph, entries } = run_log;
     let record = std::iter::once(Part::Record((&record).into()));
     let graph = std::iter::from_fn(move || {
         let piece = graph.split_to(graph.len().min(GRAPH_PIECE_BYTES));
@@ -350,34 +348,34 @@ fn story_messages(story: Story) -> impl Iterator<Item = Result<v1::GetRunRespons
 
 /// The entries for one message; None after the last one.
 fn next_entries(
-    story: &mut impl Iterator<Item = Result<StoryEntry, Problem>>,
-) -> Result<Option<v1::StoryEntries>, Problem> {
+    run_log: &mut impl Iterator<Item = Result<RunLogEntry, Error>>,
+) -> Result<Option<v1::RunLogEntries>, Error> {
     let (mut entries, mut labels) = (Vec::new(), 0);
     while entries.len() + labels < ENTRIES_PER_MESSAGE {
-        let Some(entry) = story.next().transpose()? else { break };
-        if let StoryEntry::Alike(alike) = &entry {
+        let Some(entry) = run_log.next().transpose()? else { break };
+        if let RunLogEntry::Alike(alike) = &entry {
             labels += alike.labels.len();
         }
         entries.push((&entry).into());
     }
-    Ok((!entries.is_empty()).then_some(v1::StoryEntries { entries }))
+    Ok((!entries.is_empty()).then_some(v1::RunLogEntries { entries }))
 }
 
 pub(super) fn malformed(malformed: Malformed) -> Status {
     to_status(&unreadable(&malformed))
 }
 
-fn unreadable(malformed: &Malformed) -> Problem {
-    let problem = Problem::new(Code::Usage, malformed.to_string());
+fn unreadable(malformed: &Malformed) -> Error {
+    let error = Error::new(Code::Usage, malformed.to_string());
     match malformed.0 {
-        "request_id" => problem
-            .because("16 random bytes tell a repeated request from a new one")
-            .try_this("head -c 16 /dev/urandom | base64    makes a `requestId` for JSON"),
-        _ => problem,
+        "request_id" => error
+            .with_detail("16 random bytes tell a repeated request from a new one")
+            .with_help("head -c 16 /dev/urandom | base64    makes a `requestId` for JSON"),
+        _ => error,
     }
 }
 
 /// Run ids name directories, so a request with anything else is refused.
 pub(super) fn run_id(text: &str) -> Result<RunId, Status> {
-    check_run_id(text).map_err(|problem| to_status(&problem))
+    check_run_id(text).map_err(|error| to_status(&error))
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::limits::SUBMIT_INLINE_BYTES_MAX;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::pipeline_of;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::here::{TRIES_MAX, deposed, refused};
 use super::worker::blocking;
-use super::{Runs, source};
+use super::{RunService, source};
 use crate::clock;
 use crate::destinations::Destinations;
 use crate::handle::Handle;
@@ -36,14 +36,14 @@ pub struct Schedules(Arc<Kept>);
 
 struct Kept {
     driver: Handle,
-    runs: Arc<dyn Runs>,
+    runs: Arc<dyn RunService>,
     destinations: Arc<Destinations>,
 }
 
 impl Schedules {
     pub fn server(
         driver: Handle,
-        runs: Arc<dyn Runs>,
+        runs: Arc<dyn RunService>,
         messenger: &Messenger,
     ) -> ScheduleServiceServer<Schedules> {
         let destinations = messenger.destinations().clone();
@@ -52,10 +52,10 @@ impl Schedules {
 }
 
 /// Changes a schedule or a note, and returns when the change is durable.
-pub(crate) fn keep(driver: &Handle, command: &Command) -> Result<(), Problem> {
+pub(crate) fn keep(driver: &Handle, command: &Command) -> Result<(), Error> {
     for _ in 0..TRIES_MAX {
         let reply = driver.propose(command.clone());
-        match reply.map_err(|it| Problem::new(Code::Interrupted, it.to_string()))? {
+        match reply.map_err(|it| Error::new(Code::Interrupted, it.to_string()))? {
             // A change of leader dropped the command.
             Reply::Dropped => {}
             Reply::Refused(refusal) => return Err(refused(refusal)),
@@ -66,20 +66,20 @@ pub(crate) fn keep(driver: &Handle, command: &Command) -> Result<(), Problem> {
 }
 
 impl Kept {
-    fn all(&self) -> Result<Vec<v1::Schedule>, Problem> {
+    fn all(&self) -> Result<Vec<v1::Schedule>, Error> {
         let all = recurring::all(&self.driver)?.into_iter();
         Ok(all.filter_map(|(_, kept)| v1::Schedule::decode(&*kept).ok()).collect())
     }
 
-    fn set(&self, wanted: v1::Schedule) -> Result<WallTime, Problem> {
+    fn set(&self, wanted: v1::Schedule) -> Result<WallTime, Error> {
         let times = times_of(&wanted)?;
         check_run_id(&wanted.name)?;
         if wanted.name.len() > NAME_BYTES_MAX {
             let message = format!("the name of a schedule has at most {NAME_BYTES_MAX} bytes");
-            return Err(Problem::new(Code::Usage, message));
+            return Err(Error::new(Code::Usage, message));
         }
         let request = source::compiled(wanted.submission.unwrap_or_default())?;
-        let malformed = |why: String| Problem::new(Code::Usage, format!("its run: {why}"));
+        let malformed = |why: String| Error::new(Code::Usage, format!("its run: {why}"));
         let run = submission(request.clone()).map_err(|fault| malformed(fault.to_string()))?;
         self.destinations.check(&run.context.to_json())?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
@@ -96,8 +96,8 @@ impl Kept {
             let most = SUBMIT_INLINE_BYTES_MAX >> 10;
             let message =
                 format!("the pipeline takes {} KiB, and a schedule has {most}", kept.len() >> 10);
-            return Err(Problem::new(Code::Usage, message)
-                .try_this("dagmar schedule install FILE    on a machine that submits it"));
+            return Err(Error::new(Code::Usage, message)
+                .with_help("dagmar schedule install FILE    on a machine that submits it"));
         }
         keep(&self.driver, &Command::Recur { name, kept: Some(kept) })?;
         Ok(next_time(&times, now).unwrap_or(now))
@@ -179,7 +179,7 @@ impl ScheduleService for Schedules {
         let remove = move |schedules: &Kept| {
             if !schedules.all()?.iter().any(|schedule| schedule.name == name) {
                 let message = format!("the cluster has no schedule {name}");
-                return Err(Problem::new(Code::NotFound, message).try_this("dagmar schedule ls"));
+                return Err(Error::new(Code::NotFound, message).with_help("dagmar schedule ls"));
             }
             let past = notes::removal(&Past::subject(&name));
             keep(&schedules.driver, &Command::Recur { name, kept: None })?;

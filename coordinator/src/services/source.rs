@@ -1,8 +1,8 @@
 //! Submissions with a pipeline as YAML: compiled here, before anything is proposed.
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_compiler::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
 use dagmar_proto::v1;
 use prost::Message as _;
@@ -12,7 +12,7 @@ use serde_json::json;
 const NAME: &str = "pipeline.yaml";
 
 /// Replaces a pipeline by its graph and its merged parameters. Other submissions stay as they are.
-pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Problem> {
+pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Error> {
     if request.run_id.is_empty() {
         // The same for every retry of the request.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));
@@ -20,10 +20,8 @@ pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Pro
     }
     if request.pipeline.is_empty() {
         return match request.graph.is_empty() {
-            true => {
-                Err(Problem::new(Code::Usage, "the request has neither a pipeline nor a graph")
-                    .try_this("`pipeline`: the text of a pipeline in YAML"))
-            }
+            true => Err(Error::new(Code::Usage, "the request has neither a pipeline nor a graph")
+                .with_help("`pipeline`: the text of a pipeline in YAML")),
             false => {
                 check_graph(&request.graph)?;
                 if request.context_json.is_empty() {
@@ -69,24 +67,24 @@ struct GraphCondition {
 }
 
 /// Checks the part of a graph that `apply` cannot check, because it runs no third-party code.
-fn check_graph(graph: &[u8]) -> Result<(), Problem> {
+fn check_graph(graph: &[u8]) -> Result<(), Error> {
     // `apply` refuses bytes that are no graph, with a better message.
     let Ok(GraphConditions { conditions }) = GraphConditions::decode(graph) else { return Ok(()) };
     check_conditions(conditions.iter().filter_map(|it| it.when.as_deref())).map_err(|why| {
-        Problem::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
-            .because(why)
+        Error::new(Code::BadGraph, "the graph has an invalid condition; nothing was submitted")
+            .with_detail(why)
     })
 }
 
 /// All errors at once, one line each.
-fn rejected(diagnostics: &Diagnostics) -> Problem {
-    let problem = Problem::new(Code::BadPipeline, "the pipeline cannot run; nothing was submitted");
+fn rejected(diagnostics: &Diagnostics) -> Error {
+    let error = Error::new(Code::BadPipeline, "the pipeline cannot run; nothing was submitted");
     let errors = diagnostics.iter().filter(|found| found.severity == Severity::Error);
-    errors.fold(problem, |problem, error| {
-        let place = error.place.as_ref().map_or_else(String::new, |place| {
+    errors.fold(error, |error, diagnostic| {
+        let place = diagnostic.place.as_ref().map_or_else(String::new, |place| {
             format!("{}:{}:{}: ", place.file, place.line, place.column)
         });
-        problem.because(format!("{place}{}: {}", error.code, error.message))
+        error.with_detail(format!("{place}{}: {}", diagnostic.code, diagnostic.message))
     })
 }
 
@@ -94,10 +92,7 @@ fn rejected(diagnostics: &Diagnostics) -> Problem {
 mod tests {
     use super::*;
 
-    fn submitted(
-        pipeline: &str,
-        parameters: &[(&str, &str)],
-    ) -> Result<v1::SubmitRequest, Problem> {
+    fn submitted(pipeline: &str, parameters: &[(&str, &str)]) -> Result<v1::SubmitRequest, Error> {
         let parameters = parameters.iter().map(|(name, json)| v1::NamedValue {
             name: (*name).to_owned(),
             json: (*json).to_owned(),
@@ -128,17 +123,17 @@ mod tests {
         let submit = |graph| compiled(v1::SubmitRequest { graph, ..Default::default() });
         assert!(submit(encode(&graph).into()).is_ok());
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
-        let problem = submit(encode(&graph).into()).unwrap_err();
-        assert_eq!(problem.code, Code::BadGraph);
-        assert!(problem.details[0].contains("more than 100 levels deep"), "{problem:?}");
+        let error = submit(encode(&graph).into()).unwrap_err();
+        assert_eq!(error.code, Code::BadGraph);
+        assert!(error.details[0].contains("more than 100 levels deep"), "{error:?}");
     }
 
     #[test]
     fn every_mistake_is_in_the_refusal() {
-        let problem = submitted("steps:\n  a: {comand: 'true'}\n  b: {needs: [c]}\n", &[]);
-        let problem = problem.unwrap_err();
-        assert_eq!(problem.code, Code::BadPipeline);
-        assert!(problem.details.len() >= 2, "{problem:?}");
-        assert!(problem.details[0].starts_with("pipeline.yaml:2:"), "{problem:?}");
+        let error = submitted("steps:\n  a: {comand: 'true'}\n  b: {needs: [c]}\n", &[]);
+        let error = error.unwrap_err();
+        assert_eq!(error.code, Code::BadPipeline);
+        assert!(error.details.len() >= 2, "{error:?}");
+        assert!(error.details[0].starts_with("pipeline.yaml:2:"), "{error:?}");
     }
 }

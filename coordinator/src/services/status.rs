@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
@@ -58,8 +58,8 @@ impl ClusterStatus {
     fn member(&self, id: u64) -> Result<Seen, Status> {
         let members = self.roster.iter().flat_map(|roster| roster.members());
         members.into_iter().find(|member| member.replica.0 == id).ok_or_else(|| {
-            let problem = Problem::new(Code::NotFound, "there is no such coordinator");
-            to_status(&problem.try_this("dagmar cluster members"))
+            let error = Error::new(Code::NotFound, "there is no such coordinator");
+            to_status(&error.with_help("dagmar cluster members"))
         })
     }
 
@@ -74,9 +74,9 @@ impl ClusterStatus {
         }
         let message = format!("without it, {there} of {} coordinators would be left", left.len());
         Err(to_status(
-            &Problem::new(Code::Busy, message)
-                .because("that is no majority, and nothing would go on")
-                .try_this("start the others first: dagmar cluster members"),
+            &Error::new(Code::Busy, message)
+                .with_detail("that is no majority, and nothing would go on")
+                .with_help("start the others first: dagmar cluster members"),
         ))
     }
 }
@@ -90,8 +90,8 @@ impl ClusterService for ClusterStatus {
         let handle = self.handle.clone();
         let look = tokio::task::spawn_blocking(move || handle.read(status)).await;
         let Ok(Ok(status)) = look else {
-            let problem = Problem::new(Code::Interrupted, "the coordinator has stopped");
-            return Err(to_status(&problem));
+            let error = Error::new(Code::Interrupted, "the coordinator has stopped");
+            return Err(to_status(&error));
         };
         Ok(Response::new(v1::GetStatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -125,7 +125,7 @@ impl ClusterService for ClusterStatus {
     ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
         let member = self.member(request.into_inner().replica_id)?;
         let refused = |message: &str| {
-            Err(to_status(&Problem::new(Code::Busy, message).try_this("dagmar cluster members")))
+            Err(to_status(&Error::new(Code::Busy, message).with_help("dagmar cluster members")))
         };
         if !member.is_voter || !member.is_reachable {
             return refused("this coordinator has no vote yet, or cannot be reached");
@@ -166,10 +166,10 @@ impl ClusterService for ClusterStatus {
         match Peers::change(&self.handle, MembershipChange::Remove(member.replica)).await {
             Some(Ok(())) => Ok(Response::new(v1::RemoveCoordinatorResponse {})),
             Some(Err(refused)) => {
-                let problem = Problem::new(Code::Busy, refused.to_string());
-                Err(to_status(&problem.try_this("dagmar cluster transfer ADDRESS")))
+                let error = Error::new(Code::Busy, refused.to_string());
+                Err(to_status(&error.with_help("dagmar cluster transfer ADDRESS")))
             }
-            None => Err(to_status(&Problem::new(Code::Interrupted, "the coordinator has stopped"))),
+            None => Err(to_status(&Error::new(Code::Interrupted, "the coordinator has stopped"))),
         }
     }
 }
@@ -178,13 +178,13 @@ impl ClusterService for ClusterStatus {
 fn backup_pieces(
     handle: Handle,
     aside: PathBuf,
-) -> impl Iterator<Item = Result<v1::GetBackupResponse, Problem>> {
+) -> impl Iterator<Item = Result<v1::GetBackupResponse, Error>> {
     let mut open = None;
-    let mut next = move || -> Result<_, Problem> {
+    let mut next = move || -> Result<_, Error> {
         let file = open.take().map_or_else(|| open_backup(&handle, &aside), Ok)?;
         let mut data = Vec::new();
         let read = (&file).take(FILE_PIECE_BYTES).read_to_end(&mut data);
-        read.map_err(|error| Problem::storage("read", &aside, &error))?;
+        read.map_err(|error| Error::storage("read", &aside, &error))?;
         open = Some(file);
         Ok((!data.is_empty()).then_some(v1::GetBackupResponse { data }))
     };
@@ -192,9 +192,9 @@ fn backup_pieces(
 }
 
 /// Writes a backup to a file without a name, which is gone however its stream ends.
-fn open_backup(handle: &Handle, aside: &Path) -> Result<File, Problem> {
+fn open_backup(handle: &Handle, aside: &Path) -> Result<File, Error> {
     let opened = backup::take(handle, aside).and_then(|(_, path)| {
-        File::open(&path).map_err(|error| Problem::storage("read", &path, &error))
+        File::open(&path).map_err(|error| Error::storage("read", &path, &error))
     });
     // A file that stays only takes space.
     let _ = fs::remove_dir_all(aside);

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::Receiver;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_coordinator_core::State;
@@ -14,12 +14,12 @@ use dagmar_replica::LogEntry;
 
 use super::here::{Logs, no_such_run, progress_of, story_of, summary};
 use super::why::{self, Pace};
-use super::{Runs, Story, output};
+use super::{RunLog, RunService, output};
 use crate::replay;
 use crate::underway;
 
 /// A replayed state that does not change.
-pub struct Still {
+pub struct InterruptedRuns {
     /// The state; a mutex, because freezing needs `&mut`.
     state: Mutex<State>,
     /// The attempts that had begun, as far as the worker's records tell.
@@ -27,7 +27,7 @@ pub struct Still {
     logs: Arc<dyn Logs>,
 }
 
-impl Still {
+impl InterruptedRuns {
     /// Replays entries onto a snapshot's state. The log has a single replica, so every durable
     /// entry counts as committed, as it will when that replica leads again. Exclusive and
     /// non-idempotent attempts that were `asked` for may have begun, whether a record says so or
@@ -38,13 +38,13 @@ impl Still {
         mut begun: RunningTrials,
         asked: impl Fn(Fence) -> bool,
         logs: Arc<dyn Logs>,
-    ) -> Result<Self, Problem> {
+    ) -> Result<Self, Error> {
         let mut applied = Applied::default();
         for (position, batch) in replay::decoded(&log, state.last_applied()) {
             let batch = batch.map_err(|error| {
                 let message =
                     format!("entry {} of the log cannot be read: {error}", position.index);
-                Problem::new(Code::Damaged, message)
+                Error::new(Code::Damaged, message)
             })?;
             let _mark = underway::applying(position.index);
             state.apply(position, batch, &mut applied);
@@ -52,7 +52,7 @@ impl Still {
         for fence in state.careful_leases().into_iter().filter(|fence| asked(*fence)) {
             begun.insert(fence, None);
         }
-        Ok(Still { state: Mutex::new(state), begun, logs })
+        Ok(InterruptedRuns { state: Mutex::new(state), begun, logs })
     }
 
     /// The leases of attempts that may not run twice, or not beside themselves.
@@ -60,38 +60,38 @@ impl Still {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).careful_leases()
     }
 
-    fn look<T>(&self, run: &RunId, look: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Problem> {
+    fn look<T>(&self, run: &RunId, look: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?;
         Ok(look(&view.with(&self.begun)))
     }
 }
 
-fn at_rest<T>(what: &str) -> Result<T, Problem> {
-    Err(Problem::new(Code::Interrupted, format!("nobody works on this run, so {what}"))
-        .try_this("dagmar resume RUN"))
+fn at_rest<T>(what: &str) -> Result<T, Error> {
+    Err(Error::new(Code::Interrupted, format!("nobody works on this run, so {what}"))
+        .with_help("dagmar resume RUN"))
 }
 
-impl Runs for Still {
-    fn submit(&self, _submission: Submission) -> Result<RunId, Problem> {
+impl RunService for InterruptedRuns {
+    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
         at_rest("nothing can be submitted")
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Problem> {
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(state.runs().map(|view| summary(&view.with(&self.begun))).collect())
     }
 
-    fn story(&self, run: &RunId) -> Result<Story, Problem> {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).copy_of_run(run);
         story_of(copy, self.begun.clone(), run)
     }
 
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Problem> {
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         self.look(run, |view| progress_of(view, most))
     }
 
-    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Problem> {
+    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
         at_rest("nothing changes")
     }
 
@@ -99,19 +99,19 @@ impl Runs for Still {
         &self,
         run: &RunId,
         question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Problem>>, Problem> {
-        output::stored(self.story(run)?.entries, self.logs.clone(), question)
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        output::stored(self.run_log(run)?.entries, self.logs.clone(), question)
     }
 
-    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Problem> {
+    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
         at_rest("nothing can be cancelled")
     }
 
-    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Problem> {
+    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
         at_rest("no step begins")
     }
 
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Problem> {
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
         let number = self.look(run, |view| view.number())?;
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let reasons = ask::why(&state, &self.begun, number, path);

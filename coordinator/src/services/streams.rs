@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use dagmar_proto::convert::to_status;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
@@ -31,23 +31,23 @@ pub type Messages<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 /// read has returned, so that cancelled calls cannot pile up reads.
 pub(super) fn on_demand<M: Send + 'static>(
     request: Extensions,
-    mut messages: impl Iterator<Item = Result<M, Problem>> + Send + 'static,
+    mut messages: impl Iterator<Item = Result<M, Error>> + Send + 'static,
 ) -> Messages<M> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD_MAX);
     tokio::spawn(async move {
         let _request = request;
         while let Ok(slot) = sender.reserve().await {
-            let problem = match tokio::task::spawn_blocking(|| (messages.next(), messages)).await {
+            let error = match tokio::task::spawn_blocking(|| (messages.next(), messages)).await {
                 Ok((Some(Ok(message)), rest)) => {
                     slot.send(Ok(message));
                     messages = rest;
                     continue;
                 }
                 Ok((None, _)) => return,
-                Ok((Some(Err(problem)), _)) => problem,
-                Err(_) => Problem::new(Code::Internal, "the response ended in a panic"),
+                Ok((Some(Err(error)), _)) => error,
+                Err(_) => Error::new(Code::Internal, "the response ended in a panic"),
             };
-            return slot.send(Err(to_status(&problem)));
+            return slot.send(Err(to_status(&error)));
         }
     });
     Box::pin(ReceiverStream::new(receiver))
@@ -75,6 +75,6 @@ pub(super) fn relay<T: Send + 'static, M: Send + 'static>(
             }
         }
     };
-    spawn("relay", work).map_err(|problem| to_status(&problem))?;
+    spawn("relay", work).map_err(|error| to_status(&error))?;
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }

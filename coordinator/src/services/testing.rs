@@ -1,9 +1,9 @@
 //! Stand-ins for the surroundings of the services, for tests.
 
+use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
 use dagmar_common::ids::{Fence, RequestId, RunId};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::LogText;
 use dagmar_common::value::Value;
@@ -36,11 +36,11 @@ pub(crate) fn stubs(names: &[&str]) -> Graph {
 pub(crate) struct NoLogs;
 
 impl Logs for NoLogs {
-    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Problem> {
+    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
 
-    fn live(&self, _: Fence, _: u64) -> Result<Option<Live>, Problem> {
+    fn live(&self, _: Fence, _: u64) -> Result<Option<Live>, Error> {
         Ok(None)
     }
 }

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded, select};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
-use dagmar_common::problem::Problem;
 use dagmar_common::record::follow::{AttemptEnd, Change, Detail, StepChange};
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunRecord, RunStatus};
 use dagmar_common::time::WallTime;
@@ -13,7 +13,7 @@ use dagmar_coordinator_core::ask::RunView;
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::panics::isolate;
 
-use super::here::{Here, spawn, story_of};
+use super::here::{LiveRuns, spawn, story_of};
 use super::missed::missed;
 use crate::handle::{Hold, Interest, Watched};
 
@@ -23,7 +23,7 @@ const CHANGES_MAX: usize = 1 << 10;
 /// Events that share one read of the state.
 const EVENTS_A_LOOK: usize = 256;
 
-pub fn watch(here: &Here, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Problem> {
+pub fn watch(here: &LiveRuns, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
     let number = here.look(run, |view| view.number())?;
     let watched = here.handle.watch(Interest::Run(number)).map_err(|it| here.stopped(it))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
@@ -36,11 +36,11 @@ pub fn watch(here: &Here, run: &RunId, detail: Detail) -> Result<Receiver<Change
 
 /// Like [`watch`], but first tells again what changed after an entry of the log.
 pub fn watch_after(
-    here: &Here,
+    here: &LiveRuns,
     run: &RunId,
     detail: Detail,
     after: LogIndex,
-) -> Result<Receiver<Change>, Problem> {
+) -> Result<Receiver<Change>, Error> {
     let number = here.look(run, |view| view.number())?;
     // Subscribing comes before the copy: a change in between is known by its index, and told once.
     let watched = here.handle.watch(Interest::Run(number)).map_err(|it| here.stopped(it))?;
@@ -48,9 +48,9 @@ pub fn watch_after(
     let mut watcher = Watcher::new(here.clone(), run.clone(), number, detail, changes);
     let (state, begun) = here.handle.copy_of_run(run).map_err(|stopped| here.stopped(stopped))?;
     watcher.told = state.last_applied();
-    let story = story_of(state, begun, run)?;
-    let end = end_of(&story.record);
-    let again = missed(story.entries, detail, after, &story.record)?;
+    let run_log = story_of(state, begun, run)?;
+    let end = end_of(&run_log.record);
+    let again = missed(run_log.entries, detail, after, &run_log.record)?;
     let work = move || {
         if again.into_iter().all(|change| watcher.tell(Change::Step(change))) {
             watcher.run_to(end, &watched);
@@ -61,13 +61,13 @@ pub fn watch_after(
 }
 
 /// A panic ends only this stream. The client would ask the next leader for the same.
-fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Problem> {
+fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
     spawn("watch", move || isolate(work).unwrap_or_default())
 }
 
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before
 /// the submission, so that no change is missed.
-pub fn follow(here: &Here, detail: Detail) -> Result<Receiver<Change>, Problem> {
+pub fn follow(here: &LiveRuns, detail: Detail) -> Result<Receiver<Change>, Error> {
     let watched = here.handle.watch(Interest::All).map_err(|it| here.stopped(it))?;
     let (changes, receiver) = bounded(CHANGES_MAX);
     let here = here.clone();
@@ -84,7 +84,7 @@ pub fn follow(here: &Here, detail: Detail) -> Result<Receiver<Change>, Problem> 
 }
 
 /// Returns the first run, waiting for it if necessary; None if the driver has stopped.
-fn first_run(here: &Here, watched: &Receiver<Watched>) -> Option<(RunId, RunNo)> {
+fn first_run(here: &LiveRuns, watched: &Receiver<Watched>) -> Option<(RunId, RunNo)> {
     loop {
         let first = here.handle.read(|state| {
             let view = state.runs().next()?;
@@ -100,7 +100,7 @@ fn first_run(here: &Here, watched: &Receiver<Watched>) -> Option<(RunId, RunNo)>
 }
 
 struct Watcher {
-    here: Here,
+    here: LiveRuns,
     run: RunId,
     number: RunNo,
     detail: Detail,
@@ -130,7 +130,13 @@ struct Changed {
 }
 
 impl Watcher {
-    fn new(here: Here, run: RunId, number: RunNo, detail: Detail, changes: Sender<Change>) -> Self {
+    fn new(
+        here: LiveRuns,
+        run: RunId,
+        number: RunNo,
+        detail: Detail,
+        changes: Sender<Change>,
+    ) -> Self {
         let _hold = here.handle.hold(number);
         let (backing_off, retried, told) = (BTreeSet::new(), BTreeMap::new(), LogIndex(0));
         Watcher { here, run, number, detail, changes, backing_off, retried, told, _hold }

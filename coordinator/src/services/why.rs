@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::visible;
 use dagmar_common::graph::SecretPlace;
-use dagmar_common::problem::visible;
 use dagmar_common::record::words::{self, format_amount, format_count, format_cpus, format_needs};
 use dagmar_common::record::{NodeStatus, follow};
 use dagmar_common::time::LogTime;

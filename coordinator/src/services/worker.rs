@@ -3,8 +3,8 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::convert::{Malformed, digest_bytes, timestamp, to_status, worker_id};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
@@ -92,7 +92,7 @@ fn own(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
     let worker = worker_id(worker).map_err(malformed)?;
     match caller.is_worker(worker) {
         true => Ok(worker),
-        false => Err(to_status(&Problem::new(
+        false => Err(to_status(&Error::new(
             Code::Forbidden,
             "this certificate belongs to another worker",
         ))),
@@ -148,15 +148,15 @@ async fn store(
 /// Touches the disk where blocking is allowed.
 pub(super) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
     store: &Arc<S>,
-    work: impl FnOnce(&S) -> Result<T, Problem> + Send + 'static,
+    work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Status> {
     let store = store.clone();
     match tokio::task::spawn_blocking(move || work(&store)).await {
-        Ok(done) => done.map_err(|problem| to_status(&problem)),
-        Err(_) => Err(to_status(&Problem::new(Code::Internal, "access to the disk panicked"))),
+        Ok(done) => done.map_err(|error| to_status(&error)),
+        Err(_) => Err(to_status(&Error::new(Code::Internal, "access to the disk panicked"))),
     }
 }
 
 fn malformed(malformed: Malformed) -> Status {
-    to_status(&Problem::new(Code::Usage, malformed.to_string()))
+    to_status(&Error::new(Code::Usage, malformed.to_string()))
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Placement, STAY};
 use dagmar_common::ids::WorkerId;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{Demand, WorkerView};
@@ -14,30 +14,32 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::worker_list_service_server::{WorkerListService, WorkerListServiceServer};
 use tonic::{Request, Response, Status};
 
-use super::{Expelled, Here};
+use super::{LiveRuns, Revocations};
 
 /// The service for operators.
 pub struct WorkerList {
-    here: Arc<Here>,
-    expelled: Arc<Expelled>,
+    here: Arc<LiveRuns>,
+    revocations: Arc<Revocations>,
 }
 
 impl WorkerList {
-    pub fn server(here: Here, expelled: Arc<Expelled>) -> WorkerListServiceServer<WorkerList> {
-        WorkerListServiceServer::new(WorkerList { here: Arc::new(here), expelled })
+    pub fn server(
+        here: LiveRuns,
+        revocations: Arc<Revocations>,
+    ) -> WorkerListServiceServer<WorkerList> {
+        WorkerListServiceServer::new(WorkerList { here: Arc::new(here), revocations })
     }
 
     /// Runs a question on a thread that may block.
     async fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&Here) -> Result<T, Problem> + Send + 'static,
+        question: impl FnOnce(&LiveRuns) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Status> {
         let here = self.here.clone();
         let answer = tokio::task::spawn_blocking(move || question(&here)).await;
-        let answer = answer.map_err(|_| {
-            to_status(&Problem::new(Code::Internal, "the question ended in a panic"))
-        })?;
-        answer.map_err(|problem| to_status(&problem))
+        let answer = answer
+            .map_err(|_| to_status(&Error::new(Code::Internal, "the question ended in a panic")))?;
+        answer.map_err(|error| to_status(&error))
     }
 
     /// Proposes a command about a worker that is there, and returns the worker.
@@ -47,16 +49,16 @@ impl WorkerList {
         command: impl FnOnce(WorkerId) -> Command + Send + 'static,
     ) -> Result<WorkerId, Status> {
         let worker = worker_id(id)
-            .map_err(|malformed| to_status(&Problem::new(Code::Usage, malformed.to_string())))?;
-        let propose = move |here: &Here| {
+            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
+        let propose = move |here: &LiveRuns| {
             let is_there = move |state: &State, _| {
                 state.workers().any(|known| known.id == worker && !known.is_removed)
             };
             if here.look_at_workers(is_there)? {
                 here.propose(&command(worker)).map(|_| worker)
             } else {
-                Err(Problem::new(Code::NotFound, "there is no such worker")
-                    .try_this("dagmar worker ls    lists all"))
+                Err(Error::new(Code::NotFound, "there is no such worker")
+                    .with_help("dagmar worker ls    lists all"))
             }
         };
         self.ask(propose).await
@@ -104,9 +106,9 @@ impl WorkerListService for WorkerList {
     ) -> Result<Response<v1::RemoveWorkerResponse>, Status> {
         let id = request.into_inner().worker_id;
         let worker = self.command(&id, |worker| Command::RemoveWorker { worker }).await?;
-        let expelled = self.expelled.clone();
+        let revocations = self.revocations.clone();
         // The certificate of a worker has its id as its name.
-        self.ask(move |_| expelled.add(&format!("{:032x}", worker.0))).await?;
+        self.ask(move |_| revocations.add(&format!("{:032x}", worker.0))).await?;
         Ok(Response::new(v1::RemoveWorkerResponse {}))
     }
 }

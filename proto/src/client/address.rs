@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 
 /// The port on which a coordinator serves unless another is given.
 pub const PORT: u16 = 7420;
@@ -18,7 +18,7 @@ pub struct Address {
 
 impl Address {
     /// Reads `HOST`, `HOST:PORT`, `[IPV6]:PORT`, also behind `http://`.
-    pub fn parse(text: &str) -> Result<Address, Problem> {
+    pub fn parse(text: &str) -> Result<Address, Error> {
         let bare = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
         let (host, port) = match bare.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             Some((host, "")) => (host, None),
@@ -36,8 +36,8 @@ impl Address {
             Some(port) if !host.is_empty() && host.bytes().all(is_host) => {
                 Ok(Address { host: host.to_owned(), port })
             }
-            _ => Err(Problem::new(Code::Usage, format!("\"{}\" is no address", shown(text)))
-                .try_this(format!("HOST or HOST:PORT, such as 127.0.0.1:{PORT}"))),
+            _ => Err(Error::new(Code::Usage, format!("\"{}\" is no address", shown(text)))
+                .with_help(format!("HOST or HOST:PORT, such as 127.0.0.1:{PORT}"))),
         }
     }
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::member::MemberName;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{Span, WallTime};
 use rcgen::{CertificateParams, KeyPair};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -42,13 +42,13 @@ pub struct Facts {
 }
 
 impl Certificate {
-    pub fn read(path: &Path) -> Result<Certificate, Problem> {
-        let text = std::fs::read_to_string(path).map_err(|e| Problem::storage("read", path, &e))?;
+    pub fn read(path: &Path) -> Result<Certificate, Error> {
+        let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
         Certificate::parse(&text).ok_or_else(|| {
             let message = format!("{} is no certificate with its key", path.display());
-            Problem::new(Code::Damaged, message)
-                .because("the file has the certificate, its authority and the key, in PEM")
-                .try_this("join again with a new token: dagmar token create ROLE")
+            Error::new(Code::Damaged, message)
+                .with_detail("the file has the certificate, its authority and the key, in PEM")
+                .with_help("join again with a new token: dagmar token create ROLE")
         })
     }
 
@@ -65,17 +65,12 @@ impl Certificate {
     }
 
     /// Writes what a coordinator has signed, for this user alone.
-    pub fn write(
-        path: &Path,
-        places: &Places,
-        signed: [&str; 2],
-        key: &str,
-    ) -> Result<(), Problem> {
+    pub fn write(path: &Path, places: &Places, signed: [&str; 2], key: &str) -> Result<(), Error> {
         let [certificate, authority] = signed;
         let text = format!("{ADDRESS}{}\n{certificate}{authority}{key}", places.list());
         if Certificate::parse(&text).is_none() {
             let message = "the coordinator's answer is no certificate";
-            return Err(Problem::new(Code::Newer, message));
+            return Err(Error::new(Code::Newer, message));
         }
         private_file(path, &text)
     }
@@ -87,23 +82,23 @@ impl Certificate {
     }
 
     /// A request for the next certificate, with the same key.
-    pub fn signing_request(&self) -> Result<Vec<u8>, Problem> {
+    pub fn signing_request(&self) -> Result<Vec<u8>, Error> {
         signing_request(&self.key_pair()?)
     }
 
     /// Replaces the file by the next certificate of the same key.
-    pub fn replace(&self, path: &Path, places: &Places, signed: [&str; 2]) -> Result<(), Problem> {
+    pub fn replace(&self, path: &Path, places: &Places, signed: [&str; 2]) -> Result<(), Error> {
         Certificate::write(path, places, signed, &self.key_pair()?.serialize_pem())
     }
 
     /// Notes coordinators that the file at `path` does not name yet, so that any of them may be
     /// away the next time.
-    pub fn remember(path: &Path, places: &Places) -> Result<(), Problem> {
+    pub fn remember(path: &Path, places: &Places) -> Result<(), Error> {
         let known = Certificate::read(path)?.places.map_or_else(Vec::new, |known| known.all());
         if places.all().iter().all(|place| known.contains(place)) {
             return Ok(());
         }
-        let text = std::fs::read_to_string(path).map_err(|e| Problem::storage("read", path, &e))?;
+        let text = std::fs::read_to_string(path).map_err(|e| Error::storage("read", path, &e))?;
         let pem = match text.split_once('\n') {
             Some((first, rest)) if first.starts_with(ADDRESS) => rest,
             _ => &text,
@@ -111,18 +106,18 @@ impl Certificate {
         private_file(path, &format!("{ADDRESS}{}\n{pem}", places.list()))
     }
 
-    fn key_pair(&self) -> Result<KeyPair, Problem> {
+    fn key_pair(&self) -> Result<KeyPair, Error> {
         KeyPair::try_from(&self.key).map_err(|error| {
             let message = format!("the key of the certificate is not usable: {error}");
-            Problem::new(Code::Damaged, message)
+            Error::new(Code::Damaged, message)
         })
     }
 }
 
-pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Problem> {
+pub(super) fn signing_request(key: &KeyPair) -> Result<Vec<u8>, Error> {
     let request = CertificateParams::default().serialize_request(key);
     let request = request.map_err(|error| {
-        Problem::new(Code::Internal, format!("no certificate can be requested: {error}"))
+        Error::new(Code::Internal, format!("no certificate can be requested: {error}"))
     })?;
     Ok(request.der().to_vec())
 }
@@ -150,12 +145,12 @@ impl Facts {
 
     /// Refuses a certificate whose time is over by the clock of this machine. Its time has begun in
     /// any case, since somebody has signed it.
-    pub fn check(&self, now: WallTime) -> Result<(), Problem> {
+    pub fn check(&self, now: WallTime) -> Result<(), Error> {
         if now > self.until {
             let message = format!("the certificate ended at {}", self.until.rfc3339());
-            return Err(Problem::new(Code::Forbidden, message)
-                .because(format!("this machine's clock says {}", now.rfc3339()))
-                .try_this(
+            return Err(Error::new(Code::Forbidden, message)
+                .with_detail(format!("this machine's clock says {}", now.rfc3339()))
+                .with_help(
                     "dagmar token create ROLE    on the coordinator's machine, to join again",
                 ));
         }
@@ -163,11 +158,11 @@ impl Facts {
     }
 }
 
-pub(super) fn clock_is_off(now: WallTime, ended: WallTime) -> Problem {
+pub(super) fn clock_is_off(now: WallTime, ended: WallTime) -> Error {
     let message = format!("the clock of this machine is off: it says {}", now.rfc3339());
-    Problem::new(Code::Forbidden, message)
-        .because(format!("the coordinator's certificate ended at {}", ended.rfc3339()))
-        .try_this("timedatectl set-ntp true    then the same again")
+    Error::new(Code::Forbidden, message)
+        .with_detail(format!("the coordinator's certificate ended at {}", ended.rfc3339()))
+        .with_help("timedatectl set-ntp true    then the same again")
 }
 
 pub fn now() -> WallTime {

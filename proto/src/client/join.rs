@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::Role;
-use dagmar_common::problem::{Code, Problem};
 use rcgen::KeyPair;
 
 use super::certificate::{Certificate, now, signing_request};
@@ -27,13 +27,13 @@ pub struct JoinToken {
 
 impl JoinToken {
     /// None if the text is another kind of token.
-    pub fn parse(text: &str) -> Option<Result<JoinToken, Problem>> {
+    pub fn parse(text: &str) -> Option<Result<JoinToken, Error>> {
         let text = text.trim();
         text.starts_with(PREFIX).then(|| {
             let parts: Vec<&str> = text.split('.').collect();
             if parts.len() != PARTS || parts.iter().any(|part| part.is_empty()) {
-                return Err(Problem::new(Code::Forbidden, "a part of the token is missing")
-                    .try_this("copy the whole line that `dagmar token create` printed"));
+                return Err(Error::new(Code::Forbidden, "a part of the token is missing")
+                    .with_help("copy the whole line that `dagmar token create` printed"));
             }
             Ok(JoinToken { text: text.to_owned(), authority: parts[1].to_owned() })
         })
@@ -59,9 +59,9 @@ impl JoinToken {
 pub struct NewKey(KeyPair);
 
 impl NewKey {
-    pub fn generate() -> Result<NewKey, Problem> {
+    pub fn generate() -> Result<NewKey, Error> {
         KeyPair::generate().map(NewKey).map_err(|error| {
-            Problem::new(Code::Internal, format!("no key can be made here: {error}"))
+            Error::new(Code::Internal, format!("no key can be made here: {error}"))
         })
     }
 }
@@ -72,7 +72,7 @@ pub async fn join(
     token: &JoinToken,
     (key, name): (&NewKey, &str),
     path: &Path,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let connection = connect(places, token).await?;
     let request = v1::JoinRequest {
         token: token.text.clone(),
@@ -86,7 +86,7 @@ pub async fn join(
 }
 
 /// Connects to the first place that answers; else the reason why the first one does not.
-async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Problem> {
+async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Error> {
     let mut first = None;
     for address in places.all() {
         let config = tls::config(Trust::Hash(token.authority.clone()), &address, None)?;
@@ -95,7 +95,7 @@ async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Probl
                 places.prefer(&address);
                 return Ok(authorized(channel, None));
             }
-            Err(problem) => first = first.or(Some(problem)),
+            Err(error) => first = first.or(Some(error)),
         }
     }
     Err(first.unwrap_or_else(|| silent(&places.first())))
@@ -106,7 +106,7 @@ pub async fn renew_if_due(
     places: &Places,
     path: &Path,
     connection: Connection,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let current = Certificate::read(path)?;
     if current.is_from_outside() || !current.facts.is_due(now()) {
         return Ok(());

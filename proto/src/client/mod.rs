@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use dagmar_common::problem::{Code, Problem, system_says};
+use dagmar_common::error::{Code, Error, describe_io_error};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -91,7 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Connects to the first place that answers, or says within seconds why that is not possible. A
 /// connection that breaks later is opened again in the same way.
-pub async fn connect(places: &Places, with: &Credentials) -> Result<Connection, Problem> {
+pub async fn connect(places: &Places, with: &Credentials) -> Result<Connection, Error> {
     let token = match with {
         Credentials::Token(token) => Some(token.clone()),
         Credentials::Certificate(_) => None,
@@ -107,7 +107,7 @@ pub async fn connect(places: &Places, with: &Credentials) -> Result<Connection, 
 }
 
 /// Connects to the leader if it can be reached, else to another coordinator, which forwards calls.
-pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Connection, Problem> {
+pub async fn connect_to_leader(places: &Places, with: &Credentials) -> Result<Connection, Error> {
     let connection = connect(places, with).await?;
     let here = places.first();
     if let Some(leading) = leader_behind(&here, connection.clone(), places, with).await {
@@ -146,7 +146,7 @@ async fn connect_at(
     address: &Address,
     places: &Places,
     with: &Credentials,
-) -> Result<Connection, Problem> {
+) -> Result<Connection, Error> {
     let own = Places::from(address.clone());
     let connection = connect(&own, with).await?;
     own.learn(places.all());
@@ -170,7 +170,7 @@ pub async fn learn(places: &Places, with: &Credentials, from: Connection) -> Opt
 }
 
 /// Tries one place after another, each with a small lead: one that hangs holds up nobody.
-async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>, Problem> {
+async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>, Error> {
     let mut attempts = JoinSet::new();
     for (place, address) in (0..).zip(places.all()) {
         let with = with.clone();
@@ -187,7 +187,7 @@ async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>
                 places.prefer(&address);
                 return Ok(stream);
             }
-            Err(problem) => drop(failures.insert(place, problem)),
+            Err(error) => drop(failures.insert(place, error)),
         }
     }
     // The first place is the one that the caller has named.
@@ -195,7 +195,7 @@ async fn open_any(places: &Places, with: &Credentials) -> Result<Box<dyn Stream>
     Err(first.unwrap_or_else(|| silent(&places.first())))
 }
 
-async fn open(address: &Address, with: &Credentials) -> Result<Box<dyn Stream>, Problem> {
+async fn open(address: &Address, with: &Credentials) -> Result<Box<dyn Stream>, Error> {
     match with {
         Credentials::Token(token) => {
             let there = plain::greet(address, token).await?;
@@ -212,7 +212,7 @@ async fn open(address: &Address, with: &Credentials) -> Result<Box<dyn Stream>, 
 }
 
 /// Trusts the authorities that have signed our own certificate.
-fn own_cluster(address: &Address, certificate: Certificate) -> Result<ClientConfig, Problem> {
+fn own_cluster(address: &Address, certificate: Certificate) -> Result<ClientConfig, Error> {
     let authorities = certificate.chain.iter().skip(1).cloned().collect();
     tls::config(tls::Trust::Authorities(authorities), address, Some(certificate))
 }
@@ -221,8 +221,8 @@ fn own_cluster(address: &Address, certificate: Certificate) -> Result<ClientConf
 /// certificate from `identity`.
 pub fn peer(
     address: &Address,
-    identity: impl Fn() -> Result<Certificate, Problem> + Send + Sync + 'static,
-) -> Result<Channel, Problem> {
+    identity: impl Fn() -> Result<Certificate, Error> + Send + Sync + 'static,
+) -> Result<Channel, Error> {
     let (to, identity) = (address.clone(), Arc::new(identity));
     let connector = tower::service_fn(move |_| {
         let (address, identity) = (to.clone(), identity.clone());
@@ -235,7 +235,7 @@ pub fn peer(
 }
 
 /// A channel to a coordinator whose authority only its hash tells.
-async fn channel(address: &Address, config: ClientConfig) -> Result<Channel, Problem> {
+async fn channel(address: &Address, config: ClientConfig) -> Result<Channel, Error> {
     let to = address.clone();
     let connector = tower::service_fn(move |_| {
         let (address, config) = (to.clone(), config.clone());
@@ -245,7 +245,7 @@ async fn channel(address: &Address, config: ClientConfig) -> Result<Channel, Pro
     channel.map_err(|error| unreachable(address, &error))
 }
 
-fn endpoint(address: &Address) -> Result<Endpoint, Problem> {
+fn endpoint(address: &Address) -> Result<Endpoint, Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(|error| unreachable(address, &error))?;
     Ok(endpoint
@@ -257,11 +257,11 @@ fn endpoint(address: &Address) -> Result<Endpoint, Problem> {
         .keep_alive_while_idle(true))
 }
 
-fn unreachable(address: &Address, error: &(dyn std::error::Error + 'static)) -> Problem {
+fn unreachable(address: &Address, error: &(dyn std::error::Error + 'static)) -> Error {
     let causes = || std::iter::successors(Some(error), |error| error.source());
     // The connector for TLS explains its errors itself.
-    if let Some(problem) = causes().find_map(|cause| cause.downcast_ref::<Problem>()) {
-        return problem.clone();
+    if let Some(error) = causes().find_map(|cause| cause.downcast_ref::<Error>()) {
+        return error.clone();
     }
     match causes().find_map(|cause| cause.downcast_ref::<io::Error>()) {
         Some(error) => nobody(address, error),
@@ -270,27 +270,28 @@ fn unreachable(address: &Address, error: &(dyn std::error::Error + 'static)) -> 
 }
 
 /// The problem of an address to which no connection can be made.
-fn nobody(address: &Address, error: &io::Error) -> Problem {
-    let problem = Problem::new(Code::Unreachable, format!("no coordinator answers at {address}"));
-    let problem = problem.because(system_says(error));
+fn nobody(address: &Address, cause: &io::Error) -> Error {
+    let error = Error::new(Code::Unreachable, format!("no coordinator answers at {address}"));
+    let error = error.with_detail(describe_io_error(cause));
     match address.is_loopback() {
-        true => problem
-            .try_this(format!("coordinator --data DIR --listen {address}    to start one there")),
-        false => problem
-            .try_this("look for the address in the coordinator's first line of output, `serves …`"),
+        true => error
+            .with_help(format!("coordinator --data DIR --listen {address}    to start one there")),
+        false => error.with_help(
+            "look for the address in the coordinator's first line of output, `serves …`",
+        ),
     }
 }
 
 /// The problem of an address where connections are accepted and nothing comes.
-fn silent(address: &Address) -> Problem {
+fn silent(address: &Address) -> Error {
     let message = format!("{address} accepts connections and does not answer");
-    Problem::new(Code::Unreachable, message)
-        .because("a coordinator that is stopped or overloaded does so, or another program")
-        .try_this("the same again, or another port")
+    Error::new(Code::Unreachable, message)
+        .with_detail("a coordinator that is stopped or overloaded does so, or another program")
+        .with_help("the same again, or another port")
 }
 
 /// Replaces a file that only its owner may read. Readers see the old content or the new one.
-pub fn private_file(path: &Path, text: &str) -> Result<(), Problem> {
+pub fn private_file(path: &Path, text: &str) -> Result<(), Error> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
     let written = || -> io::Result<()> {
@@ -300,5 +301,5 @@ pub fn private_file(path: &Path, text: &str) -> Result<(), Problem> {
         file.sync_all()?;
         std::fs::rename(&new, path)
     };
-    written().map_err(|error| Problem::storage("write", path, &error))
+    written().map_err(|error| Error::storage("write", path, &error))
 }

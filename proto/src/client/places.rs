@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 
 use super::Address;
 
@@ -14,7 +14,7 @@ pub struct Places(Arc<Mutex<Vec<Address>>>);
 
 impl Places {
     /// Reads one address, or several with commas between them.
-    pub fn parse(text: &str) -> Result<Places, Problem> {
+    pub fn parse(text: &str) -> Result<Places, Error> {
         let all = text.split(',').map(|part| Address::parse(part.trim()));
         all.collect::<Result<_, _>>().map(|all| Places(Arc::new(Mutex::new(all))))
     }

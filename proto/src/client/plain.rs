@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -34,21 +34,21 @@ enum Found {
 
 /// Finds out whether a coordinator with this token answers, and at which of the addresses of a
 /// name; or says within seconds what does.
-pub async fn greet(address: &Address, token: &Token) -> Result<SocketAddr, Problem> {
+pub async fn greet(address: &Address, token: &Token) -> Result<SocketAddr, Error> {
     match timeout(GREETED_WITHIN, ask(address, token)).await {
         Ok(Ok(Found::Coordinator(there))) => Ok(there),
         Ok(Ok(Found::Stranger)) => {
             let message = format!("the token is not that of the program at {address}");
-            Err(Problem::new(Code::Forbidden, message)
-                .because("another user may have started it, so it was not shown the token")
-                .try_this("--token-file FILE    with the file `token` of the coordinator's data")
-                .try_this("the same port at both ends, if a tunnel leads there"))
+            Err(Error::new(Code::Forbidden, message)
+                .with_detail("another user may have started it, so it was not shown the token")
+                .with_help("--token-file FILE    with the file `token` of the coordinator's data")
+                .with_help("the same port at both ends, if a tunnel leads there"))
         }
-        Ok(Ok(Found::Other)) => Err(Problem::new(
+        Ok(Ok(Found::Other)) => Err(Error::new(
             Code::Unreachable,
             format!("the program at {address} is no coordinator"),
         )
-        .try_this("look for the port in the coordinator's first line of output, `serves …`")),
+        .with_help("look for the port in the coordinator's first line of output, `serves …`")),
         Ok(Err(error)) => Err(nobody(address, &error)),
         Err(_) => Err(silent(address)),
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     /// Greets a program with this answer. Its proof is for the address `called`, or its own.
-    async fn greeted(called: Option<&str>, answer: &str) -> Result<SocketAddr, Problem> {
+    async fn greeted(called: Option<&str>, answer: &str) -> Result<SocketAddr, Error> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let there = listener.local_addr().unwrap();
         let called = called.map_or(there, |called| called.parse().unwrap());
@@ -114,7 +114,7 @@ mod tests {
     async fn only_a_program_that_knows_the_token_is_shown_it() {
         let answer = "HTTP/1.1 200 OK\r\ndagmar-proof: PROOF\r\n\r\nok\n";
         assert!(greeted(None, answer).await.is_ok());
-        let refused = |found: Result<SocketAddr, Problem>| found.unwrap_err().code;
+        let refused = |found: Result<SocketAddr, Error>| found.unwrap_err().code;
         assert_eq!(
             refused(greeted(Some("[::1]:7420"), answer).await),
             Code::Forbidden,

@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -19,7 +19,8 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signa
 use tokio_rustls::rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore,
+    SignatureScheme,
 };
 
 use super::certificate::clock_is_off;
@@ -56,7 +57,7 @@ pub fn config(
     trust: Trust,
     address: &Address,
     certificate: Option<Certificate>,
-) -> Result<ClientConfig, Problem> {
+) -> Result<ClientConfig, Error> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = Verifier {
         trust,
@@ -64,8 +65,8 @@ pub fn config(
         algorithms: provider.signature_verification_algorithms,
         provider: provider.clone(),
     };
-    let unusable = |error: Error| {
-        Problem::new(Code::Damaged, format!("the certificate cannot be used: {error}"))
+    let unusable = |error: TlsError| {
+        Error::new(Code::Damaged, format!("the certificate cannot be used: {error}"))
     };
     let config = ClientConfig::builder_with_provider(provider);
     let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
@@ -81,10 +82,7 @@ pub fn config(
 }
 
 /// Connects, or says within five seconds why that is not possible.
-pub async fn open(
-    address: &Address,
-    config: ClientConfig,
-) -> Result<TlsStream<TcpStream>, Problem> {
+pub async fn open(address: &Address, config: ClientConfig) -> Result<TlsStream<TcpStream>, Error> {
     let connected = timeout(CONNECTED_WITHIN, TcpStream::connect((&*address.host, address.port)));
     let connected = connected.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let stream = connected.map_err(|error| nobody(address, &error))?;
@@ -100,29 +98,29 @@ pub async fn open(
 }
 
 /// Explains a handshake that failed.
-fn refused(address: &Address, error: &io::Error) -> Problem {
-    let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+fn refused(address: &Address, error: &io::Error) -> Error {
+    let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
     let time = |time: &UnixTime| WallTime((time.as_secs() as i64).saturating_mul(1_000_000));
     match cause {
-        Some(Error::InvalidCertificate(CertificateError::ExpiredContext {
+        Some(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
             time: now,
             not_after,
         })) => clock_is_off(time(now), time(not_after))
-            .try_this("start the coordinator again if the clock is right: it then has a new one"),
-        Some(Error::InvalidCertificate(_)) => {
+            .with_help("start the coordinator again if the clock is right: it then has a new one"),
+        Some(TlsError::InvalidCertificate(_)) => {
             let message = format!("the coordinator at {address} belongs to another cluster");
-            Problem::new(Code::Forbidden, message)
-                .because("its certificate is not signed by the authority that is trusted here")
-                .try_this("dagmar token create ROLE    on that coordinator's machine")
+            Error::new(Code::Forbidden, message)
+                .with_detail("its certificate is not signed by the authority that is trusted here")
+                .with_help("dagmar token create ROLE    on that coordinator's machine")
         }
-        Some(Error::InvalidMessage(_)) => {
-            Problem::new(Code::Unreachable, format!("the program at {address} speaks no TLS"))
-                .because("it is no coordinator, or one that serves its own machine only")
-                .try_this("coordinator --listen 0.0.0.0:7420    serves other machines")
+        Some(TlsError::InvalidMessage(_)) => {
+            Error::new(Code::Unreachable, format!("the program at {address} speaks no TLS"))
+                .with_detail("it is no coordinator, or one that serves its own machine only")
+                .with_help("coordinator --listen 0.0.0.0:7420    serves other machines")
         }
-        _ => Problem::new(Code::Unreachable, format!("{address} ended the connection"))
-            .because(error.to_string())
-            .try_this("the same again; the coordinator's log may say more"),
+        _ => Error::new(Code::Unreachable, format!("{address} ended the connection"))
+            .with_detail(error.to_string())
+            .with_help("the same again; the coordinator's log may say more"),
     }
 }
 
@@ -159,19 +157,19 @@ impl ServerCertVerifier for Verifier {
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<ServerCertVerified, TlsError> {
         let roots = self.roots(shown);
         if roots.is_empty() {
             return Err(CertificateError::UnknownIssuer.into());
         }
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let verifier = verifier.build().map_err(|error| Error::General(error.to_string()))?;
+        let verifier = verifier.build().map_err(|error| TlsError::General(error.to_string()))?;
         let verify = |name: &ServerName<'_>| {
             let at = |time| verifier.verify_server_cert(certificate, shown, name, ocsp, time);
             match at(now) {
                 // A certificate that is signed has begun: the clock here is behind.
-                Err(Error::InvalidCertificate(CertificateError::NotValidYetContext {
+                Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
                     not_before,
                     ..
                 })) => at(not_before),
@@ -180,7 +178,9 @@ impl ServerCertVerifier for Verifier {
         };
         match (verify(name), &self.host) {
             (
-                Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext { .. })),
+                Err(TlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
+                    ..
+                })),
                 Some(host),
             ) => verify(host),
             (verified, _) => verified,
@@ -192,7 +192,7 @@ impl ServerCertVerifier for Verifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
+    ) -> Result<HandshakeSignatureValid, TlsError> {
         verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
@@ -201,7 +201,7 @@ impl ServerCertVerifier for Verifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
+    ) -> Result<HandshakeSignatureValid, TlsError> {
         verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 

@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::hmac;
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::{Address, nobody};
@@ -43,16 +43,16 @@ impl Token {
         Some(Token(header))
     }
 
-    pub fn read(path: &Path) -> Result<Token, Problem> {
+    pub fn read(path: &Path) -> Result<Token, Error> {
         Token::new(&read_text(path)?).ok_or_else(|| {
-            Problem::new(Code::Forbidden, format!("{} holds no token", path.display()))
-                .try_this("the file `token` in the coordinator's data directory")
+            Error::new(Code::Forbidden, format!("{} holds no token", path.display()))
+                .with_help("the file `token` in the coordinator's data directory")
         })
     }
 
     /// The token for a coordinator on this machine: from the file that was named, else from where
     /// the coordinator leaves it for its own user.
-    pub fn find(address: &Address, named: Option<&Path>) -> Result<Token, Problem> {
+    pub fn find(address: &Address, named: Option<&Path>) -> Result<Token, Error> {
         if !address.is_loopback() {
             return Err(no_certificate(address));
         }
@@ -66,10 +66,10 @@ impl Token {
         // Without a coordinator, a token would not help.
         TcpStream::connect((&*address.host, address.port))
             .map_err(|error| nobody(address, &error))?;
-        Err(Problem::new(Code::Forbidden, format!("there is no token for {address}"))
-            .because("no coordinator of this user serves there, and no token file is named")
-            .try_this("--token-file FILE    with the file `token` of the coordinator's data")
-            .try_this(format!("{VARIABLE}=FILE    for all commands")))
+        Err(Error::new(Code::Forbidden, format!("there is no token for {address}"))
+            .with_detail("no coordinator of this user serves there, and no token file is named")
+            .with_help("--token-file FILE    with the file `token` of the coordinator's data")
+            .with_help(format!("{VARIABLE}=FILE    for all commands")))
     }
 
     pub(super) fn as_header(&self) -> MetadataValue<Ascii> {
@@ -102,16 +102,16 @@ pub fn named_file(named: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// The problem of a caller that has not joined the cluster of another machine.
-pub fn no_certificate(address: &Address) -> Problem {
-    Problem::new(Code::Forbidden, format!("there is no certificate for {address}"))
-        .because("coordinators on other machines know their members by certificates")
-        .try_this(
+pub fn no_certificate(address: &Address) -> Error {
+    Error::new(Code::Forbidden, format!("there is no certificate for {address}"))
+        .with_detail("coordinators on other machines know their members by certificates")
+        .with_help(
             "dagmar token create ROLE    on the coordinator's machine: it prints what to type here",
         )
 }
 
 /// The text of a token file; `-` means standard input, so that a token needs no file.
-pub fn read_text(path: &Path) -> Result<String, Problem> {
+pub fn read_text(path: &Path) -> Result<String, Error> {
     let mut text = String::new();
     let read = match path == Path::new("-") {
         true => std::io::stdin().take(TEXT_BYTES_MAX).read_to_string(&mut text),
@@ -119,12 +119,12 @@ pub fn read_text(path: &Path) -> Result<String, Problem> {
             File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX).read_to_string(&mut text))
         }
     };
-    read.map_err(|error| Problem::storage("read", path, &error))?;
+    read.map_err(|error| Error::storage("read", path, &error))?;
     if text.starts_with(OF_PROGRAMS) {
         let message = format!("the token in {} is for programs that call by HTTP", path.display());
-        return Err(Problem::new(Code::Forbidden, message)
-            .because("`dagmar` calls for a person or a worker, with a certificate")
-            .try_this(
+        return Err(Error::new(Code::Forbidden, message)
+            .with_detail("`dagmar` calls for a person or a worker, with a certificate")
+            .with_help(
                 "dagmar token create ROLE    without `--for`, on the coordinator's machine",
             ));
     }
@@ -132,12 +132,12 @@ pub fn read_text(path: &Path) -> Result<String, Problem> {
 }
 
 /// Where a coordinator on this machine leaves its token for other programs of its user.
-pub fn token_file(port: u16) -> Result<PathBuf, Problem> {
+pub fn token_file(port: u16) -> Result<PathBuf, Error> {
     Ok(runtime_directory()?.join(format!("{port}.token")))
 }
 
 /// The private directory of this user for sockets and tokens.
-pub fn runtime_directory() -> Result<PathBuf, Problem> {
+pub fn runtime_directory() -> Result<PathBuf, Error> {
     let us = rustix::process::geteuid().as_raw();
     let given = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let given = given.filter(|dir| dir.is_absolute() && dir.is_dir()).map(|dir| dir.join("dagmar"));
@@ -151,21 +151,21 @@ pub fn runtime_directory() -> Result<PathBuf, Problem> {
 }
 
 /// Creates a private directory, or checks that an existing one is private and ours.
-fn make_private(dir: &Path, us: u32) -> Result<(), Problem> {
+fn make_private(dir: &Path, us: u32) -> Result<(), Error> {
     match std::fs::DirBuilder::new().mode(0o700).create(dir) {
         Ok(()) => return Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(Problem::storage("make", dir, &error)),
+        Err(error) => return Err(Error::storage("make", dir, &error)),
     }
-    let found = std::fs::symlink_metadata(dir).map_err(|e| Problem::storage("look at", dir, &e))?;
+    let found = std::fs::symlink_metadata(dir).map_err(|e| Error::storage("look at", dir, &e))?;
     if found.is_dir() && found.uid() == us && found.mode() & 0o077 == 0 {
         return Ok(());
     }
     let name = dir.display();
-    Err(Problem::new(Code::Forbidden, format!("{name} is not a private directory of this user"))
-        .because("it holds sockets and tokens; other users could replace them")
-        .try_this("set XDG_RUNTIME_DIR to a private directory of this user")
-        .try_this(format!("chmod 700 {name}    if it is yours")))
+    Err(Error::new(Code::Forbidden, format!("{name} is not a private directory of this user"))
+        .with_detail("it holds sockets and tokens; other users could replace them")
+        .with_help("set XDG_RUNTIME_DIR to a private directory of this user")
+        .with_help(format!("chmod 700 {name}    if it is yours")))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Conversion of questions for lists of runs.
 
+use dagmar_common::record::eta::Eta;
 use dagmar_common::record::list::{ListQuestion, Page};
-use dagmar_common::record::outlook::Outlook;
 
 use super::Malformed;
 use super::basics::{duration, run_status, run_status_back, timestamp, wall_time};
@@ -37,17 +37,17 @@ pub fn list_request(question: &ListQuestion) -> v1::ListRunsRequest {
     }
 }
 
-impl From<Option<Outlook>> for v1::EstimateEndResponse {
-    fn from(outlook: Option<Outlook>) -> Self {
-        match outlook {
+impl From<Option<Eta>> for v1::EstimateEndResponse {
+    fn from(eta: Option<Eta>) -> Self {
+        match eta {
             None => v1::EstimateEndResponse::default(),
-            Some(Outlook::Between { earliest, latest, runs }) => v1::EstimateEndResponse {
+            Some(Eta::Between { earliest, latest, runs }) => v1::EstimateEndResponse {
                 earliest_time: Some(timestamp(earliest)),
                 latest_time: Some(timestamp(latest)),
                 runs: runs as u32,
                 longest: None,
             },
-            Some(Outlook::Late { longest, runs }) => v1::EstimateEndResponse {
+            Some(Eta::Late { longest, runs }) => v1::EstimateEndResponse {
                 runs: runs as u32,
                 longest: Some(duration(longest)),
                 ..v1::EstimateEndResponse::default()

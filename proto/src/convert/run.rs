@@ -3,7 +3,7 @@
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::again::{Earlier, Planned, StepPlan, Taken};
 use dagmar_common::record::{
-    Alike, AttemptRecord, FrameRecord, NodeRecord, RunRecord, RunSummary, StoryEntry, Submission,
+    Alike, AttemptRecord, FrameRecord, NodeRecord, RunLogEntry, RunRecord, RunSummary, Submission,
 };
 
 use super::Malformed;
@@ -186,17 +186,17 @@ impl TryFrom<v1::RunRecord> for RunRecord {
     }
 }
 
-impl From<&StoryEntry> for v1::StoryEntry {
-    fn from(entry: &StoryEntry) -> Self {
-        use v1::story_entry::Entry as Wire;
+impl From<&RunLogEntry> for v1::RunLogEntry {
+    fn from(entry: &RunLogEntry) -> Self {
+        use v1::run_log_entry::Entry as Wire;
         let entry = match entry {
-            StoryEntry::Node(node) => Wire::Node(node.into()),
-            StoryEntry::Frame(frame) => Wire::Frame(v1::FrameRecord {
+            RunLogEntry::Node(node) => Wire::Node(node.into()),
+            RunLogEntry::Frame(frame) => Wire::Frame(v1::FrameRecord {
                 path: frame.path.to_string(),
                 label: frame.label.to_string(),
                 status: node_status(frame.status),
             }),
-            StoryEntry::Alike(alike) => Wire::Alike(v1::Alike {
+            RunLogEntry::Alike(alike) => Wire::Alike(v1::Alike {
                 composite: alike.composite.to_string(),
                 first: alike.first,
                 count: alike.count,
@@ -205,23 +205,23 @@ impl From<&StoryEntry> for v1::StoryEntry {
                 nodes: alike.nodes.iter().map(Into::into).collect(),
             }),
         };
-        v1::StoryEntry { entry: Some(entry) }
+        v1::RunLogEntry { entry: Some(entry) }
     }
 }
 
-impl TryFrom<v1::StoryEntry> for StoryEntry {
+impl TryFrom<v1::RunLogEntry> for RunLogEntry {
     type Error = Malformed;
 
-    fn try_from(message: v1::StoryEntry) -> Result<Self, Malformed> {
-        use v1::story_entry::Entry as Wire;
+    fn try_from(message: v1::RunLogEntry) -> Result<Self, Malformed> {
+        use v1::run_log_entry::Entry as Wire;
         Ok(match needed(message.entry, "entry")? {
-            Wire::Node(node) => StoryEntry::Node(node.try_into()?),
-            Wire::Frame(frame) => StoryEntry::Frame(FrameRecord {
+            Wire::Node(node) => RunLogEntry::Node(node.try_into()?),
+            Wire::Frame(frame) => RunLogEntry::Frame(FrameRecord {
                 path: frame.path.into(),
                 label: frame.label.into(),
                 status: node_status_back(frame.status)?,
             }),
-            Wire::Alike(alike) => StoryEntry::Alike(alike_back(alike)?),
+            Wire::Alike(alike) => RunLogEntry::Alike(alike_back(alike)?),
         })
     }
 }

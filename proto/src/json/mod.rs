@@ -7,7 +7,7 @@ mod value;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use dagmar_common::problem::{Code, Problem, shown};
+use dagmar_common::error::{Code, Error, shown};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
@@ -59,8 +59,8 @@ where
 }
 
 /// A problem as the whole answer.
-pub fn refusal(problem: &Problem) -> Response<Body> {
-    let status = match to_status(problem).code() {
+pub fn refusal(error: &Error) -> Response<Body> {
+    let status = match to_status(error).code() {
         tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
         tonic::Code::PermissionDenied => StatusCode::FORBIDDEN,
         tonic::Code::NotFound | tonic::Code::Unimplemented => StatusCode::NOT_FOUND,
@@ -69,7 +69,7 @@ pub fn refusal(problem: &Problem) -> Response<Body> {
         tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let mut response = respond(JSON, Body::new(Full::from(format!("{}\n", problem.to_json()))));
+    let mut response = respond(JSON, Body::new(Full::from(format!("{}\n", error.to_json()))));
     *response.status_mut() = status;
     response
 }
@@ -89,14 +89,14 @@ where
     let (head, body) = request.into_parts();
     let path = head.uri.path();
     let method = find(path).ok_or_else(|| {
-        to_status(&Problem::new(Code::Newer, format!("there is no method {}", shown(path))))
+        to_status(&Error::new(Code::Newer, format!("there is no method {}", shown(path))))
     })?;
     // Browsers send other types for any site, without asking this server first.
     if !is_of_type(&head.headers, JSON) {
-        let problem = Problem::new(Code::Usage, format!("the request is not said to be {JSON}"));
-        return Err(to_status(&problem.try_this(format!("curl -H 'content-type: {JSON}'"))));
+        let error = Error::new(Code::Usage, format!("the request is not said to be {JSON}"));
+        return Err(to_status(&error.with_help(format!("curl -H 'content-type: {JSON}'"))));
     }
-    let wrong = |message: String| to_status(&Problem::new(Code::Usage, message));
+    let wrong = |message: String| to_status(&Error::new(Code::Usage, message));
     let body = Limited::new(body, REQUEST_BYTES_MAX).collect().await;
     let body = body.map_err(|error| wrong(format!("the request cannot be read: {error}")))?;
     let message = value::read(method.input(), &body.to_bytes());
@@ -148,8 +148,8 @@ fn text(message: &DynamicMessage) -> Vec<u8> {
 
 /// The last line of an answer that breaks off.
 fn failure(status: &Status) -> Vec<u8> {
-    let problem = from_status(status).to_json();
-    format!("{}\n", serde_json::json!({ "error": problem })).into_bytes()
+    let error = from_status(status).to_json();
+    format!("{}\n", serde_json::json!({ "error": error })).into_bytes()
 }
 
 #[cfg(test)]

@@ -47,13 +47,13 @@ fn operation(schemas: &mut Schemas, method: &MethodDescriptor) -> Value {
             "200": { "description": note, "content": { kind: { "schema": answer } } },
             "default": {
                 "description": "A problem: its code, its message, and what to do.",
-                "content": { "application/json": { "schema": problem() } },
+                "content": { "application/json": { "schema": error() } },
             },
         },
     })
 }
 
-fn problem() -> Value {
+fn error() -> Value {
     let (text, texts) =
         (json!({ "type": "string" }), json!({ "type": "array", "items": { "type": "string" } }));
     json!({

@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::follow::{Change, Progress};
-use dagmar_common::record::{RunRecord, RunSummary, StoryEntry, Submission};
+use dagmar_common::record::{RunLogEntry, RunRecord, RunSummary, Submission};
 use dagmar_common::value::Value;
 use dagmar_proto::convert::{submission, submit_request};
 use dagmar_proto::v1;
@@ -19,8 +19,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         context: Value::from_loose("{}"),
     };
     let mut seeds = vec![submit_request(submission).encode_to_vec()];
-    let story = super::segment::story();
-    seeds.extend(story.iter().map(|entry| v1::StoryEntry::from(entry).encode_to_vec()));
+    let run_log = super::segment::run_log();
+    seeds.extend(run_log.iter().map(|entry| v1::RunLogEntry::from(entry).encode_to_vec()));
     seeds
 }
 
@@ -28,7 +28,7 @@ pub fn check(bytes: &[u8]) {
     if let Ok(Ok(ours)) = v1::SubmitRequest::decode(bytes).map(submission) {
         assert_eq!(submission(submit_request(ours.clone())), Ok(ours));
     }
-    both_ways::<v1::StoryEntry, StoryEntry>(bytes);
+    both_ways::<v1::RunLogEntry, RunLogEntry>(bytes);
     both_ways::<v1::RunRecord, RunRecord>(bytes);
     both_ways::<v1::RunSummary, RunSummary>(bytes);
     both_ways::<v1::WatchRunResponse, Change>(bytes);

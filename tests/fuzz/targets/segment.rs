@@ -6,7 +6,7 @@ use dagmar_common::limits::ALIKE_ITEMS_MAX;
 use dagmar_common::record::segment::{
     SegmentName, SegmentWriter, Unreadable, open_manifest, read_segment, seal_manifest,
 };
-use dagmar_common::record::{StoryEntry, spread};
+use dagmar_common::record::{RunLogEntry, spread};
 
 const MANIFEST: &[u8] = include_bytes!("../../../common/src/record/segment/golden/manifest-v1.bin");
 const SEGMENT: &[u8] = include_bytes!("../../../common/src/record/segment/golden/segment-v1.bin");
@@ -17,7 +17,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// The entries of a valid archive.
-pub fn story() -> Vec<StoryEntry> {
+pub fn run_log() -> Vec<RunLogEntry> {
     read(SEGMENT).expect("older ones are read")
 }
 
@@ -34,7 +34,7 @@ pub fn check(bytes: &[u8]) {
     let again = writer.finish().map_or(Ok(Vec::new()), |(_, bytes)| read(&bytes));
     assert_eq!(again.as_ref(), Ok(&entries));
     for entry in entries {
-        let inner = if let StoryEntry::Alike(alike) = &entry { alike.nodes.len() + 1 } else { 1 };
+        let inner = if let RunLogEntry::Alike(alike) = &entry { alike.nodes.len() + 1 } else { 1 };
         let mut told = 0;
         let spread = spread(entry, &mut |_| {
             told += 1;
@@ -45,7 +45,7 @@ pub fn check(bytes: &[u8]) {
     }
 }
 
-fn read(sealed: &[u8]) -> Result<Vec<StoryEntry>, Unreadable> {
+fn read(sealed: &[u8]) -> Result<Vec<RunLogEntry>, Unreadable> {
     let (digest, length) = (Digest::of(sealed), sealed.len() as u64);
     let mut entries = Vec::new();
     let name = SegmentName { digest, bytes: length, entries: 0 };

@@ -6,7 +6,7 @@ use std::process::Stdio;
 
 use serde_json::{Value as Json, json};
 
-use crate::room::{Room, Said, Working};
+use crate::project::{CommandOutput, RunningCommand, TestProject};
 
 pub type Values = BTreeMap<String, String>;
 
@@ -23,12 +23,12 @@ pub enum Phase {
 
 /// One workflow, and all that has run of it.
 pub struct Controller<'a> {
-    room: &'a Room,
+    project: &'a TestProject,
     workflow: Json,
     run: String,
     parameters: Values,
     /// The last argument and the end of each pod, in order.
-    pub pods: Vec<(String, Said)>,
+    pub pods: Vec<(String, CommandOutput)>,
     /// Pods that are killed before they begin, by their last argument.
     pub unlucky: Vec<String>,
     /// The Secrets of Kubernetes, as `NAME/KEY`.
@@ -37,8 +37,8 @@ pub struct Controller<'a> {
 
 impl<'a> Controller<'a> {
     /// Submits the workflow in a file, with values for its parameters.
-    pub fn submit(room: &'a Room, file: &str, run: &str, given: &[(&str, &str)]) -> Self {
-        let workflow: Json = serde_saphyr::from_str(&room.read(file)).expect("it is YAML");
+    pub fn submit(project: &'a TestProject, file: &str, run: &str, given: &[(&str, &str)]) -> Self {
+        let workflow: Json = serde_saphyr::from_str(&project.read(file)).expect("it is YAML");
         let mut parameters = Values::new();
         for parameter in list(&workflow["spec"]["arguments"]["parameters"]) {
             let value = given.iter().find(|(name, _)| parameter["name"] == *name);
@@ -49,7 +49,7 @@ impl<'a> Controller<'a> {
         }
         let run = run.to_owned();
         let (pods, unlucky) = (Vec::new(), Vec::new());
-        Controller { room, workflow, run, parameters, pods, unlucky, secrets: Values::new() }
+        Controller { project, workflow, run, parameters, pods, unlucky, secrets: Values::new() }
     }
 
     /// Runs the workflow and its exit handler, and returns the end of the workflow.
@@ -173,10 +173,10 @@ impl<'a> Controller<'a> {
             return (Phase::Errored, Values::new());
         }
         let directory = format!("pod-{}", self.pods.len());
-        let home = self.room.path(&directory);
+        let home = self.project.path(&directory);
         std::fs::create_dir(&home).expect("the room can be written");
         let words: Vec<&str> = words[1..].iter().map(String::as_str).collect();
-        let mut command = self.room.command(&words);
+        let mut command = self.project.command(&words);
         command.env_clear().current_dir(&home).stdin(Stdio::null());
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
         for variable in list(&container["env"]) {
@@ -191,12 +191,12 @@ impl<'a> Controller<'a> {
             };
             command.env(text(&variable["name"]), value);
         }
-        let said = Working::start(command).end();
+        let said = RunningCommand::start(command).end();
         let phase = if said.code == Some(0) { Phase::Succeeded } else { Phase::Failed };
         let outputs = list(&template["outputs"]["parameters"]).into_iter().map(|output| {
             let path = text(&output["valueFrom"]["path"]);
             let name = path.strip_prefix("/dagmar/").expect("a file of the step");
-            (text(&output["name"]), self.room.read(&format!("{directory}/{name}")))
+            (text(&output["name"]), self.project.read(&format!("{directory}/{name}")))
         });
         let outputs = outputs.collect();
         self.pods.push((last, said));

@@ -12,7 +12,7 @@ const PAGE: &str = "docs/argo-tutorial.md";
 #[test]
 fn the_tutorial_leads_to_a_run_on_argo() {
     let (true, Some(bucket)) = (has_python(), Bucket::open()) else { return };
-    let room = with_program();
+    let project = with_program();
     let variables = bucket.variables();
     let export: String =
         variables.iter().map(|(name, value)| format!("export {name}='{value}'\n")).collect();
@@ -30,7 +30,7 @@ fn the_tutorial_leads_to_a_run_on_argo() {
     let mut ends = Vec::new();
     for block in blocks(&text) {
         if ["python", "yaml"].contains(&&*block.language) {
-            room.write(files.next().expect("the page names it"), &block.text);
+            project.write(files.next().expect("the page names it"), &block.text);
             continue;
         }
         if block.language == "sh" {
@@ -44,24 +44,24 @@ fn the_tutorial_leads_to_a_run_on_argo() {
                 let given: Vec<_> = given.map(|cities| ("cities", cities)).into_iter().collect();
                 // The names that the page shows.
                 let run = ["weather-x7k2p", "weather-b9w4d"][ends.len()];
-                let mut controller = Controller::submit(&room, "workflow.yaml", run, &given);
+                let mut controller = Controller::submit(&project, "workflow.yaml", run, &given);
                 controller.secrets = secrets.clone();
                 ends.push(controller.run());
                 // The next workflow has pods of the same names.
                 for pod in 0..controller.pods.len() {
-                    let pod = room.path(&format!("pod-{pod}"));
+                    let pod = project.path(&format!("pod-{pod}"));
                     std::fs::remove_dir_all(pod).expect("the room can be written");
                 }
                 continue;
             }
-            let said = shell(&room, &format!("exec 2>&1\n{export}{command}"));
+            let said = shell(&project, &format!("exec 2>&1\n{export}{command}"));
             compare(command, &said.out, expected);
         }
     }
     assert_eq!(ends, [Phase::Succeeded, Phase::Failed]);
 
     let elsewhere = with_program();
-    elsewhere.write("argo.yaml", &room.read("argo.yaml"));
+    elsewhere.write("argo.yaml", &project.read("argo.yaml"));
     elsewhere.write("variables", &export);
     let past = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
     talk(&elsewhere, &format!("$ eval . ./variables\n{past}"));

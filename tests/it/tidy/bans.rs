@@ -65,7 +65,7 @@ pub fn faults(tree: &Tree) -> Vec<Fault> {
 pub fn word_faults(path: &str, source: &Source) -> Vec<Fault> {
     let mut faults = Vec::new();
     for (word, cores, says) in WORDS {
-        let is_in = |room: &&str| path.starts_with(&format!("{room}/"));
+        let is_in = |project: &&str| path.starts_with(&format!("{project}/"));
         if path.contains("/src/") && cores.iter().any(is_in) {
             let words = [word];
             let lines = source.find(&words).map(|(line, _)| line);

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::room::Room;
+use crate::project::TestProject;
 use crate::sdk::repository;
 use crate::trace::skip;
 
@@ -17,19 +17,19 @@ fn pages_say_what_happens_between_machines() {
 }
 
 fn play(file: &str) {
-    let room = Room::new();
+    let project = TestProject::new();
     let mut stage = Command::new(repository().join("tests/docs/stage"));
-    stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(room.path(""));
+    stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
     let ended = stage.output().expect("the stage starts");
     let log = String::from_utf8_lossy(&ended.stdout);
     if ended.status.code() == Some(CANNOT) {
         return skip(&format!("{file}: {}", log.trim()));
     }
     assert!(ended.status.success(), "{file}:\n{log}");
-    let turns = room.names("");
+    let turns = project.names("");
     assert!(!turns.is_empty(), "{file} compares nothing");
     for turn in turns {
-        let part = |name: &str| room.read(&format!("{turn}/{name}"));
+        let part = |name: &str| project.read(&format!("{turn}/{name}"));
         compare(part("command").trim(), &part("said"), &part("expected"));
     }
 }

@@ -86,7 +86,7 @@ pub fn nodes_of(state: &State, run: RunNo) -> Vec<NodeRecord> {
     let mut nodes = Vec::new();
     for entry in state.node_records(run).into_iter().flatten() {
         let spread = record::spread::<()>(entry, &mut |entry| {
-            if let record::StoryEntry::Node(node) = entry {
+            if let record::RunLogEntry::Node(node) = entry {
                 nodes.push(node);
             }
             Ok(())

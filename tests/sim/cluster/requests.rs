@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::Waypoint;
 use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::record::{self, NodeStatus, StoryEntry};
+use dagmar_common::record::{self, NodeStatus, RunLogEntry};
 use dagmar_common::value::Value;
 use dagmar_coordinator_core::ask::RunView;
 use dagmar_coordinator_core::command::{self, Command, Payload, RetryStep, Submit};
@@ -53,7 +53,7 @@ pub fn failures_without_consequences(run: &RunView<'_>) -> Vec<String> {
     let mut failed = Vec::new();
     for entry in run.node_records() {
         let spread = record::spread::<()>(entry, &mut |entry| {
-            if let StoryEntry::Node(node) = entry
+            if let RunLogEntry::Node(node) = entry
                 && node.status == NodeStatus::Failed
                 && !node.attempts.is_empty()
                 && graph.way_to(&node.path).is_some_and(|way| !way.iter().any(has_any))

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_daemon::manager;
 use dagmar_proto::client::{
     self, CERTIFICATE, Certificate, Credentials, JoinToken, NewKey, Places, Token,
@@ -17,7 +17,7 @@ const USED: &str = "token";
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Finds the credentials, and joins the cluster if a new token allows it.
-pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Credentials, Problem> {
+pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Credentials, Error> {
     let path = data.join(CERTIFICATE);
     let text = client::named_file(named).map(|file| client::read_text(&file));
     let token = match &text {
@@ -27,8 +27,8 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
     if path.exists() {
         return Ok(match token {
             Ok(Some(token)) if is_new(&token, &path)? => match join(places, &token, &path) {
-                Err(problem) if problem.code == Code::Forbidden => {
-                    tracing::warn!("{}\nthe certificate from before stays", problem.report());
+                Err(error) if error.code == Code::Forbidden => {
+                    tracing::warn!("{}\nthe certificate from before stays", error.report());
                     Credentials::Certificate(path)
                 }
                 joined => joined?,
@@ -40,15 +40,15 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
         (Some(token), _) => join(places, &token, &path),
         (None, Some(text)) if places.first().is_loopback() => match Token::new(&text) {
             Some(token) => Ok(Credentials::Token(token)),
-            None => Err(Problem::new(Code::Forbidden, "the token file holds no token")
-                .try_this("dagmar token create worker    on the coordinator's machine")),
+            None => Err(Error::new(Code::Forbidden, "the token file holds no token")
+                .with_help("dagmar token create worker    on the coordinator's machine")),
         },
         _ => patiently(places, || Token::find(&places.first(), None)).map(Credentials::Token),
     }
 }
 
 /// Whether the token came after the one that made the certificate, which may lie there for ever.
-fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Problem> {
+fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
     match std::fs::read_to_string(path.with_extension(USED)) {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
         // An earlier version joined, and noted nothing.
@@ -60,18 +60,17 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Problem> {
 }
 
 /// Exchanges the token for a certificate.
-fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, Problem> {
+fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, Error> {
     if token.role() != Some(Role::Worker) {
-        return Err(Problem::new(Code::Forbidden, "the token lets in no worker")
-            .because(
+        return Err(Error::new(Code::Forbidden, "the token lets in no worker")
+            .with_detail(
                 token.role().map_or_else(String::new, |role| format!("it is for the role {role}")),
             )
-            .try_this("dagmar token create worker    on the coordinator's machine"));
+            .with_help("dagmar token create worker    on the coordinator's machine"));
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| {
-        Problem::new(Code::Internal, format!("cannot connect to join: {error}"))
-    })?;
+    let runtime = runtime
+        .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
     let key = NewKey::generate()?;
     let once = || runtime.block_on(client::join(places, token, (&key, "worker"), path));
     patiently(places, once)?;
@@ -81,14 +80,14 @@ fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, 
 }
 
 /// Repeats an attempt while nobody answers: a coordinator may start after its workers.
-fn patiently<T>(places: &Places, attempt: impl Fn() -> Result<T, Problem>) -> Result<T, Problem> {
+fn patiently<T>(places: &Places, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
     let mut last_said = String::new();
     loop {
         match attempt() {
-            Err(problem) if problem.code == Code::Unreachable => {
-                let said = problem.to_string();
+            Err(error) if error.code == Code::Unreachable => {
+                let said = error.to_string();
                 if said != last_said {
-                    tracing::warn!("{}\ntries again", problem.report());
+                    tracing::warn!("{}\ntries again", error.report());
                     // Else systemd would restart a service that waits for its coordinator.
                     manager::ready(format_args!("looks for {places}"));
                     last_said = said;
@@ -101,13 +100,13 @@ fn patiently<T>(places: &Places, attempt: impl Fn() -> Result<T, Problem>) -> Re
 }
 
 /// The id that the certificate gives to this worker.
-pub fn worker(credentials: &Credentials) -> Result<Option<WorkerId>, Problem> {
+pub fn worker(credentials: &Credentials) -> Result<Option<WorkerId>, Error> {
     let Credentials::Certificate(path) = credentials else { return Ok(None) };
     let member = Certificate::read(path)?.facts.member;
     let id = member.filter(|member| member.role == Role::Worker);
     let id = id.and_then(|member| u128::from_str_radix(&member.name, 16).ok());
     id.map(|id| Some(WorkerId(id))).ok_or_else(|| {
-        Problem::new(Code::Forbidden, format!("{} is not that of a worker", path.display()))
-            .try_this("dagmar token create worker    on the coordinator's machine")
+        Error::new(Code::Forbidden, format!("{} is not that of a worker", path.display()))
+            .with_help("dagmar token create worker    on the coordinator's machine")
     })
 }

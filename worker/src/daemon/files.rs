@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::{self, Connection, Credentials, Places};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests, from_status};
 use dagmar_proto::v1;
@@ -42,25 +42,25 @@ struct Known {
 }
 
 impl Files {
-    pub fn of(places: &Places, credentials: &Credentials) -> Result<Self, Problem> {
+    pub fn of(places: &Places, credentials: &Credentials) -> Result<Self, Error> {
         // One thread is enough: the threads of the stages wait for their own calls.
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| {
-            Problem::new(Code::Busy, "no thread can be started").because(error.to_string())
+            Error::new(Code::Busy, "no thread can be started").with_detail(error.to_string())
         })?;
         let (places, credentials) = (places.clone(), credentials.clone());
         Ok(Files { places, credentials, runtime, known: Mutex::default() })
     }
 
-    async fn service(&self) -> Result<Service, Problem> {
+    async fn service(&self) -> Result<Service, Error> {
         let connection = client::connect(&self.places, &self.credentials).await?;
         Ok(BlobServiceClient::new(connection))
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked each
     /// time: after its restart files may lie elsewhere.
-    async fn shared(&self, service: &mut Service) -> Result<Option<SharedStore>, Problem> {
+    async fn shared(&self, service: &mut Service) -> Result<Option<SharedStore>, Error> {
         let named = service.get_store(v1::GetStoreRequest {}).await;
         let named = named.map_err(|status| from_status(&status))?.into_inner();
         {
@@ -74,8 +74,8 @@ impl Files {
             true => None,
             false => match open(&named).await {
                 Ok(store) => Some(store),
-                Err(problem) => {
-                    go_round(&problem);
+                Err(error) => {
+                    go_round(&error);
                     None
                 }
             },
@@ -87,43 +87,41 @@ impl Files {
 
     /// Whether the store denies what it allowed before, as after the end of credentials. It is then
     /// left alone for some time.
-    fn is_refused(&self, done: &Result<(), Problem>) -> bool {
-        let Some(problem) = done.as_ref().err().filter(|it| it.code == Code::Forbidden) else {
+    fn is_refused(&self, done: &Result<(), Error>) -> bool {
+        let Some(error) = done.as_ref().err().filter(|it| it.code == Code::Forbidden) else {
             return false;
         };
-        go_round(problem);
+        go_round(error);
         let mut known = lock(&self.known);
         (known.store, known.refused) = (None, Some(Instant::now()));
         true
     }
 }
 
-fn go_round(problem: &Problem) {
-    let why = problem.details.join("; ");
-    tracing::warn!("{problem} ({why}); files go through the coordinator instead");
+fn go_round(error: &Error) {
+    let why = error.details.join("; ");
+    tracing::warn!("{error} ({why}); files go through the coordinator instead");
 }
 
 /// Opens the store of the cluster, if it is the same one from here.
-async fn open(named: &v1::GetStoreResponse) -> Result<SharedStore, Problem> {
+async fn open(named: &v1::GetStoreResponse) -> Result<SharedStore, Error> {
     // The coordinator could neither read nor remove the files that root writes into its directory.
     let directory = named.url.strip_prefix("file://").and_then(|path| std::fs::metadata(path).ok());
     if tenant::current().is_some() && directory.is_some_and(|directory| directory.uid() != 0) {
-        return Err(Problem::new(
-            Code::Forbidden,
-            format!("{} belongs to another user", named.url),
-        )
-        .because("this worker runs as root"));
+        return Err(Error::new(Code::Forbidden, format!("{} belongs to another user", named.url))
+            .with_detail("this worker runs as root"));
     }
     let store = SharedStore::open(&named.url)?;
     if store.probe(None).await? == named.name {
         return Ok(store);
     }
     let message = format!("{} leads to another place on this host", named.url);
-    Err(Problem::new(Code::Storage, message).because("it does not hold what the coordinator wrote"))
+    Err(Error::new(Code::Storage, message)
+        .with_detail("it does not hold what the coordinator wrote"))
 }
 
 impl Remote for Files {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         self.runtime.block_on(async {
             let mut service = self.service().await?;
             if let Some(shared) = self.shared(&mut service).await? {
@@ -136,7 +134,7 @@ impl Remote for Files {
         })
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
@@ -157,7 +155,7 @@ impl Remote for Files {
         key: Digest,
         (run, fence): (&str, Fence),
         list: Option<Digest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let (key, digest) = (key.0.to_vec(), list.map_or_else(Vec::new, |list| list.0.to_vec()));
         let request =
             v1::KeepProgressRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
@@ -167,7 +165,7 @@ impl Remote for Files {
         })
     }
 
-    fn kept(&self, key: Digest) -> Result<Option<Digest>, Problem> {
+    fn kept(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let request = v1::FindProgressRequest { key: key.0.to_vec() };
         let found = self.runtime.block_on(async {
             let found = self.service().await?.find_progress(request).await;
@@ -176,7 +174,7 @@ impl Remote for Files {
         Ok(<[u8; 32]>::try_from(found.into_inner().digest).ok().map(Digest))
     }
 
-    fn keep_note(&self, name: &str, note: Vec<u8>) -> Result<(), Problem> {
+    fn keep_note(&self, name: &str, note: Vec<u8>) -> Result<(), Error> {
         let request = v1::KeepResultRequest { name: name.to_owned(), note };
         self.runtime.block_on(async {
             let kept = self.service().await?.keep_result(request).await;
@@ -184,7 +182,7 @@ impl Remote for Files {
         })
     }
 
-    fn find_note(&self, name: &str) -> Result<Option<Vec<u8>>, Problem> {
+    fn find_note(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
         let request = v1::FindResultRequest { name: name.to_owned() };
         let found = self.runtime.block_on(async {
             let found = self.service().await?.find_result(request).await;
@@ -194,7 +192,7 @@ impl Remote for Files {
     }
 }
 
-async fn fetch(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+async fn fetch(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
     let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
     let pieces = service.get_blobs(request).await.map_err(|status| from_status(&status))?;
     let (mut pieces, mut intake) = (pieces.into_inner(), store.intake()?);
@@ -205,7 +203,7 @@ async fn fetch(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<
     intake.keep()
 }
 
-async fn send(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+async fn send(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
     let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
     let missing = service.find_missing_blobs(request).await;
     let missing = missing.map_err(|status| from_status(&status))?.into_inner();
@@ -215,14 +213,14 @@ async fn send(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(
     }
     let files = missing.iter().map(|blob| {
         let path = store.path(*blob);
-        let file = File::open(&path).map_err(|e| Problem::storage("read", &path, &e));
+        let file = File::open(&path).map_err(|e| Error::storage("read", &path, &e));
         file.map(|file| (*blob, file))
     });
     let files: Vec<(Digest, File)> = files.collect::<Result<_, _>>()?;
     let fault = Arc::new(Mutex::new(None));
     let sent = service.put_blobs(tokio_stream::iter(pieces(files, fault.clone()))).await;
     match lock(&fault).take() {
-        Some(error) => Err(Problem::storage("read", store.root(), &error)),
+        Some(error) => Err(Error::storage("read", store.root(), &error)),
         None => sent.map(|_| ()).map_err(|status| from_status(&status)),
     }
 }
@@ -236,8 +234,8 @@ fn pieces(
     pieces.map_while(move |piece| piece.map_err(|error| *lock(&fault) = Some(error)).ok())
 }
 
-fn newer(malformed: &str) -> Problem {
-    Problem::new(Code::Newer, malformed)
+fn newer(malformed: &str) -> Error {
+    Error::new(Code::Newer, malformed)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -40,8 +40,8 @@ impl HealthCheck {
             .map_or(Ok(()), |(_, space, fault)| shell.evict_caches(space.bytes_to_evict(fault)));
         let fault = self.find_fault().map(|(directory, _, fault)| describe(directory, fault));
         if fault != self.last_fault {
-            if let Err(problem) = evicted {
-                tracing::warn!("{problem}");
+            if let Err(error) = evicted {
+                tracing::warn!("{error}");
             }
             match &fault {
                 Some(reason) => tracing::error!("unhealthy, takes no steps: {reason}"),

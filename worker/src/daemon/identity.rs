@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use dagmar_common::envelope::{self, Kind};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
-use dagmar_common::problem::{Code, Problem};
 
 use crate::records;
 
@@ -23,20 +23,20 @@ pub fn next_life(
     data: &Path,
     lock: &File,
     certified: Option<WorkerId>,
-) -> Result<(WorkerId, Incarnation), Problem> {
+) -> Result<(WorkerId, Incarnation), Error> {
     let path = data.join(FILE);
     let before = match fs::read(&path) {
         Ok(bytes) => read(&bytes).map_err(|why| damaged(&path, &why))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => (random()?, 0),
-        Err(error) => return Err(Problem::storage("read", &path, &error)),
+        Err(error) => return Err(Error::storage("read", &path, &error)),
     };
     let (id, number) = (certified.map_or(before.0, |id| id.0), before.1 + 1);
     let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
     envelope::seal_into(Kind::WorkerIdentity, VERSION, &body, &mut bytes);
-    replace(&path, &bytes).map_err(|error| Problem::storage("write", &path, &error))?;
+    replace(&path, &bytes).map_err(|error| Error::storage("write", &path, &error))?;
     let row = row_of_lives(data, lock, id);
-    let row = row.map_err(|error| Problem::storage("write into", data, &error))?;
+    let row = row.map_err(|error| Error::storage("write into", data, &error))?;
     let nonce = u64::from(row) << 32 | u64::from(random()? as u32);
     Ok((WorkerId(id), Incarnation { number, nonce }))
 }
@@ -54,7 +54,7 @@ fn row_of_lives(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     if let Some(row) = before {
         return Ok(row);
     }
-    let row = (random().map_err(|problem| io::Error::other(problem.message))? as u32).max(1);
+    let row = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
     fs::write(path, format!("{of}{row}\n"))?;
     Ok(row)
 }
@@ -68,11 +68,11 @@ fn read(bytes: &[u8]) -> Result<(u128, u64), String> {
     Ok((u128::from_be_bytes(*id), u64::from_be_bytes(number)))
 }
 
-fn damaged(path: &Path, why: &str) -> Problem {
-    Problem::new(Code::Damaged, "the identity of this worker cannot be read")
+fn damaged(path: &Path, why: &str) -> Error {
+    Error::new(Code::Damaged, "the identity of this worker cannot be read")
         .at(path.display().to_string())
-        .because(why)
-        .try_this("another, empty --data: the worker then joins as a new one")
+        .with_detail(why)
+        .with_help("another, empty --data: the worker then joins as a new one")
 }
 
 /// The new contents are durable before they get their name, and the name is durable after.
@@ -85,10 +85,10 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-fn random() -> Result<u128, Problem> {
+fn random() -> Result<u128, Error> {
     let mut bytes = [0; ID_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Problem::new(Code::Internal, format!("the system gives no random bytes: {error}"))
+        Error::new(Code::Internal, format!("the system gives no random bytes: {error}"))
     })?;
     Ok(u128::from_be_bytes(bytes))
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_daemon::manager;
 use dagmar_proto::client::{self, Connection, Credentials, FORWARDED, Places};
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
@@ -62,15 +62,11 @@ impl Link {
 }
 
 /// Connects on a runtime of its own, which also turns signals into events.
-pub fn start(
-    join: Join,
-    eviction: Arc<Eviction>,
-    events: Sender<Event>,
-) -> Result<Runtime, Problem> {
+pub fn start(join: Join, eviction: Arc<Eviction>, events: Sender<Event>) -> Result<Runtime, Error> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| {
-        Problem::new(Code::Internal, format!("cannot start the network threads: {error}"))
+        Error::new(Code::Internal, format!("cannot start the network threads: {error}"))
     })?;
     runtime.spawn(stop_on_signal(eviction, events.clone()));
     runtime.spawn(logs::upload_everywhere(join.clone(), events.clone()));
@@ -109,9 +105,9 @@ async fn stay_connected(join: Join, events: Sender<Event>) {
                 tracing::info!(coordinator = %join.places, "disconnected");
                 (pause, last_said) = (PAUSE_FIRST, String::new());
             }
-            Err(problem) => {
+            Err(error) => {
                 // The same reason again and again is one line.
-                let said = in_one_line(&problem);
+                let said = in_one_line(&error);
                 if said != last_said {
                     tracing::warn!("{said}; tries again");
                     manager::status(format_args!("{said}; tries again"));
@@ -128,7 +124,7 @@ async fn stay_connected(join: Join, events: Sender<Event>) {
 }
 
 /// One stream from its opening to its end. An error means that the coordinator does not want it.
-async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Result<(), Problem> {
+async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Result<(), Error> {
     let connection = client::connect_to_leader(&join.places, &join.credentials).await?;
     let mut service = WorkerServiceClient::new(connection.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -156,18 +152,18 @@ async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Resul
     ended
 }
 
-fn in_one_line(problem: &Problem) -> String {
-    let details = problem.details.iter().map(|detail| format!("; {detail}"));
-    let help = problem.help.iter().map(|help| format!("; try: {help}"));
-    details.chain(help).fold(problem.message.clone(), |line, part| line + &part)
+fn in_one_line(error: &Error) -> String {
+    let details = error.details.iter().map(|detail| format!("; {detail}"));
+    let help = error.help.iter().map(|help| format!("; try: {help}"));
+    details.chain(help).fold(error.message.clone(), |line, part| line + &part)
 }
 
 /// Keeps the certificate young for as long as the connection lasts.
 async fn renew(join: Join, connection: Connection) {
     let Credentials::Certificate(path) = &join.credentials else { return };
     loop {
-        if let Err(problem) = client::renew_if_due(&join.places, path, connection.clone()).await {
-            tracing::warn!("the certificate cannot be renewed: {problem}; tries again");
+        if let Err(error) = client::renew_if_due(&join.places, path, connection.clone()).await {
+            tracing::warn!("the certificate cannot be renewed: {error}; tries again");
         }
         tokio::time::sleep(RENEWAL_EVERY).await;
     }
@@ -177,7 +173,7 @@ async fn read(
     mut responses: Streaming<v1::LeaseResponse>,
     stream: StreamNo,
     events: &Sender<Event>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let mut starts = StartDecoder::default();
     loop {
         let response = match responses.message().await {

@@ -53,8 +53,8 @@ async fn upload_to(join: Join, place: Address, events: Sender<Event>) {
                 return upload(connection, &join, Some(&place), removals).await;
             }
             // The lease stream needs one of them, and says so itself.
-            Err(problem) if !is_told && join.places.all().len() > 1 => {
-                tracing::warn!("cannot reach the coordinator at {place}: {problem}; tries again");
+            Err(error) if !is_told && join.places.all().len() > 1 => {
+                tracing::warn!("cannot reach the coordinator at {place}: {error}; tries again");
                 is_told = true;
             }
             Err(_) => {}

@@ -34,9 +34,9 @@ impl Members {
         }
         let text = format!("{}\n{}\n", self.named, places.list());
         if !std::fs::read_to_string(&self.path).is_ok_and(|known| known == text)
-            && let Err(problem) = client::private_file(&self.path, &text)
+            && let Err(error) = client::private_file(&self.path, &text)
         {
-            tracing::warn!("the next start knows only the coordinators in --join: {problem}");
+            tracing::warn!("the next start knows only the coordinators in --join: {error}");
         }
     }
 }

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::STAY;
 use dagmar_common::ids::{Digest, StreamNo};
 use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker, parse_lost_after};
 use dagmar_common::limits::GRACE;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
@@ -43,7 +43,7 @@ use crate::shell::{Shell, ShellOutput};
 use crate::stages::Stages;
 use crate::supervisor::{OnDisconnect, Supervisor};
 use crate::task::secrets;
-use crate::tenant::Tenant;
+use crate::tenant::RunAs;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use health::HealthCheck;
@@ -135,7 +135,7 @@ enum Event {
 
 /// Runs until SIGTERM, which leaves its tasks to the next daemon, or SIGINT, which ends them too. A
 /// worker for a while has no next daemon, and waits for its tasks instead.
-pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
+pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.begin();
     choose_cryptography();
     let join = arguments.join.unwrap_or_default();
@@ -178,7 +178,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Problem> {
     let config = Config { secrets, ..config(&data, gpus, tenant)? };
     let shell = Shell::start_with(identity.clone(), config, Some(stages), wake);
     let mut shell = shell.map_err(|error| {
-        Problem::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
+        Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
     })?;
     let segments = shell.processes().logs().clone();
     let (faults, fault) = watch::channel(String::new());
@@ -215,7 +215,7 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn serve(mut self, events: &Receiver<Event>) -> Result<(), Problem> {
+    fn serve(mut self, events: &Receiver<Event>) -> Result<(), Error> {
         let mut said = Vec::new();
         loop {
             let now = now();
@@ -271,8 +271,8 @@ impl Daemon {
     }
 
     fn forget(&self, blobs: &[Digest], answer: oneshot::Sender<bool>) {
-        let gone = self.shell.forget(blobs).unwrap_or_else(|problem| {
-            tracing::warn!("files of removed runs stay here: {problem}; tries again");
+        let gone = self.shell.forget(blobs).unwrap_or_else(|error| {
+            tracing::warn!("files of removed runs stay here: {error}; tries again");
             false
         });
         // Without a reader the connection has ended, and the next one asks again.
@@ -284,7 +284,7 @@ impl Daemon {
         &mut self,
         events: &Receiver<Event>,
         said: &mut Vec<ShellOutput>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         self.shell.give_back();
         let until = now().boot + FAREWELL;
         loop {
@@ -298,7 +298,7 @@ impl Daemon {
         }
     }
 
-    fn turn(&mut self, said: &mut Vec<ShellOutput>) -> Result<(), Problem> {
+    fn turn(&mut self, said: &mut Vec<ShellOutput>) -> Result<(), Error> {
         let now = now();
         if now.boot >= self.checkpoint {
             self.checkpoint = now.boot + CHECKPOINT_EVERY;
@@ -306,7 +306,7 @@ impl Daemon {
             self.tell_faults();
         }
         self.shell.turn(now, said).map_err(|error| {
-            Problem::new(Code::Internal, format!("no process can be started here: {error}"))
+            Error::new(Code::Internal, format!("no process can be started here: {error}"))
         })?;
         for said in said.drain(..) {
             match said {
@@ -325,9 +325,9 @@ impl Daemon {
                 }
                 ShellOutput::Unwelcome => {
                     let message = "the coordinator takes this worker no more";
-                    return Err(Problem::new(Code::Forbidden, message)
-                        .because("it was removed, or a newer copy of its --data is in use")
-                        .try_this("another, empty --data: the worker then joins as a new one"));
+                    return Err(Error::new(Code::Forbidden, message)
+                        .with_detail("it was removed, or a newer copy of its --data is in use")
+                        .with_help("another, empty --data: the worker then joins as a new one"));
                 }
                 ShellOutput::SupervisorLost => {
                     tracing::error!("the supervisor process died; its tasks are given back");
@@ -360,22 +360,22 @@ fn now() -> Now {
 }
 
 /// Finds the user of steps, and lets it into the directories that it needs.
-fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<Tenant>, Problem> {
+fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<RunAs>, Error> {
     // Else every process of the same user reads the environment of this one.
     let hidden = set_dumpable_behavior(DumpableBehavior::NotDumpable);
-    hidden.map_err(|errno| Problem::new(Code::Internal, errno.to_string()))?;
-    let Some(mut tenant) = Tenant::choose(wanted, rustix::process::geteuid(), data)? else {
+    hidden.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
+    let Some(mut tenant) = RunAs::choose(wanted, rustix::process::geteuid(), data)? else {
         tracing::warn!("steps run as the user of this worker, and can read its files");
         return Ok(None);
     };
     let home = data.join("work");
     make(&home)?;
     let admitted = tenant.admit(data, &home, &["workspaces", "python", "tasks"]);
-    admitted.map_err(|error| Problem::storage("open", data, &error))?;
+    admitted.map_err(|error| Error::storage("open", data, &error))?;
     tenant.equip(inherited(), &home);
     tenant.clone().install().map_err(|error| {
-        Problem::new(Code::Usage, format!("cannot act as the user `{}`: {error}", tenant.name))
-            .try_this("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
+        Error::new(Code::Usage, format!("cannot act as the user `{}`: {error}", tenant.name))
+            .with_help("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
     })?;
     Ok(Some(tenant))
 }
@@ -419,7 +419,7 @@ fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsS
     found.filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-fn config(data: &Path, gpus: Vec<String>, tenant: Option<Tenant>) -> Result<Config, Problem> {
+fn config(data: &Path, gpus: Vec<String>, tenant: Option<RunAs>) -> Result<Config, Error> {
     let tasks = data.join("work");
     make(&tasks)?;
     let environment = match &tenant {
@@ -434,10 +434,10 @@ fn config(data: &Path, gpus: Vec<String>, tenant: Option<Tenant>) -> Result<Conf
 }
 
 /// Ends the tasks that a daemon which no longer runs left in its data directory.
-pub fn end_tasks(data: &Path) -> Result<(), Problem> {
+pub fn end_tasks(data: &Path) -> Result<(), Error> {
     let _lock = lock(data)?;
     let records = data.join(records::FILE);
-    let left = Leftovers::read(&records).map_err(|e| Problem::storage("read", &records, &e))?;
+    let left = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
     let keep = OnDisconnect::Keep { socket: data.join(SOCKET), wait: KEPT_FOR };
     let Some(mark) = left.mark().cloned() else { return Ok(()) };
     let found = Supervisor::find(mark, 0, &keep).and_then(|found| found.listen(|_| ()));
@@ -451,29 +451,29 @@ pub fn end_tasks(data: &Path) -> Result<(), Problem> {
 }
 
 /// The data directory by its full name, closed to others.
-fn prepare(data: &Path) -> Result<PathBuf, Problem> {
+fn prepare(data: &Path) -> Result<PathBuf, Error> {
     make(data)?;
-    leave_out(data).map_err(|error| Problem::storage("write into", data, &error))?;
-    data.canonicalize().map_err(|error| Problem::storage("find", data, &error))
+    leave_out(data).map_err(|error| Error::storage("write into", data, &error))?;
+    data.canonicalize().map_err(|error| Error::storage("find", data, &error))
 }
 
-fn make(directory: &Path) -> Result<(), Problem> {
+fn make(directory: &Path) -> Result<(), Error> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    made.map_err(|error| Problem::storage("make", directory, &error))
+    made.map_err(|error| Error::storage("make", directory, &error))
 }
 
 /// Held for life: two daemons must not share one identity.
-fn lock(data: &Path) -> Result<File, Problem> {
+fn lock(data: &Path) -> Result<File, Error> {
     let path = data.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
-    let file = file.map_err(|error| Problem::storage("open", &path, &error))?;
+    let file = file.map_err(|error| Error::storage("open", &path, &error))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(std::fs::TryLockError::WouldBlock) => {
             let message = format!("another worker uses {}", data.display());
-            Err(Problem::new(Code::Busy, message).try_this("--data with a directory of its own"))
+            Err(Error::new(Code::Busy, message).with_help("--data with a directory of its own"))
         }
-        Err(std::fs::TryLockError::Error(error)) => Err(Problem::storage("lock", &path, &error)),
+        Err(std::fs::TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
     }
 }
 

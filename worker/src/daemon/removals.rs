@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, WorkerId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::client::Connection;
 use dagmar_proto::convert::{digests, from_status, system_time, worker_id_bytes};
 use dagmar_proto::v1;
@@ -46,15 +46,15 @@ impl Removals {
 
     /// Follows all removals that are new to this worker.
     pub async fn follow(&mut self) {
-        let is_done = self.follow_all().await.unwrap_or_else(|problem| {
-            tracing::debug!("what removed runs have left stays here: {problem}; tries again");
+        let is_done = self.follow_all().await.unwrap_or_else(|error| {
+            tracing::debug!("what removed runs have left stays here: {error}; tries again");
             false
         });
         self.failed = (!is_done).then(Instant::now);
     }
 
     /// Returns false if something had to stay for now.
-    async fn follow_all(&mut self) -> Result<bool, Problem> {
+    async fn follow_all(&mut self) -> Result<bool, Error> {
         loop {
             let request = v1::FindRemovalRequest {
                 worker_id: worker_id_bytes(self.worker),
@@ -63,10 +63,10 @@ impl Removals {
             let removal = self.service.find_removal(request).await;
             let removal = removal.map_err(|status| from_status(&status))?.into_inner();
             let blobs = digests(&removal.digests)
-                .map_err(|malformed| Problem::new(Code::Newer, malformed.to_string()))?;
+                .map_err(|malformed| Error::new(Code::Newer, malformed.to_string()))?;
             let (segments, number) = (self.segments.clone(), removal.number);
             let cleaned = tokio::task::spawn_blocking(move || clean(&segments, &removal)).await;
-            cleaned.map_err(|error| Problem::new(Code::Internal, error.to_string()))??;
+            cleaned.map_err(|error| Error::new(Code::Internal, error.to_string()))??;
             if number == 0 {
                 return Ok(true);
             }
@@ -85,11 +85,11 @@ impl Removals {
     }
 }
 
-fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Problem> {
+fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Error> {
     let fault = |why: String| {
-        Problem::new(Code::Storage, "cannot remove output")
+        Error::new(Code::Storage, "cannot remove output")
             .at(segments.directory().display().to_string())
-            .because(why)
+            .with_detail(why)
     };
     if let Some(since) = &removal.since {
         let attempts = removal.attempts.iter().copied().map(Fence).collect();

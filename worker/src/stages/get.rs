@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
 use dagmar_common::ids::Fence;
 use dagmar_common::large;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::view::Scope;
 use dagmar_storage::{Store, hash, stays_inside};
 
@@ -29,10 +29,10 @@ pub fn choose(
     catalog: &Catalog,
     there: &BTreeMap<Arc<str>, DataFile>,
     is_here: &dyn Fn(&str) -> bool,
-) -> Result<Vec<DataFile>, Problem> {
+) -> Result<Vec<DataFile>, Error> {
     let mut chosen = BTreeMap::new();
     for text in &catalog.get {
-        let pattern = Pattern::new(text).map_err(|why| Problem::new(Code::BadGraph, why))?;
+        let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
         let before = chosen.len();
         let found = there.iter().filter(|(path, _)| pattern.matches(path));
         let mut found = found.peekable();
@@ -51,7 +51,7 @@ pub fn drop_replaced_objects(
     there: &mut BTreeMap<Arc<str>, DataFile>,
     scope: &Scope,
     store: &Store,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let mut named = BTreeSet::new();
     let mut note = |json: &str| {
@@ -75,45 +75,41 @@ pub fn asked(catalog: &Catalog, there: &BTreeMap<Arc<str>, DataFile>) -> Vec<Dat
     files.filter(|file| is_asked(&file.path)).cloned().collect()
 }
 
-fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Problem {
-    let problem = Problem::new(Code::NotFound, format!("no earlier step has put `{pattern}`"));
+fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Error {
+    let error = Error::new(Code::NotFound, format!("no earlier step has put `{pattern}`"));
     if there.is_empty() {
-        return problem
-            .because("no earlier step has put any file")
-            .try_this("`catalog: {put: [NAME]}` in the step that writes the file");
+        return error
+            .with_detail("no earlier step has put any file")
+            .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
     let names: Vec<&str> = there.keys().take(NAMED_MAX).map(|path| &**path).collect();
     let more = match there.len() - names.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
-    problem.because(format!("there are: {}{more}", names.join(", ")))
+    error.with_detail(format!("there are: {}{more}", names.join(", ")))
 }
 
 /// Copies a file to its place in `directory`, unless it is there already.
-pub fn place(
-    store: &Store,
-    file: &DataFile,
-    directory: &Path,
-    fence: Fence,
-) -> Result<(), Problem> {
+pub fn place(store: &Store, file: &DataFile, directory: &Path, fence: Fence) -> Result<(), Error> {
     let path = directory.join(&*file.path);
     if is_there(file, &path) {
         return Ok(());
     }
     if !file.is_stored {
         let message = format!("`{}` is not here", file.path);
-        return Err(Problem::new(Code::NotFound, message)
-            .because("the step that put it has `store_copy: false`, so only its hash is known"));
+        return Err(Error::new(Code::NotFound, message).with_detail(
+            "the step that put it has `store_copy: false`, so only its hash is known",
+        ));
     }
     if let Some(obstacle) = obstacle(directory, &file.path) {
         let message = format!("`{}` has no place: {} is in its way", file.path, obstacle.display());
-        return Err(Problem::new(Code::BadProject, message)
-            .because("one is a file and the other a folder")
-            .try_this("another name for one of them, or remove what is in the way"));
+        return Err(Error::new(Code::BadProject, message)
+            .with_detail("one is a file and the other a folder")
+            .with_help("another name for one of them, or remove what is in the way"));
     }
     let parent = make_parent(directory, &file.path)?;
-    let fault = |error| Problem::storage("write", &path, &error);
+    let fault = |error| Error::storage("write", &path, &error);
     // A step that runs beside this one never sees half of a file.
     let new = parent.join(format!(".dagmar-{fence}"));
     let copied = store.copy(file.blob, &new).and_then(|()| {
@@ -126,26 +122,26 @@ pub fn place(
 }
 
 /// Makes a symbolic link in `directory`, in place of one that the project has there.
-pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Problem> {
+pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Error> {
     if !can_be_path(name) || !stays_inside(Path::new(name), target) {
         return Err(leads_out(name));
     }
     let path = directory.join(name);
     // Through another link, the real place of this one may be less deep than its name.
-    let real = |path: &Path| path.canonicalize().map_err(|e| Problem::storage("find", path, &e));
+    let real = |path: &Path| path.canonicalize().map_err(|e| Error::storage("find", path, &e));
     let (parent, root) = (real(&make_parent(directory, name)?)?, real(directory)?);
     if !parent.strip_prefix(root).is_ok_and(|inner| stays_inside(&inner.join("link"), target)) {
         return Err(leads_out(name));
     }
     let free = if path.is_symlink() { fs::remove_file(&path) } else { Ok(()) };
-    free.and_then(|()| symlink(target, &path)).map_err(|e| Problem::storage("write", &path, &e))
+    free.and_then(|()| symlink(target, &path)).map_err(|e| Error::storage("write", &path, &e))
 }
 
 /// Makes the folder of a file, which must lie in `directory`.
-fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Problem> {
+fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     let path = directory.join(name);
     let parent = path.parent().unwrap_or(directory);
-    let fault = |error| Problem::storage("write", &path, &error);
+    let fault = |error| Error::storage("write", &path, &error);
     fs::create_dir_all(parent).map_err(fault)?;
     let real = |path: &Path| path.canonicalize().map_err(fault);
     if !real(parent)?.starts_with(real(directory)?) {
@@ -156,9 +152,9 @@ fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Problem> {
 
 /// Makes room for a file in a workspace, where a folder may have its name, or a file that of its
 /// folder.
-pub fn clear(directory: &Path, path: &str) -> Result<(), Problem> {
+pub fn clear(directory: &Path, path: &str) -> Result<(), Error> {
     let Some(place) = obstacle(directory, path) else { return Ok(()) };
-    remove_all(&place).map_err(|error| Problem::storage("remove", &place, &error))
+    remove_all(&place).map_err(|error| Error::storage("remove", &place, &error))
 }
 
 /// The folder in place of a file, or the file in place of a folder on the way to it.
@@ -182,7 +178,7 @@ fn is_there(file: &DataFile, path: &Path) -> bool {
     is_as_large && regular::open(path).and_then(hash).is_ok_and(|found| found == file.blob)
 }
 
-pub fn leads_out(path: &str) -> Problem {
+pub fn leads_out(path: &str) -> Error {
     let message = format!("`{path}` lies outside of the directory of the step");
-    Problem::new(Code::BadProject, message).because("a symbolic link leads there")
+    Error::new(Code::BadProject, message).with_detail("a symbolic link leads there")
 }

@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
-use dagmar_common::problem::Problem;
 use dagmar_storage::{Store, hash};
 use serde::{Deserialize, Serialize};
 
@@ -62,14 +62,14 @@ struct FileState {
 type Stamp = (u64, SystemTime);
 
 impl Snapshot {
-    pub fn take(start: &Start, directory: PathBuf, is_in_place: bool) -> Result<Self, Problem> {
+    pub fn take(start: &Start, directory: PathBuf, is_in_place: bool) -> Result<Self, Error> {
         let (mut files, taken) = (BTreeMap::new(), SystemTime::now());
         for pattern in declared(start).filter(|_| directory.is_dir()) {
             for (name, path) in put::find(pattern, &directory, false)? {
                 match FileState::read(&path) {
                     Ok(state) => files.insert(name, state),
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    Err(error) => return Err(Problem::storage("read", &path, &error)),
+                    Err(error) => return Err(Error::storage("read", &path, &error)),
                 };
             }
         }

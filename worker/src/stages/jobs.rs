@@ -6,19 +6,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::{Ending, Outcome, Start};
-use dagmar_common::problem::Problem;
 use tracing::warn;
 
 use super::Ended;
 use super::copy::ProjectCopy;
-use super::site::{Made, Site, objects_of, trial_of};
+use super::site::{Made, Workspaces, objects_of, trial_of};
 use crate::path_locks::PathLock;
 
 /// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
 pub(super) enum Job {
-    Prepare(Start, Result<Option<PathLock>, Problem>),
+    Prepare(Start, Result<Option<PathLock>, Error>),
     Publish {
         outcome: Outcome,
         ended: Ended,
@@ -30,7 +30,7 @@ pub(super) enum Job {
 }
 
 pub(super) enum Done {
-    Prepared(Start, Result<Option<Made>, Problem>, Option<PathLock>),
+    Prepared(Start, Result<Option<Made>, Error>, Option<PathLock>),
     Published(Outcome, Ended),
     Known(Outcome),
 }
@@ -51,7 +51,12 @@ pub(super) fn thread(name: &str) -> std::thread::Builder {
 }
 
 /// The life of one thread.
-pub(super) fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wake: &dyn Fn()) {
+pub(super) fn serve(
+    site: &Workspaces,
+    orders: &Receiver<Job>,
+    done: &Sender<Done>,
+    wake: &dyn Fn(),
+) {
     loop {
         site.remove_surplus(Instant::now());
         let job = match site.spares.due() {
@@ -74,7 +79,7 @@ pub(super) fn serve(site: &Site, orders: &Receiver<Job>, done: &Sender<Done>, wa
     }
 }
 
-pub(super) fn perform(site: &Site, job: Job) -> Option<Done> {
+pub(super) fn perform(site: &Workspaces, job: Job) -> Option<Done> {
     site.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {
@@ -88,7 +93,7 @@ pub(super) fn perform(site: &Site, job: Job) -> Option<Done> {
             }
             None
         }
-        Job::Prepare(start, Err(problem)) => Some(Done::Prepared(start, Err(problem), None)),
+        Job::Prepare(start, Err(error)) => Some(Done::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => {
             let made = site.prepare(&start);
             if let Ok(workspace) = &made
@@ -101,15 +106,15 @@ pub(super) fn perform(site: &Site, job: Job) -> Option<Done> {
         }
         Job::Publish { outcome, mut ended, is_wanted, lock } => {
             let has_succeeded = outcome.ending == Ending::Succeeded;
-            if let Err(problem) = site.keep_progress(outcome.fence, has_succeeded) {
-                warn!("the folders of trial {} are not kept: {problem}", outcome.fence);
+            if let Err(error) = site.keep_progress(outcome.fence, has_succeeded) {
+                warn!("the folders of trial {} are not kept: {error}", outcome.fence);
             }
             let mut outcome = site.publish(outcome, &ended, &is_wanted);
             let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
             if let Some(run) = run.filter(|_| !has_succeeded)
-                && let Err(problem) = site.note_failed(run, &outcome)
+                && let Err(error) = site.note_failed(run, &outcome)
             {
-                warn!("the files of trial {} may outlive {run}: {problem}", outcome.fence);
+                warn!("the files of trial {} may outlive {run}: {error}", outcome.fence);
             }
             site.keep(&mut outcome, &ended);
             drop(lock);

@@ -27,18 +27,18 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::data;
+use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::{Outcome, Start};
-use dagmar_common::problem::Problem;
 use dagmar_storage::Store;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 
 use crate::path_locks::PathLocks;
 use crate::task::vault::Vaults;
-use crate::tenant::Tenant;
+use crate::tenant::RunAs;
 use crate::virtual_environment::Inspected;
 use copy::ProjectCopy;
 pub use get::{choose, place};
@@ -46,7 +46,7 @@ use jobs::{Done, Job, serve, thread};
 use overflow::Overflow;
 pub use progress::{key_of_sent, store_kept};
 pub use results::Foreseen;
-use site::{Made, Site, trial_of};
+use site::{Made, Workspaces, trial_of};
 pub use site::{is_staging_failure, lines_of, objects_of};
 
 /// The time after which people are told that a trial is publishing.
@@ -56,10 +56,10 @@ const THREADS: usize = 2;
 
 /// The store of the cluster, from which workers get blobs and to which they bring them.
 pub trait Remote: Send + Sync {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem>;
+    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Returns when the blobs are durable there.
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem>;
+    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Notes the list of files that a trial of a run has kept so far; None: it needs them no more.
     fn keep(
@@ -67,28 +67,28 @@ pub trait Remote: Send + Sync {
         _key: Digest,
         _trial: (&str, Fence),
         _list: Option<Digest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         Ok(())
     }
 
     /// The list that was noted last under this key.
-    fn kept(&self, _key: Digest) -> Result<Option<Digest>, Problem> {
+    fn kept(&self, _key: Digest) -> Result<Option<Digest>, Error> {
         Ok(None)
     }
 
     /// Keeps a note on the result of a step.
-    fn keep_note(&self, _name: &str, _note: Vec<u8>) -> Result<(), Problem> {
+    fn keep_note(&self, _name: &str, _note: Vec<u8>) -> Result<(), Error> {
         Ok(())
     }
 
-    fn find_note(&self, _name: &str) -> Result<Option<Vec<u8>>, Problem> {
+    fn find_note(&self, _name: &str) -> Result<Option<Vec<u8>>, Error> {
         Ok(None)
     }
 }
 
 /// The stages around the trials of one worker.
 pub struct Stages {
-    site: Arc<Site>,
+    site: Arc<Workspaces>,
     jobs: Sender<Job>,
     done: Receiver<Done>,
     /// The ends of both channels for threads that have not started yet.
@@ -139,7 +139,7 @@ pub struct Ended {
 /// A trial that has passed a stage.
 pub enum Staged {
     /// The trial can start: in its workspace, or in place.
-    Prepared(Start, Result<Option<Workspace>, Problem>),
+    Prepared(Start, Result<Option<Workspace>, Error>),
     Published(Outcome, Ended),
     /// The trial took the result of an earlier run.
     Known(Outcome),
@@ -154,7 +154,7 @@ impl Stages {
         blobs: &Path,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Stages {
-        Stages::new(Site::in_place(directory, workspaces, blobs), wake)
+        Stages::new(Workspaces::in_place(directory, workspaces, blobs), wake)
     }
 
     /// Trials with a project or with files run in workspaces in `data`. `wake` is called when a
@@ -162,12 +162,12 @@ impl Stages {
     pub fn apart(
         data: &Path,
         remote: Box<dyn Remote>,
-        tenant: Option<Tenant>,
+        tenant: Option<RunAs>,
         wake: impl Fn() + Send + Sync + 'static,
-    ) -> Result<Stages, Problem> {
+    ) -> Result<Stages, Error> {
         let root = data.join("workspaces");
-        fs::create_dir_all(&root).map_err(|error| Problem::storage("make", &root, &error))?;
-        Ok(Stages::new(Site::apart(&root, &data.join("blobs"), (remote, tenant))?, wake))
+        fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
+        Ok(Stages::new(Workspaces::apart(&root, &data.join("blobs"), (remote, tenant))?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
@@ -200,7 +200,7 @@ impl Stages {
         self.site.leave();
     }
 
-    fn new(site: Site, wake: impl Fn() + Send + Sync + 'static) -> Stages {
+    fn new(site: Workspaces, wake: impl Fn() + Send + Sync + 'static) -> Stages {
         let ((jobs, orders), (sender, done)) = (unbounded(), unbounded());
         Stages {
             site: Arc::new(site),
@@ -241,15 +241,15 @@ impl Stages {
 
     /// Removes copies of files that removed runs have left. Without `is_idle` those that a trial
     /// may need right now stay. Returns whether all are gone.
-    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Problem> {
+    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         self.site.forget(blobs, is_idle)
     }
 
     /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
-    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+    pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         // The threads remove the workspaces of an earlier daemon, and no trial will start them.
         let started = self.start_threads();
-        started.map_err(|error| Problem::storage("clean up", &self.site.workspaces, &error))?;
+        started.map_err(|error| Error::storage("clean up", &self.site.workspaces, &error))?;
         self.site.evict_caches(bytes, is_idle)
     }
 
@@ -392,8 +392,8 @@ impl Drop for Workspace {
 }
 
 /// Tells whether a trial that this process started in `directory` would take an earlier result.
-pub fn foresee(start: &Start, directory: &Path, blobs: &Path) -> Result<Foreseen, Problem> {
-    let site = Site::in_place(directory, directory, blobs);
+pub fn foresee(start: &Start, directory: &Path, blobs: &Path) -> Result<Foreseen, Error> {
+    let site = Workspaces::in_place(directory, directory, blobs);
     site.environment.get_or_init(|| std::env::vars_os().collect());
     site.foresee(start)
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 
 use super::jobs::{Done, Job, perform, thread};
-use super::site::Site;
+use super::site::Workspaces;
 
 /// A thread is added when jobs wait and none has started for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl Overflow {
     }
 
     /// Adds a thread if the queue has stalled. Call it regularly.
-    pub fn check(&mut self, site: &Arc<Site>, wake: &Arc<dyn Fn() + Send + Sync>) {
+    pub fn check(&mut self, site: &Arc<Workspaces>, wake: &Arc<dyn Fn() + Send + Sync>) {
         let started = site.jobs_started.load(Ordering::Relaxed);
         match self.waiting {
             _ if self.jobs.is_empty() => self.waiting = None,
@@ -46,7 +46,7 @@ impl Overflow {
         }
     }
 
-    fn add_thread(&mut self, site: Arc<Site>, wake: Arc<dyn Fn() + Send + Sync>) {
+    fn add_thread(&mut self, site: Arc<Workspaces>, wake: Arc<dyn Fn() + Send + Sync>) {
         self.threads.retain(|handle| !handle.is_finished());
         if self.threads.len() >= THREADS_MAX {
             return;

@@ -10,15 +10,15 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, Start};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_storage::{Comparison, Given, Sources, Store, text_of};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::site::{Site, is_staging_failure};
+use super::site::{Workspaces, is_staging_failure};
 use super::{directory_of, get, put, thread};
 use crate::tenant;
 
@@ -44,9 +44,9 @@ struct Note {
     stored: String,
 }
 
-impl Site {
+impl Workspaces {
     /// Gives a new workspace what the attempt before has kept.
-    pub fn go_on(&self, start: &Start, workspace: &Path) -> Result<(), Problem> {
+    pub fn go_on(&self, start: &Start, workspace: &Path) -> Result<(), Error> {
         if start.task.keep.is_empty() {
             return Ok(());
         }
@@ -56,8 +56,8 @@ impl Site {
             .take_sent(start, key)
             .and_then(|()| self.place_kept(key, &directory, start.fence))
         {
-            Err(problem) if is_staging_failure(&problem) => return Err(problem),
-            Err(problem) => warn!("{} starts anew: {problem}", start.name.path),
+            Err(error) if is_staging_failure(&error) => return Err(error),
+            Err(error) => warn!("{} starts anew: {error}", start.name.path),
             Ok(()) => {}
         }
         let (key, patterns) = (key.to_string(), start.task.keep.clone());
@@ -66,7 +66,7 @@ impl Site {
     }
 
     /// Gives the folders that came with a sent run to the first attempt on the cluster.
-    fn take_sent(&self, start: &Start, key: Digest) -> Result<(), Problem> {
+    fn take_sent(&self, start: &Start, key: Digest) -> Result<(), Error> {
         let (Some(remote), Some(code)) = (&self.remote, start.code) else { return Ok(()) };
         let sent = key_of_sent(&start.name.run_id, &start.name.path, code);
         let Some(list) = remote.kept(sent)? else { return Ok(()) };
@@ -76,7 +76,7 @@ impl Site {
     }
 
     /// The files of its project that a trial reads, with their hashes.
-    fn read_by(&self, start: &Start) -> Result<String, Problem> {
+    fn read_by(&self, start: &Start) -> Result<String, Error> {
         let Some(code) = start.code else { return Ok(String::new()) };
         let (store, (manifest, _)) = (self.store()?, self.project(code)?);
         let values: Vec<_> = start.scope.flatten().into_iter().collect();
@@ -89,7 +89,7 @@ impl Site {
         Ok(lines.collect())
     }
 
-    fn place_kept(&self, key: Digest, directory: &Path, fence: Fence) -> Result<(), Problem> {
+    fn place_kept(&self, key: Digest, directory: &Path, fence: Fence) -> Result<(), Error> {
         let list = match &self.remote {
             Some(remote) => remote.kept(key)?,
             None => {
@@ -102,7 +102,7 @@ impl Site {
         let text = store.content(list)?;
         let files = DataFile::listed(&text)?;
         self.bring(files.iter().map(|file| file.blob))?;
-        fs::create_dir_all(directory).map_err(|e| Problem::storage("make", directory, &e))?;
+        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
         files.iter().try_for_each(|file| get::place(store, file, directory, fence))?;
         entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
             Some(name) => get::link(directory, name, Path::new(target)),
@@ -112,10 +112,10 @@ impl Site {
 
     /// Stores the folders of a trial, unless they are as they were. After a success they are
     /// forgotten.
-    pub fn keep_progress(&self, fence: Fence, has_succeeded: bool) -> Result<(), Problem> {
+    pub fn keep_progress(&self, fence: Fence, has_succeeded: bool) -> Result<(), Error> {
         let Ok(text) = fs::read(self.notes_of(fence).join(NOTE)) else { return Ok(()) };
         let note: Note = serde_json::from_slice(&text)
-            .map_err(|error| Problem::new(Code::Damaged, error.to_string()))?;
+            .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
         let Some(key) = Digest::from_hex(&note.key) else { return Ok(()) };
         if has_succeeded {
             return self.point(key, (&note.run, fence), None);
@@ -136,7 +136,7 @@ impl Site {
 
     /// Tells the coordinator to which run the files of a failed trial belong, because a run log
     /// names only those of the last attempt.
-    pub fn note_failed(&self, run: &RunId, outcome: &Outcome) -> Result<(), Problem> {
+    pub fn note_failed(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
         let files = outcome.outputs.iter().filter_map(|it| DataFile::read(&it.name, &it.value));
         let files: Vec<_> = files.filter(|file| file.is_stored).collect();
         let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
@@ -154,7 +154,7 @@ impl Site {
         &self,
         files: &[DataFile],
         links: Vec<(String, String)>,
-    ) -> Result<Digest, Problem> {
+    ) -> Result<Digest, Error> {
         let store = self.store()?;
         let list = write_list(store, files, links)?;
         if let Some(remote) = &self.remote {
@@ -164,12 +164,7 @@ impl Site {
         Ok(list)
     }
 
-    fn point(
-        &self,
-        key: Digest,
-        trial: (&str, Fence),
-        list: Option<Digest>,
-    ) -> Result<(), Problem> {
+    fn point(&self, key: Digest, trial: (&str, Fence), list: Option<Digest>) -> Result<(), Error> {
         if let Some(remote) = &self.remote {
             return remote.keep(key, trial, list);
         }
@@ -179,7 +174,7 @@ impl Site {
             Some(list) => fs::create_dir_all(path.parent().unwrap_or(&path))
                 .and_then(|()| fs::write(&path, list.to_string())),
         };
-        written.map_err(|error| Problem::storage("write", &path, &error))
+        written.map_err(|error| Error::storage("write", &path, &error))
     }
 
     /// The place of a pointer of a run in this directory, which goes with the run.
@@ -191,7 +186,7 @@ impl Site {
         self.workspaces.join(format!("{KEEPS}{fence}"))
     }
 
-    fn note(&self, fence: Fence, note: &Note) -> Result<(), Problem> {
+    fn note(&self, fence: Fence, note: &Note) -> Result<(), Error> {
         let folder = self.notes_of(fence);
         let text = serde_json::to_vec(note).map_err(std::io::Error::from);
         let written = text.and_then(|text| {
@@ -199,7 +194,7 @@ impl Site {
             fs::write(folder.join("new"), text)?;
             fs::rename(folder.join("new"), folder.join(NOTE))
         });
-        written.map_err(|error| Problem::storage("write", &folder, &error))
+        written.map_err(|error| Error::storage("write", &folder, &error))
     }
 
     /// Stores the folders of all trials that run.
@@ -208,19 +203,19 @@ impl Site {
             path.file_name()?.to_str()?.strip_prefix(KEEPS)?.parse().ok().map(Fence)
         });
         for fence in names {
-            if let Err(problem) = self.keep_progress(fence, false) {
-                warn!("the folders of trial {fence} are not kept yet: {problem}");
+            if let Err(error) = self.keep_progress(fence, false) {
+                warn!("the folders of trial {fence} are not kept yet: {error}");
             }
         }
     }
 }
 
 /// Stores folders again and again, on a thread that ends with the site.
-pub fn watch(site: &Arc<Site>, has_begun: &AtomicBool) -> std::io::Result<()> {
+pub fn watch(site: &Arc<Workspaces>, has_begun: &AtomicBool) -> std::io::Result<()> {
     if has_begun.swap(true, Ordering::Relaxed) {
         return Ok(());
     }
-    let site: Weak<Site> = Arc::downgrade(site);
+    let site: Weak<Workspaces> = Arc::downgrade(site);
     let work = move || {
         loop {
             std::thread::sleep(STORED_EVERY);
@@ -233,7 +228,7 @@ pub fn watch(site: &Arc<Site>, has_begun: &AtomicBool) -> std::io::Result<()> {
 
 /// Stores the folders of a task that has run in the directory of its project. Returns their list,
 /// if they have files.
-pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<Digest>, Problem> {
+pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<Digest>, Error> {
     let directory = directory_of(task, project);
     if !directory.is_dir() {
         return Ok(None);
@@ -247,7 +242,7 @@ fn store_files(
     store: &Store,
     patterns: &[String],
     directory: &Path,
-) -> Result<Vec<DataFile>, Problem> {
+) -> Result<Vec<DataFile>, Error> {
     let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
     let step = put::Step { directory, objects: directory, has_succeeded: false, project: None };
     put::keep(store, &catalog, &step)
@@ -257,7 +252,7 @@ fn write_list(
     store: &Store,
     files: &[DataFile],
     links: Vec<(String, String)>,
-) -> Result<Digest, Problem> {
+) -> Result<Digest, Error> {
     let mut all = entries(DataFile::list(files).as_bytes())?;
     all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
     let text = serde_json::json!(all).to_string();
@@ -275,8 +270,8 @@ pub fn key_of_sent(run: &RunId, path: &str, project: Digest) -> Digest {
 }
 
 /// The names in a list, each with its text.
-fn entries(list: &[u8]) -> Result<Vec<(String, String)>, Problem> {
-    serde_json::from_slice(list).map_err(|error| Problem::new(Code::Damaged, error.to_string()))
+fn entries(list: &[u8]) -> Result<Vec<(String, String)>, Error> {
+    serde_json::from_slice(list).map_err(|error| Error::new(Code::Damaged, error.to_string()))
 }
 
 /// The step of one run with everything that it gets, and the files of the project that are `read`.

@@ -7,8 +7,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_storage::{Intake, Manifest, Store, hash, stays_inside};
 
 use super::Ended;
@@ -32,7 +32,7 @@ pub struct Step<'a> {
 }
 
 /// Copies the files into the store.
-pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Problem> {
+pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Error> {
     let mut intake = store.intake()?;
     let files = take(&mut intake, catalog, step)?;
     intake.keep_durably().map(|()| files)
@@ -44,7 +44,7 @@ pub fn take(
     intake: &mut Intake<'_>,
     catalog: &Catalog,
     step: &Step<'_>,
-) -> Result<Vec<DataFile>, Problem> {
+) -> Result<Vec<DataFile>, Error> {
     let Step { directory, objects, has_succeeded, project } = *step;
     let is_needed = has_succeeded && !catalog.is_optional;
     let mut found = BTreeMap::new();
@@ -54,7 +54,7 @@ pub fn take(
             false => directory,
             true => {
                 let made = fs::create_dir_all(objects);
-                made.map_err(|error| Problem::storage("make", objects, &error))?;
+                made.map_err(|error| Error::storage("make", objects, &error))?;
                 objects
             }
         };
@@ -79,7 +79,7 @@ pub fn take(
     }
     let mut files = Vec::with_capacity(found.len());
     for (path, place) in found {
-        let fault = |error| Problem::storage("read", &place, &error);
+        let fault = |error| Error::storage("read", &place, &error);
         let source = regular::open(&place).map_err(fault)?;
         let metadata = source.metadata().map_err(fault)?;
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
@@ -95,7 +95,7 @@ pub fn take(
 }
 
 /// A text that changes with every file that the patterns choose; empty if there is none.
-pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Problem> {
+pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Error> {
     let mut state = String::new();
     for text in patterns {
         for (name, place) in find(text, directory, false)? {
@@ -109,7 +109,7 @@ pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Problem
 }
 
 /// Masks the secrets that cells have printed into an executed notebook, as the output of all steps.
-pub fn mask_notebook(ended: &Ended) -> Result<(), Problem> {
+pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
     let (Function::Process(TaskCommand::Notebook(notebook)), Some(masks)) =
         (&ended.task.function, &ended.masks)
     else {
@@ -119,7 +119,7 @@ pub fn mask_notebook(ended: &Ended) -> Result<(), Problem> {
     let text = match regular::read(&path, NOTEBOOK_BYTES_MAX) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
-            return Err(Problem::storage("mask the secrets in", &path, &error));
+            return Err(Error::storage("mask the secrets in", &path, &error));
         }
         // A notebook that never began has written none.
         Err(_) => return Ok(()),
@@ -128,7 +128,7 @@ pub fn mask_notebook(ended: &Ended) -> Result<(), Problem> {
     if masked == text {
         return Ok(());
     }
-    regular::overwrite(&path, &masked).map_err(|error| Problem::storage("write", &path, &error))
+    regular::overwrite(&path, &masked).map_err(|error| Error::storage("write", &path, &error))
 }
 
 /// All files that a pattern chooses, by their names.
@@ -136,7 +136,7 @@ pub fn find(
     text: &str,
     directory: &Path,
     is_needed: bool,
-) -> Result<BTreeMap<String, PathBuf>, Problem> {
+) -> Result<BTreeMap<String, PathBuf>, Error> {
     let found = search(text, directory)?.found;
     if found.is_empty() && is_needed {
         return Err(nothing(text, directory));
@@ -145,7 +145,7 @@ pub fn find(
 }
 
 /// The links to folders of the step that the patterns choose, with their targets.
-pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Problem> {
+pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Error> {
     let mut all = BTreeMap::new();
     for text in patterns {
         all.extend(search(text, directory)?.links.into_iter().filter_map(|name| {
@@ -156,10 +156,10 @@ pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, Strin
     Ok(all.into_iter().collect())
 }
 
-fn search(text: &str, directory: &Path) -> Result<Search, Problem> {
-    let fault = |error| Problem::storage("read", directory, &error);
+fn search(text: &str, directory: &Path) -> Result<Search, Error> {
+    let fault = |error| Error::storage("read", directory, &error);
     let root = directory.canonicalize().map_err(fault)?;
-    let pattern = Pattern::new(text).map_err(|why| Problem::new(Code::BadGraph, why))?;
+    let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
     let mut search = Search { pattern, root, found: BTreeMap::new(), links: Vec::new() };
     let base = search.pattern.base().to_owned();
     search.visit(directory.join(&base), base)?;
@@ -176,8 +176,8 @@ struct Search {
 
 impl Search {
     /// Looks at a file, or at everything in a directory.
-    fn visit(&mut self, place: PathBuf, path: String) -> Result<(), Problem> {
-        let fault = |error| Problem::storage("read", &place, &error);
+    fn visit(&mut self, place: PathBuf, path: String) -> Result<(), Error> {
+        let fault = |error| Error::storage("read", &place, &error);
         let metadata = match fs::metadata(&place) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -187,7 +187,7 @@ impl Search {
             if !can_be_path(&path) {
                 let message = format!("`{}` cannot be handed on", path.escape_debug());
                 let why = "its name holds a control character";
-                return Err(Problem::new(Code::BadProject, message).because(why));
+                return Err(Error::new(Code::BadProject, message).with_detail(why));
             }
             if !place.canonicalize().map_err(fault)?.starts_with(&self.root) {
                 return Err(leads_out(&path));
@@ -213,29 +213,29 @@ impl Search {
             }
         } else if !metadata.is_file() && self.pattern.base() == path {
             let message = format!("`{path}` is no file, but a pipe, a socket or a device");
-            return Err(Problem::new(Code::BadProject, message)
-                .try_this("a file with the data, to be handed on"));
+            return Err(Error::new(Code::BadProject, message)
+                .with_help("a file with the data, to be handed on"));
         }
         Ok(())
     }
 }
 
-pub fn too_many(files: usize) -> Problem {
+pub fn too_many(files: usize) -> Error {
     let message = match files {
         0 => "this step hands on more values than its record can name".to_owned(),
         _ => format!("this step puts {files} files or more, and one step can put some 500"),
     };
-    Problem::new(Code::BadProject, message)
-        .try_this("one archive with all files, made by `tar`, and one JSON object with all values")
+    Error::new(Code::BadProject, message)
+        .with_help("one archive with all files, made by `tar`, and one JSON object with all values")
 }
 
-fn nothing(pattern: &str, directory: &Path) -> Problem {
+fn nothing(pattern: &str, directory: &Path) -> Error {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<String> =
         names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names.truncate(10);
-    Problem::new(Code::NotFound, format!("the step has not written `{pattern}`"))
-        .because(format!("its directory has: {}", names.join(", ")))
-        .try_this("`optional: true` in its `catalog`, if the file may be missing")
+    Error::new(Code::NotFound, format!("the step has not written `{pattern}`"))
+        .with_detail(format!("its directory has: {}", names.join(", ")))
+        .with_help("`optional: true` in its `catalog`, if the file may be missing")
 }

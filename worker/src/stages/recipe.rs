@@ -16,7 +16,7 @@ use dagmar_storage::{Given, Named, VARIABLE, concerns, hash};
 use crate::regular;
 
 /// Hashes by name, such as `file clean.py` or `parameter city`.
-pub type Recipe = BTreeMap<String, String>;
+pub type CacheKey = BTreeMap<String, String>;
 
 /// A step that reads more files runs each time.
 const FILES_MAX: usize = 10_000;
@@ -27,8 +27,8 @@ pub fn recipe(
     start: &Start,
     base: &Path,
     outside: BTreeMap<String, Option<Digest>>,
-) -> io::Result<Recipe> {
-    let mut recipe = Recipe::new();
+) -> io::Result<CacheKey> {
+    let mut recipe = CacheKey::new();
     let mut add = |name: String, text: &str| {
         recipe.insert(name, Digest::of(text.as_bytes()).to_string());
     };
@@ -75,7 +75,7 @@ pub fn recipe(
 }
 
 /// Corrects the recipe of a trial for the files of earlier steps, which are not in place yet.
-pub fn with_coming_files(mut recipe: Recipe, start: &Start, base: &Path) -> io::Result<Recipe> {
+pub fn with_coming_files(mut recipe: CacheKey, start: &Start, base: &Path) -> io::Result<CacheKey> {
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
     let given = Given::new("", &values);
     let mut named = Named::by(&start.task, &given);
@@ -91,7 +91,7 @@ pub fn with_coming_files(mut recipe: Recipe, start: &Start, base: &Path) -> io::
     Ok(recipe)
 }
 
-fn add_file(recipe: &mut Recipe, name: &str, content: Digest, is_program: bool) {
+fn add_file(recipe: &mut CacheKey, name: &str, content: Digest, is_program: bool) {
     recipe.insert(format!("file {name}"), fingerprint(content, is_program));
 }
 

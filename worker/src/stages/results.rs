@@ -14,11 +14,11 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use dagmar_common::code;
 use dagmar_common::data::{CACHE, DataFile, is_object};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::value::Value;
 use dagmar_storage::{Notes, PACKAGE, PYTHON, SALT};
 use serde::de::DeserializeOwned;
@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::inputs::{FileRoles, Inputs, Snapshot};
-use super::recipe::{Recipe, recipe, with_coming_files};
-use super::site::Site;
+use super::recipe::{CacheKey, recipe, with_coming_files};
+use super::site::Workspaces;
 use super::{Ended, Workspace, directory_of, get};
 use crate::container::digests_here;
 use crate::executor::not_started;
@@ -77,13 +77,18 @@ impl Stored {
 struct Latest {
     run: String,
     step: String,
-    recipe: Recipe,
+    recipe: CacheKey,
     files: FileRoles,
 }
 
 impl Latest {
     /// The names of the parts that differ now, and of the files that are in the way.
-    fn changed(&self, task: &Task, now: (&Recipe, &Snapshot), conflicts: &[String]) -> Vec<String> {
+    fn changed(
+        &self,
+        task: &Task,
+        now: (&CacheKey, &Snapshot),
+        conflicts: &[String],
+    ) -> Vec<String> {
         let then = with_inputs(&self.recipe, task, &self.files.inputs);
         let now = with_inputs(now.0, task, &now.1.inputs(&self.files));
         let names = then.keys().chain(now.keys()).filter(|name| then.get(*name) != now.get(*name));
@@ -104,7 +109,7 @@ impl Latest {
 pub enum Foreseen {
     Taken(Vec<OutputValue>),
     /// With the changes since the last result of the step; none if there is no such result.
-    Runs(Vec<String>),
+    RunService(Vec<String>),
 }
 
 /// The salt goes with no run.
@@ -114,22 +119,22 @@ struct Salt {
     salt: String,
 }
 
-impl Site {
+impl Workspaces {
     /// The outcome of a trial that takes the result of an earlier run, with its files in place.
     pub fn known(&self, start: &Start, workspace: Option<&Path>) -> Option<Outcome> {
         // A step that runs again was asked to.
         if !start.task.cache || start.name.attempt != 1 {
             return None;
         }
-        let found = self.find(start, workspace.unwrap_or(&self.root)).inspect_err(|problem| {
-            warn!("{} has no result to take: {problem}", start.name.path);
+        let found = self.find(start, workspace.unwrap_or(&self.root)).inspect_err(|error| {
+            warn!("{} has no result to take: {error}", start.name.path);
         });
         let outputs = found.ok().flatten()?;
         Some(Outcome { ending: Ending::Succeeded, outputs, ..not_started(start.fence, "", 0) })
     }
 
     /// Finds the outputs of an earlier trial with the same recipe.
-    fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Problem> {
+    fn find(&self, start: &Start, base: &Path) -> Result<Option<Vec<OutputValue>>, Error> {
         let (recipe, before) = (self.recipe(start, base, None)?, self.snapshot(start, base)?);
         let conflicts = match self.look_up(start, &recipe, &before)? {
             Lookup::Miss(conflicts) => conflicts,
@@ -158,13 +163,13 @@ impl Site {
         Ok(None)
     }
 
-    fn snapshot(&self, start: &Start, base: &Path) -> Result<Snapshot, Problem> {
+    fn snapshot(&self, start: &Start, base: &Path) -> Result<Snapshot, Error> {
         let directory = directory_of(&start.task, base);
         tenant::act(|| Snapshot::take(start, directory, self.is_in_place(start)))
     }
 
     /// Finds the result with this recipe and these inputs, if it can be restored without loss.
-    fn look_up(&self, start: &Start, recipe: &Recipe, now: &Snapshot) -> Result<Lookup, Problem> {
+    fn look_up(&self, start: &Start, recipe: &CacheKey, now: &Snapshot) -> Result<Lookup, Error> {
         let mut stored: Option<Stored> = self.read_note(&key(recipe))?;
         let mut roles = stored.as_ref().map(|it| it.files.clone()).unwrap_or_default();
         let mut inputs = tenant::act(|| now.inputs(&roles));
@@ -181,12 +186,12 @@ impl Site {
     }
 
     /// Looks for the result of a trial in place, and writes nothing.
-    pub fn foresee(&self, start: &Start) -> Result<Foreseen, Problem> {
+    pub fn foresee(&self, start: &Start) -> Result<Foreseen, Error> {
         if self.read_note::<Salt>(SALT)?.is_none() {
-            return Ok(Foreseen::Runs(Vec::new()));
+            return Ok(Foreseen::RunService(Vec::new()));
         }
         let recipe = with_coming_files(self.recipe(start, &self.root, None)?, start, &self.root)
-            .map_err(|error| Problem::storage("read the files in", &self.root, &error))?;
+            .map_err(|error| Error::storage("read the files in", &self.root, &error))?;
         let now = self.snapshot(start, &self.root)?.with_coming_files(start);
         let conflicts = match self.look_up(start, &recipe, &now)? {
             Lookup::Miss(conflicts) => conflicts,
@@ -204,17 +209,12 @@ impl Site {
         };
         let latest: Option<Latest> = self.read_note(&latest_of(start))?;
         let changed = latest.map(|latest| latest.changed(&start.task, (&recipe, &now), &conflicts));
-        Ok(Foreseen::Runs(changed.unwrap_or_default()))
+        Ok(Foreseen::RunService(changed.unwrap_or_default()))
     }
 
     /// Puts files where the earlier trial has left them. If one is gone, it fails before it has
     /// written any.
-    fn restore(
-        &self,
-        outputs: &[OutputValue],
-        now: &Snapshot,
-        fence: Fence,
-    ) -> Result<(), Problem> {
+    fn restore(&self, outputs: &[OutputValue], now: &Snapshot, fence: Fence) -> Result<(), Error> {
         let blobs = outputs.iter().flat_map(|one| large::blobs_of(&one.name, &one.value));
         let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
         self.bring(blobs.iter().copied())?;
@@ -259,22 +259,22 @@ impl Site {
             let Stored { run, step, files, .. } = stored;
             self.write_note(&latest_of(&start), &Latest { run, step, recipe, files })
         });
-        if let Err(problem) = kept {
-            warn!("the result of {} is not kept: {problem}", start.name.path);
+        if let Err(error) = kept {
+            warn!("the result of {} is not kept: {error}", start.name.path);
         }
         add(&mut outcome.outputs, remark);
     }
 
     /// `base` is the directory of the project. `image` is the digest of the image in which the
     /// trial has run: the name may have moved on since.
-    fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<Recipe, Problem> {
+    fn recipe(&self, start: &Start, base: &Path, image: Option<String>) -> Result<CacheKey, Error> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         let vault = self.vaults.of(start);
         let outside = outside::facts([&*start.task], environment, (base, &vault), self.salt()?);
         // Steps may have left links to files that only this process can read.
         let found = tenant::act(|| recipe(start, base, outside));
         let mut recipe =
-            found.map_err(|error| Problem::storage("read the files in", base, &error))?;
+            found.map_err(|error| Error::storage("read the files in", base, &error))?;
         // A name with a digest says all, also to a worker that has not pulled the image.
         if let Some(name) =
             start.task.surroundings.container.as_ref().filter(|it| !it.contains('@'))
@@ -285,7 +285,7 @@ impl Site {
         Ok(recipe)
     }
 
-    fn salt(&self) -> Result<&[u8], Problem> {
+    fn salt(&self) -> Result<&[u8], Error> {
         if let Some(known) = self.results.salt.get() {
             return Ok(known.as_bytes());
         }
@@ -293,7 +293,7 @@ impl Site {
         if salt.is_none() {
             let mut new = [0; 32];
             getrandom::fill(&mut new)
-                .map_err(|error| Problem::new(Code::Internal, error.to_string()))?;
+                .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
             let new = Salt { run: String::new(), salt: Digest(new).to_string() };
             self.write_note(SALT, &new)?;
             // Another step or worker may have been faster: the first bytes count.
@@ -307,21 +307,19 @@ impl Site {
         self.results.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read_note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Problem> {
+    fn read_note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let notes = Notes::beside(&self.blobs);
         let text = match &self.remote {
             Some(remote) => remote.find_note(name)?,
-            None => {
-                notes.read(name).map_err(|e| Problem::storage("read", &notes.path(name), &e))?
-            }
+            None => notes.read(name).map_err(|e| Error::storage("read", &notes.path(name), &e))?,
         };
         // A note that is not whole is as good as none.
         Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
     }
 
-    fn write_note(&self, name: &str, note: &impl Serialize) -> Result<(), Problem> {
+    fn write_note(&self, name: &str, note: &impl Serialize) -> Result<(), Error> {
         let notes = Notes::beside(&self.blobs);
-        let fault = |error: io::Error| Problem::storage("write", &notes.path(name), &error);
+        let fault = |error: io::Error| Error::storage("write", &notes.path(name), &error);
         let text = serde_json::to_vec(note).map_err(|error| fault(error.into()))?;
         match &self.remote {
             Some(remote) => remote.keep_note(name, text),
@@ -341,7 +339,7 @@ fn files_in(outputs: &[OutputValue]) -> Vec<DataFile> {
     files.filter(|file| !is_object(&file.path)).collect()
 }
 
-fn with_inputs(recipe: &Recipe, task: &Task, inputs: &Inputs) -> Recipe {
+fn with_inputs(recipe: &CacheKey, task: &Task, inputs: &Inputs) -> CacheKey {
     let inputs = inputs.iter().map(|(name, state)| (part_of(task, name), state.clone()));
     recipe.clone().into_iter().chain(inputs).collect()
 }
@@ -351,7 +349,7 @@ fn part_of(task: &Task, name: &str) -> String {
     format!("file {}", directory_of(task, Path::new("")).join(name).display())
 }
 
-fn key(recipe: &Recipe) -> String {
+fn key(recipe: &CacheKey) -> String {
     let parts: String = recipe.iter().map(|(name, hash)| format!("{name}\0{hash}\n")).collect();
     Digest::of(parts.as_bytes()).to_string()
 }

@@ -10,18 +10,18 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::data::{self, DataFile, is_object};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_storage::{Manifest, Store, mark_got, stays_inside};
 use tracing::warn;
 
 use crate::removal::remove_all;
 use crate::task::secrets::{mask_path, mask_value};
 use crate::task::vault::Vaults;
-use crate::tenant::{self, Tenant};
+use crate::tenant::{self, RunAs};
 use crate::virtual_environment::{self, Inspected, VirtualEnvironment};
 
 use super::copy::ProjectCopy;
@@ -61,7 +61,7 @@ pub struct Made {
 }
 
 /// The part of the stages that their threads share.
-pub struct Site {
+pub struct Workspaces {
     /// The directory of trials without a workspace.
     pub(super) root: PathBuf,
     pub workspaces: PathBuf,
@@ -72,7 +72,7 @@ pub struct Site {
     pub(super) remote: Option<Box<dyn Remote>>,
     pub(super) results: Results,
     /// The owner of prepared workspaces, if that is not the user of this process.
-    pub(super) tenant: Option<Tenant>,
+    pub(super) tenant: Option<RunAs>,
     projects: Mutex<HashMap<Digest, Project>>,
     pub vaults: Arc<Vaults>,
     pub(super) jobs_started: AtomicU64,
@@ -85,9 +85,9 @@ pub struct Site {
     is_left: AtomicBool,
 }
 
-impl Site {
-    pub fn in_place(root: &Path, workspaces: &Path, blobs: &Path) -> Site {
-        Site {
+impl Workspaces {
+    pub fn in_place(root: &Path, workspaces: &Path, blobs: &Path) -> Workspaces {
+        Workspaces {
             root: root.to_owned(),
             workspaces: workspaces.to_owned(),
             blobs: blobs.to_owned(),
@@ -108,10 +108,10 @@ impl Site {
     pub fn apart(
         workspaces: &Path,
         blobs: &Path,
-        (remote, tenant): (Box<dyn Remote>, Option<Tenant>),
-    ) -> Result<Site, Problem> {
-        let site = Site::in_place(workspaces, workspaces, blobs);
-        let site = Site { remote: Some(remote), tenant, ..site };
+        (remote, tenant): (Box<dyn Remote>, Option<RunAs>),
+    ) -> Result<Workspaces, Error> {
+        let site = Workspaces::in_place(workspaces, workspaces, blobs);
+        let site = Workspaces { remote: Some(remote), tenant, ..site };
         site.store()?;
         Ok(site)
     }
@@ -149,12 +149,12 @@ impl Site {
     }
 
     /// The text of a large value, which is in the store here.
-    pub fn text(&self, text: Digest) -> Result<String, Problem> {
+    pub fn text(&self, text: Digest) -> Result<String, Error> {
         let read = self.store().and_then(|store| store.text(text));
         match &self.remote {
             None => read,
             // The next start brings the text again.
-            Some(_) => read.map_err(|problem| Problem::new(Code::Busy, problem.to_string())),
+            Some(_) => read.map_err(|error| Error::new(Code::Busy, error.to_string())),
         }
     }
 
@@ -167,7 +167,7 @@ impl Site {
         self.is_left.load(Ordering::Relaxed)
     }
 
-    pub(super) fn store(&self) -> Result<&Store, Problem> {
+    pub(super) fn store(&self) -> Result<&Store, Error> {
         if let Some(store) = self.store.get() {
             return Ok(store);
         }
@@ -179,7 +179,7 @@ impl Site {
     }
 
     /// Brings the project and the files of a trial. Returns its workspace; None: it runs in place.
-    pub fn prepare(&self, start: &Start) -> Result<Option<Made>, Problem> {
+    pub fn prepare(&self, start: &Start) -> Result<Option<Made>, Error> {
         let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
         if self.is_in_place(start) {
             self.vaults.of(start).ask(&start.task, &self.root, environment);
@@ -190,14 +190,14 @@ impl Site {
             && !stays_inside(Path::new(""), Path::new(own))
         {
             let message = format!("`working_dir: {own}` leads out of the project");
-            return Err(Problem::new(Code::BadProject, message)
-                .because("each step runs in a copy of the project, and stays in it"));
+            return Err(Error::new(Code::BadProject, message)
+                .with_detail("each step runs in a copy of the project, and stays in it"));
         }
         let made = match start.code {
             Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
             None => fs::create_dir_all(&path)
                 .map(|()| None)
-                .map_err(|error| Problem::storage("make", &path, &error)),
+                .map_err(|error| Error::storage("make", &path, &error)),
         };
         let made = made.and_then(|copy| {
             self.get(start, &path)?;
@@ -207,7 +207,7 @@ impl Site {
                 let objects = objects_of(&self.workspaces, start.fence);
                 let given = fs::create_dir_all(&objects).and_then(|()| tenant.take(&objects));
                 let given = given.and_then(|()| tenant.take(&path));
-                given.map_err(|error| Problem::storage("give", &path, &error))?;
+                given.map_err(|error| Error::storage("give", &path, &error))?;
             }
             self.vaults.of(start).ask(&start.task, &path, environment);
             Ok(copy)
@@ -220,7 +220,7 @@ impl Site {
         Ok(Some(Made { path, copy, python }))
     }
 
-    fn get(&self, start: &Start, base: &Path) -> Result<(), Problem> {
+    fn get(&self, start: &Start, base: &Path) -> Result<(), Error> {
         // Here all texts of large values are in the one store.
         if self.remote.is_some() {
             self.bring(large::texts_for(&start.scope))?;
@@ -251,7 +251,7 @@ impl Site {
             self.bring(stored.map(|(_, file)| file.blob))?;
         }
         let made = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
-        made.map_err(|error| Problem::storage("make", &directory, &error))?;
+        made.map_err(|error| Error::storage("make", &directory, &error))?;
         for (to, file) in files {
             let is_marked = !self.is_in_place(start) && !is_object(&file.path);
             if is_marked {
@@ -261,7 +261,7 @@ impl Site {
             if is_marked {
                 let path = to.join(&*file.path);
                 let marked = File::open(&path).and_then(|file| mark_got(&file));
-                marked.map_err(|error| Problem::storage("write", &path, &error))?;
+                marked.map_err(|error| Error::storage("write", &path, &error))?;
             }
         }
         Ok(())
@@ -319,17 +319,17 @@ impl Site {
             Ok(outcome) => outcome,
             // The failure of the step itself says more.
             Err(_) if !has_succeeded => outcome,
-            Err(problem) => Outcome {
+            Err(error) => Outcome {
                 ending: Ending::Failed(ExitReason::BadOutput),
                 outputs: Vec::new(),
-                last_lines: lines_of("cannot hand on files", &problem).into(),
+                last_lines: lines_of("cannot hand on files", &error).into(),
                 ..outcome
             },
         }
     }
 
     /// Brings blobs to the other store, if there is one.
-    fn send(&self, blobs: &[Digest], is_wanted: &AtomicBool) -> Result<(), Problem> {
+    fn send(&self, blobs: &[Digest], is_wanted: &AtomicBool) -> Result<(), Error> {
         let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
             return Ok(());
         };
@@ -337,8 +337,8 @@ impl Site {
         loop {
             match remote.send(store, blobs) {
                 // The step has done its work, so its files wait like its outcome.
-                Err(problem) if is_passing(&problem) && is_wanted.load(Ordering::Relaxed) => {
-                    let why = lines_of("cannot store files of steps", &problem);
+                Err(error) if is_passing(&error) && is_wanted.load(Ordering::Relaxed) => {
+                    let why = lines_of("cannot store files of steps", &error);
                     warn!("{why}; tries again");
                     *lock(&self.stuck) = Some(why);
                     blobs.iter().for_each(|blob| store.touch(*blob));
@@ -356,7 +356,7 @@ impl Site {
         lock(&self.stuck).clone()
     }
 
-    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Problem> {
+    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
         // The copies of projects that no trial has yet may have some of the files, too.
         lock(&self.projects).clear();
         self.remove_spares();
@@ -364,7 +364,7 @@ impl Site {
         if is_idle { store.remove(blobs).map(|()| true) } else { store.forget_unused(blobs) }
     }
 
-    pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+    pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         lock(&self.projects).clear();
         self.remove_spares();
         self.store()?.evict(bytes, is_idle)
@@ -381,7 +381,7 @@ impl Site {
     }
 
     /// A project, and the time at which all of its files were checked.
-    pub(super) fn project(&self, code: Digest) -> Result<(Arc<Manifest>, SystemTime), Problem> {
+    pub(super) fn project(&self, code: Digest) -> Result<(Arc<Manifest>, SystemTime), Error> {
         let project = {
             let mut projects = lock(&self.projects);
             if projects.len() >= PROJECTS_KNOWN_MAX && !projects.contains_key(&code) {
@@ -397,7 +397,7 @@ impl Site {
         let store = self.store()?;
         let (mut bytes, path) = (Vec::new(), store.path(code));
         let read = store.read(code)?.read_to_end(&mut bytes);
-        read.map_err(|error| Problem::storage("read", &path, &error))?;
+        read.map_err(|error| Error::storage("read", &path, &error))?;
         let manifest = Arc::new(Manifest::decode(&bytes)?);
         self.bring(manifest.blobs())?;
         Ok(project.insert((manifest, SystemTime::now())).clone())
@@ -405,7 +405,7 @@ impl Site {
 
     /// Fetches blobs that are not here, or damaged: after a power failure the end of a file may be
     /// missing.
-    pub(super) fn bring(&self, blobs: impl IntoIterator<Item = Digest>) -> Result<(), Problem> {
+    pub(super) fn bring(&self, blobs: impl IntoIterator<Item = Digest>) -> Result<(), Error> {
         let store = self.store()?;
         let Some(remote) = &self.remote else {
             return blobs.into_iter().try_for_each(|blob| store.read(blob).map(|_| ()));
@@ -421,7 +421,7 @@ fn add(
     mut outcome: Outcome,
     files: &[DataFile],
     remark: Option<OutputValue>,
-) -> Result<Outcome, Problem> {
+) -> Result<Outcome, Error> {
     outcome.outputs.extend(files.iter().map(DataFile::to_output));
     if outcome.bytes() > OUTCOME_BYTES_MAX {
         return Err(put::too_many(files.len()));
@@ -438,22 +438,22 @@ fn add(
 
 /// Whether the same may succeed later. The store has let the coordinator in, so what it denies now
 /// are credentials that have expired.
-pub fn is_passing(problem: &Problem) -> bool {
-    matches!(problem.code, Code::Unreachable | Code::Busy | Code::Forbidden)
+pub fn is_passing(error: &Error) -> bool {
+    matches!(error.code, Code::Unreachable | Code::Busy | Code::Forbidden)
 }
 
 /// Whether a trial could not be prepared because of this host or its connections. Any other problem
 /// is one of the step, such as a file that nobody has put, and would be the same on every worker.
-pub fn is_staging_failure(problem: &Problem) -> bool {
-    is_passing(problem) || matches!(problem.code, Code::Storage | Code::Internal)
+pub fn is_staging_failure(error: &Error) -> bool {
+    is_passing(error) || matches!(error.code, Code::Storage | Code::Internal)
 }
 
 /// A problem as the last lines of a step.
-pub fn lines_of(what: &str, problem: &Problem) -> String {
+pub fn lines_of(what: &str, error: &Error) -> String {
     // Lists of failed steps show the last line.
-    let mut text = format!("{what}: {problem}");
-    problem.details.iter().for_each(|detail| text += &format!("; {detail}"));
-    problem.help.iter().for_each(|help| text += &format!("; try: {help}"));
+    let mut text = format!("{what}: {error}");
+    error.details.iter().for_each(|detail| text += &format!("; {detail}"));
+    error.help.iter().for_each(|help| text += &format!("; try: {help}"));
     text
 }
 

@@ -5,11 +5,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 
 use super::copy::ProjectCopy;
-use super::site::{Site, lock};
+use super::site::{Workspaces, lock};
 use crate::removal::remove_all;
 
 /// Copies that stay while no trial comes. Each takes as much space as its project.
@@ -61,13 +61,13 @@ fn due(all: &[(ProjectCopy, Instant)]) -> Option<Instant> {
     (all.len() > SPARES_KEPT).then(|| all[0].1 + SURPLUS_FOR)
 }
 
-impl Site {
+impl Workspaces {
     /// Puts a copy of a project at `path`.
-    pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Problem> {
+    pub(super) fn copy_to(&self, code: Digest, path: &Path) -> Result<ProjectCopy, Error> {
         let mut copy = self.spares.take(code).map_or_else(|| self.new_copy(code), Ok)?;
         if let Err(error) = copy.move_to(path.to_owned()) {
             self.remove(&copy.path);
-            return Err(Problem::storage("move", &copy.path, &error));
+            return Err(Error::storage("move", &copy.path, &error));
         }
         Ok(copy)
     }
@@ -108,12 +108,12 @@ impl Site {
         self.workspaces.join(format!(".spare-{number:x}"))
     }
 
-    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Problem> {
+    fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
         let unpack = |path: &Path| {
             let (manifest, checked) = self.project(code)?;
             manifest.unpack(self.store()?, path, checked)?;
             let copy = ProjectCopy::new(code, manifest, path.to_owned());
-            copy.map_err(|error| Problem::storage("read", path, &error))
+            copy.map_err(|error| Error::storage("read", path, &error))
         };
         // A project that cannot be fetched gets no second try.
         self.project(code)?;
@@ -123,7 +123,7 @@ impl Site {
             self.doubt(code);
             if path.exists() {
                 let removed = remove_all(&path);
-                removed.map_err(|error| Problem::storage("remove", &path, &error))?;
+                removed.map_err(|error| Error::storage("remove", &path, &error))?;
             }
             unpack(&path)
         });

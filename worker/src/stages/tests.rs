@@ -7,9 +7,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::sync::{Mutex, PoisonError};
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::Code;
 use dagmar_common::graph::Catalog;
 use dagmar_common::lease::{Ending, ExitReason, OutputValue};
-use dagmar_common::problem::Code;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Scope, View};
 use dagmar_storage::{Content, Entry, Manifest};
@@ -32,16 +32,16 @@ impl Memory {
 }
 
 impl Remote for Memory {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         let (there, mut intake) = (self.0.lock().unwrap(), store.intake()?);
         for blob in blobs {
-            let found = there.get(blob).ok_or_else(|| Problem::new(Code::NotFound, "no blob"))?;
+            let found = there.get(blob).ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
             intake.take(*blob, found, true)?;
         }
         intake.keep()
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         for blob in blobs {
             self.add(&fs::read(store.path(*blob)).unwrap());
         }
@@ -80,7 +80,7 @@ impl World {
         self.stages.take()
     }
 
-    fn prepared(&mut self, start: Start) -> Result<Option<Workspace>, Problem> {
+    fn prepared(&mut self, start: Start) -> Result<Option<Workspace>, Error> {
         // The removal of the earlier workspace would race with the making of the new one.
         assert!(self.fences.insert(start.fence), "each trial has a fence of its own");
         self.stages.prepare(start).unwrap();
@@ -211,7 +211,7 @@ fn a_project_without_one_of_its_files_makes_no_workspace() {
     memory.0.lock().unwrap().remove(&Digest::of(TEXT));
     let mut world = World::apart(&memory);
     let made = world.prepared(Start { code, ..testing::start(1, "true") });
-    assert_eq!(made.err().map(|problem| problem.code), Some(Code::NotFound));
+    assert_eq!(made.err().map(|error| error.code), Some(Code::NotFound));
     world.until_left(0);
 }
 

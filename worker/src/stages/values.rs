@@ -1,11 +1,11 @@
 //! Large values that a task hands on: their texts go into the store, and references into the
 //! outcome.
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::large::reference;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
-use dagmar_common::problem::Problem;
 use dagmar_storage::{Intake, Store};
 
 /// Adds the texts of large values to an intake, which the first text begins. If the other values
@@ -14,7 +14,7 @@ pub fn take<'a>(
     store: &'a Store,
     intake: &mut Option<Intake<'a>>,
     outputs: &mut [OutputValue],
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     let size = |output: &&mut OutputValue| output.value.spelled().len();
     let mut total: usize = outputs.iter_mut().map(|output| size(&output)).sum();
     let mut by_size: Vec<&mut OutputValue> = outputs.iter_mut().collect();

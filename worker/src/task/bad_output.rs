@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use dagmar_common::problem::shown;
+use dagmar_common::error::shown;
 
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]

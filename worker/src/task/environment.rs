@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::data;
+use dagmar_common::error::Code;
 use dagmar_common::graph::{Function, Task};
 use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
 use dagmar_common::large;
 use dagmar_common::lease::{Before, Start};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
-use dagmar_common::problem::Code;
 use dagmar_common::trace;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
@@ -355,16 +355,16 @@ impl Environments {
     fn make_whole(&self, run: &RunId, values: &mut BTreeMap<Arc<str>, Value>) -> io::Result<()> {
         for (name, value) in values {
             let whole = large::whole(value, &mut |text| (self.texts)(text));
-            *value = whole.map_err(|problem| match problem.code {
+            *value = whole.map_err(|error| match error.code {
                 Code::Damaged | Code::NotFound => {
                     let help = format!("dagmar retry {run} --step NAME");
                     let why = format!(
-                        "its parameter `{name}` is lost: {problem}; try: {help}    with the step \
+                        "its parameter `{name}` is lost: {error}; try: {help}    with the step \
                          that has made it"
                     );
                     io::Error::new(io::ErrorKind::InvalidData, why)
                 }
-                _ => io::Error::other(problem.to_string()),
+                _ => io::Error::other(error.to_string()),
             })?;
         }
         Ok(())

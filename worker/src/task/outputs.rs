@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use dagmar_common::code;
 use dagmar_common::data;
+use dagmar_common::error::shown;
 use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
 use dagmar_common::metrics;
 use dagmar_common::parameter;
-use dagmar_common::problem::shown;
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 use rustix::fs::{Mode, OFlags};

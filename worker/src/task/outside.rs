@@ -9,7 +9,7 @@ use dagmar_common::graph::{Secrets, Task};
 use dagmar_common::ids::Digest;
 use dagmar_storage::{PACKAGE, PYTHON, SECRET, VARIABLE, interpreter};
 
-use super::vault::Vault;
+use super::vault::SecretCache;
 use super::{packages, secrets};
 use crate::tenant;
 
@@ -21,7 +21,7 @@ const CHANGING: &[&str] = &["OLDPWD", "SHLVL", "_"];
 pub fn facts<'t>(
     tasks: impl IntoIterator<Item = &'t Task>,
     environment: &[(OsString, OsString)],
-    (root, vault): (&Path, &Vault),
+    (root, vault): (&Path, &SecretCache),
     salt: &[u8],
 ) -> BTreeMap<String, Option<Digest>> {
     let salted = |text: &[u8]| Digest::of(&[salt, text].concat());

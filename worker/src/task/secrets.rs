@@ -15,7 +15,7 @@ use dagmar_supervisor::packed::Packed;
 use serde_json::Value as Json;
 
 use super::dotenv;
-use super::vault::{Vault, without_line_end};
+use super::vault::{SecretCache, without_line_end};
 use crate::{regular, tenant};
 
 /// The folder of secrets that systemd gives to a service.
@@ -90,7 +90,7 @@ fn folder_of_owner(variables: &[(OsString, OsString)]) -> PathBuf {
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
-    vault: &Vault,
+    vault: &SecretCache,
     places: [&Path; 2],
 ) -> Result<Known, String> {
     let (secrets, mut known) = (&task.secrets, Known::default());
@@ -194,14 +194,14 @@ enum Source<'a> {
     /// Such a folder that the pipeline names.
     NamedFiles(PathBuf),
     /// A source that was asked before.
-    Asked(&'a Vault, &'a SecretSource),
+    Asked(&'a SecretCache, &'a SecretSource),
 }
 
 impl<'a> Source<'a> {
     fn open(
         source: &'a SecretSource,
         variables: &'a [(OsString, OsString)],
-        vault: &'a Vault,
+        vault: &'a SecretCache,
         [copy, project]: [&Path; 2],
     ) -> Source<'a> {
         let is_in_copy = |name: &str| tenant::act(|| copy.join(name).exists());
@@ -318,7 +318,10 @@ mod tests {
         task.secrets.names = names.iter().map(|name| name.to_string()).collect();
         task.secrets.masked = vec!["GONE".to_owned(), "TWICE".to_owned()];
         task.secrets.source = source;
-        match (look_up(&task, &environment, &Vault::default(), [directory.path(); 2]), expected) {
+        match (
+            look_up(&task, &environment, &SecretCache::default(), [directory.path(); 2]),
+            expected,
+        ) {
             (Ok(known), Ok(expected)) => {
                 let values =
                     known.variables.iter().map(|(_, value)| String::from_utf8_lossy(value));

@@ -31,7 +31,7 @@ type Variables = [(OsString, OsString)];
 
 /// The secret cache of a worker: a vault for each directory content in which commands run.
 #[derive(Debug, Default)]
-pub struct Vaults(Mutex<HashMap<VaultKey, (Instant, Arc<Vault>)>>);
+pub struct Vaults(Mutex<HashMap<VaultKey, (Instant, Arc<SecretCache>)>>);
 
 /// Everything of a trial that a command can see. The variables are the same for all trials of a
 /// worker, and a vault itself distinguishes sources with all their settings.
@@ -45,7 +45,7 @@ enum VaultKey {
 
 impl Vaults {
     /// The answers that are valid for this trial.
-    pub fn of(&self, start: &Start) -> Arc<Vault> {
+    pub fn of(&self, start: &Start) -> Arc<SecretCache> {
         if !start.task.secrets.all().any(|(source, _)| source.is_asked()) {
             return Arc::default();
         }
@@ -83,7 +83,7 @@ impl VaultKey {
 
 /// The answers of all sources for one project.
 #[derive(Debug, Default)]
-pub struct Vault {
+pub struct SecretCache {
     known: Mutex<HashMap<SecretSource, HashMap<String, Kept>>>,
 }
 
@@ -93,7 +93,7 @@ struct Kept {
     at: Instant,
 }
 
-impl Vault {
+impl SecretCache {
     /// Whether something has to be asked before this task can start.
     pub fn has_to_ask(&self, task: &Task) -> bool {
         !self.wanted(task).is_empty()
@@ -239,7 +239,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, expected: Result<&str, &str>) {
-        let (vault, directory) = (Vault::default(), Directory::new());
+        let (vault, directory) = (SecretCache::default(), Directory::new());
         let source = SecretSource::Command { text: text.to_owned() };
         let task = task(source.clone(), &["TOKEN"]);
         assert!(vault.has_to_ask(&task) && vault.find(&source, "TOKEN").is_none());

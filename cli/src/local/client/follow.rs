@@ -7,8 +7,8 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use tonic::{Response, Status, Streaming};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
 use dagmar_proto::client::{self, Connection};
@@ -70,7 +70,7 @@ pub trait Follower: Send + 'static {
     /// Whether a stream that ends now has told everything.
     fn is_over(&self) -> bool;
 
-    fn failed(&self, problem: Problem) -> Option<Self::News>;
+    fn failed(&self, error: Error) -> Option<Self::News>;
 }
 
 impl Client {
@@ -79,14 +79,14 @@ impl Client {
     pub(super) fn ask_patiently<M>(
         &self,
         most: usize,
-        mut ask: impl FnMut() -> Result<M, Problem>,
-    ) -> Result<M, Problem> {
+        mut ask: impl FnMut() -> Result<M, Error>,
+    ) -> Result<M, Error> {
         let mut pauses = Pauses::of(&self.asked.server).take(most);
         loop {
             match ask() {
-                Err(problem) if problem.code == Code::Unreachable => match pauses.next() {
+                Err(error) if error.code == Code::Unreachable => match pauses.next() {
                     Some(pause) => std::thread::sleep(pause),
-                    None => return Err(problem),
+                    None => return Err(error),
                 },
                 answer => return answer,
             }
@@ -97,14 +97,11 @@ impl Client {
 
     /// Forwards the news of a stream from a thread of its own. If the server is gone for good, they
     /// end early; readers notice that the last one is missing.
-    pub(super) fn follow<F: Follower>(
-        &self,
-        mut follower: F,
-    ) -> Result<Receiver<F::News>, Problem> {
+    pub(super) fn follow<F: Follower>(&self, mut follower: F) -> Result<Receiver<F::News>, Error> {
         let stream = match self.ask(|service| follower.open(service)) {
             // A coordinator may die right after it has accepted the run.
-            Err(problem) if problem.code == Code::Unreachable => {
-                self.open_again(&mut follower, problem)?
+            Err(error) if error.code == Code::Unreachable => {
+                self.open_again(&mut follower, error)?
             }
             opened => opened?,
         };
@@ -122,18 +119,18 @@ impl Client {
         let spawned = std::thread::Builder::new().name("visitor".to_owned()).spawn(pump);
         match spawned {
             Ok(_) => Ok(receiver),
-            Err(error) => Err(Problem::new(Code::Internal, format!("no thread to read: {error}"))),
+            Err(error) => Err(Error::new(Code::Internal, format!("no thread to read: {error}"))),
         }
     }
 
     /// Waits for a coordinator, and opens the stream there. The owner of a local run does not come
-    /// back, so its `problem` stays.
+    /// back, so its `error` stays.
     fn open_again<F: Follower>(
         &self,
         follower: &mut F,
-        problem: Problem,
-    ) -> Result<Streaming<F::Message>, Problem> {
-        let Server::Coordinator(places, _) = &self.asked.server else { return Err(problem) };
+        error: Error,
+    ) -> Result<Streaming<F::Message>, Error> {
+        let Server::Coordinator(places, _) = &self.asked.server else { return Err(error) };
         let is_alone = places.all().len() == 1;
         self.tell::<F>(match is_alone {
             true => "the coordinator is away; the run goes on, and this command waits",
@@ -161,26 +158,26 @@ impl Client {
         sender: &Sender<F::News>,
     ) {
         loop {
-            let (problem, is_away) = match self.runtime.block_on(stream.message()) {
+            let (error, is_away) = match self.runtime.block_on(stream.message()) {
                 Ok(Some(message)) => match follower.take(message).map(|news| sender.send(news)) {
                     None | Some(Ok(())) => continue,
                     Some(Err(_)) => return,
                 },
                 Ok(None) if follower.is_over() => return,
-                Ok(None) => (Problem::new(Code::Unreachable, "the stream ended early"), true),
+                Ok(None) => (Error::new(Code::Unreachable, "the stream ended early"), true),
                 Err(status) => {
-                    let problem = self.asked.told(&status);
+                    let error = self.asked.told(&status);
                     // A coordinator that stops in order says so.
-                    let is_away = is_broken(&status) || problem.code == Code::Interrupted;
-                    (problem, is_away)
+                    let is_away = is_broken(&status) || error.code == Code::Interrupted;
+                    (error, is_away)
                 }
             };
-            let again = if is_away { self.open_again(follower, problem) } else { Err(problem) };
+            let again = if is_away { self.open_again(follower, error) } else { Err(error) };
             match again {
                 Ok(next) => stream = next,
-                Err(problem) => {
+                Err(error) => {
                     // A reader that has gone needs no reason.
-                    let _ = follower.failed(problem).map(|news| sender.send(news));
+                    let _ = follower.failed(error).map(|news| sender.send(news));
                     return;
                 }
             }
@@ -243,7 +240,7 @@ impl Follower for Changes {
         self.has_ended
     }
 
-    fn failed(&self, _: Problem) -> Option<Change> {
+    fn failed(&self, _: Error) -> Option<Change> {
         None
     }
 }
@@ -296,7 +293,7 @@ impl Output {
 
 impl Follower for Output {
     type Message = v1::ReadLogsResponse;
-    type News = Result<LogPiece, Problem>;
+    type News = Result<LogPiece, Error>;
     const TELLS: bool = false;
 
     async fn open(&mut self, mut service: Service) -> Opened<Self::Message> {
@@ -312,7 +309,7 @@ impl Follower for Output {
         service.read_logs(request).await
     }
 
-    fn take(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogPiece, Problem>> {
+    fn take(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogPiece, Error>> {
         self.news(LogPiece::from(message)).map(Ok)
     }
 
@@ -321,8 +318,8 @@ impl Follower for Output {
         true
     }
 
-    fn failed(&self, problem: Problem) -> Option<Result<LogPiece, Problem>> {
-        Some(Err(problem))
+    fn failed(&self, error: Error) -> Option<Result<LogPiece, Error>> {
+        Some(Err(error))
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
@@ -35,7 +35,7 @@ type Files = BTreeMap<Digest, (PathBuf, u64)>;
 
 impl Client {
     /// Sends the files of a project, and returns the hash of its manifest.
-    pub fn send_code(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Problem> {
+    pub fn send_code(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
         let bytes = manifest.encode();
         let code = Digest::of(&bytes);
         let files = manifest.entries().iter().filter_map(|entry| match entry.content {
@@ -44,18 +44,18 @@ impl Client {
         });
         let files: Files = files.collect();
         match self.send_files(&files, Some((code, &bytes))) {
-            Err(problem) if problem.code == Code::Damaged => {
+            Err(error) if error.code == Code::Damaged => {
                 let changed = files.iter().filter(|(blob, file)| {
                     let now = open(file).and_then(hash);
                     now.ok() != Some(**blob)
                 });
                 let names = changed.map(|(_, (path, _))| path.display().to_string());
                 let message = "files of this project changed while they were sent";
-                let problem = Problem::new(Code::BadProject, message);
+                let error = Error::new(Code::BadProject, message);
                 Err(names
                     .take(NAMED_MAX)
-                    .fold(problem, Problem::because)
-                    .try_this("name what no step needs in .gitignore, or the same again"))
+                    .fold(error, Error::with_detail)
+                    .with_help("name what no step needs in .gitignore, or the same again"))
             }
             sent => sent.map(|()| code),
         }
@@ -66,13 +66,13 @@ impl Client {
         &self,
         store: &Store,
         blobs: impl Iterator<Item = Digest>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let files: Files = blobs.map(|blob| (blob, (store.path(blob), u64::MAX))).collect();
         if files.is_empty() { Ok(()) } else { self.send_files(&files, None) }
     }
 
     /// Brings blobs into a store.
-    pub fn fetch_blobs(&self, store: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    pub fn fetch_blobs(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
@@ -89,7 +89,7 @@ impl Client {
     }
 
     /// Sends the files that the coordinator does not have, and perhaps a manifest.
-    fn send_files(&self, files: &Files, manifest: Option<(Digest, &[u8])>) -> Result<(), Problem> {
+    fn send_files(&self, files: &Files, manifest: Option<(Digest, &[u8])>) -> Result<(), Error> {
         for _ in 0..ROUNDS_MAX {
             if !self.send_missing(files, manifest)? {
                 break;
@@ -103,7 +103,7 @@ impl Client {
         &self,
         files: &Files,
         manifest: Option<(Digest, &[u8])>,
-    ) -> Result<bool, Problem> {
+    ) -> Result<bool, Error> {
         let mut service = BlobServiceClient::new(self.connection());
         let all = files.keys().copied().chain(manifest.map(|(code, _)| code));
         let request = v1::FindMissingBlobsRequest { digests: digest_bytes(all) };
@@ -140,7 +140,7 @@ fn read(
     files: &Files,
     manifest: &[u8],
     sender: mpsc::Sender<v1::BlobPiece>,
-) -> Result<(), Problem> {
+) -> Result<(), Error> {
     for blob in missing {
         let Some(file) = files.get(blob) else {
             for piece in blob_pieces(*blob, manifest).flatten() {
@@ -149,7 +149,7 @@ fn read(
             }
             continue;
         };
-        let fault = |error| Problem::storage("read", &file.0, &error);
+        let fault = |error| Error::storage("read", &file.0, &error);
         for piece in blob_pieces(*blob, open(file).map_err(fault)?) {
             if sender.blocking_send(piece.map_err(fault)?).is_err() {
                 return Ok(());

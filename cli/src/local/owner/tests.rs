@@ -33,9 +33,9 @@ fn scene() -> (Scene, Client) {
 fn a_client_reads_everything_the_owner_has() {
     let (scene, client) = scene();
     let run = scene.live.run();
-    let story = client.story(run).unwrap();
-    assert_eq!((story.record, story.graph), (testing::record(), testing::graph_bytes()));
-    let entries: Vec<_> = story.entries.map(Result::unwrap).collect();
+    let run_log = client.run_log(run).unwrap();
+    assert_eq!((run_log.record, run_log.graph), (testing::record(), testing::graph_bytes()));
+    let entries: Vec<_> = run_log.entries.map(Result::unwrap).collect();
     assert_eq!(entries, testing::entries());
     assert_eq!(client.list().unwrap(), scene.runs.list().unwrap());
     assert_eq!(client.progress(run, 2).unwrap(), scene.runs.progress(run, 2).unwrap());
@@ -52,8 +52,8 @@ fn a_client_reads_everything_the_owner_has() {
 #[test]
 fn problems_cross_the_socket_unchanged() {
     let (_scene, client) = scene();
-    let problem = client.story(&RunId::new("other")).map(|_| ()).unwrap_err();
-    assert_eq!(problem, testing::no_such_run("other"));
+    let error = client.run_log(&RunId::new("other")).map(|_| ()).unwrap_err();
+    assert_eq!(error, testing::no_such_run("other"));
 }
 
 #[test]

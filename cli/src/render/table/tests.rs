@@ -89,7 +89,7 @@ total               – skipped  -        -     upstream failed: square"
 fn many_steps_are_counted() {
     let mut steps = Steps::default();
     for number in 0..STEPS_MAX + 7 {
-        steps.take(&StoryEntry::Node(testing::node(&format!("s{number}"), NodeStatus::Succeeded)));
+        steps.take(&RunLogEntry::Node(testing::node(&format!("s{number}"), NodeStatus::Succeeded)));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), STEPS_MAX + 2);
@@ -127,7 +127,7 @@ fn a_long_table_keeps_what_failed_and_what_runs() {
             204 => NodeStatus::Leased,
             _ => NodeStatus::Succeeded,
         };
-        steps.take(&StoryEntry::Node(testing::node(&format!("s{number}"), status)));
+        steps.take(&RunLogEntry::Node(testing::node(&format!("s{number}"), status)));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), 1 + STEPS_MAX + 1);

@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 use serde_json::{Value as Json, json};
 
 use crate::configuration::Argo;
-use crate::export::{Subject, Unsaid};
+use crate::export::{Subject, Unsupported};
 use crate::yaml;
 
 /// The data of a run that its steps find in the shared store.
@@ -99,13 +99,13 @@ pub fn unsaid(argo: &Argo, task: &Task) -> Option<(&'static str, &'static str)> 
 }
 
 /// The closing steps that want another pod than the first one. All of them share one.
-pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsaid> {
+pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsupported> {
     let pod = |task: &Task| {
         (task.surroundings.container.clone(), task.mutex.clone(), argo.chosen_by(task))
     };
     let first = closing(graph).next().map(|(_, task)| pod(task));
     let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
-    let unsaid = |(path, _): (String, _)| Unsaid {
+    let unsaid = |(path, _): (String, _)| Unsupported {
         subject: Subject::Step(path),
         why: "wants another pod than the other closing steps",
         help: "the same `container`, `mutex` and `overrides` for all closing steps",

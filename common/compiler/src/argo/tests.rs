@@ -8,14 +8,14 @@ use serde_json::{Value as Json, json};
 
 use super::Shipped;
 use crate::configuration::read_configuration;
-use crate::export::Unsaid;
+use crate::export::Unsupported;
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
     serde_saphyr::from_str(&written(steps, options).expect("Argo can say it")).expect("it is YAML")
 }
 
-fn written(steps: &str, options: &str) -> Result<String, Vec<Unsaid>> {
+fn written(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let text = format!("executor: {{type: argo, image: tools, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
     let (configuration, faults) = read_configuration(&files, &BTreeMap::new());

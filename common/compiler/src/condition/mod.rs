@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use cel::common::ast::operators::INDEX;
 use cel::common::ast::{EntryExpr, Expr, IdedExpr, LiteralValue};
 use cel::parser::{ParseErrors, Parser};
+use dagmar_common::error::shown;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
-use dagmar_common::problem::shown;
 
 /// The names under which an expression finds parameters and steps.
 const PARAMETERS: &str = "params";

@@ -9,7 +9,7 @@ use dagmar_common::graph::{
 
 use super::{Configuration, DO_NOTHING, Executor, Local, Patch, PatchCommand};
 use crate::diagnostic::{Code, Finding, Report, shown};
-use crate::export::Elsewhere;
+use crate::export::ExportTarget;
 use crate::source::Span;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
@@ -65,8 +65,8 @@ impl Configuration {
                 if let Some(Executor::Local(Local { containers: Some(all), .. })) = &self.executor {
                     all.apply(&mut task.surroundings, fields.get("overrides"), report);
                 }
-                if let Some(Executor::Elsewhere(engine)) = &self.executor
-                    && let Elsewhere::Argo(argo) = &**engine
+                if let Some(Executor::ExportTarget(engine)) = &self.executor
+                    && let ExportTarget::Argo(argo) = &**engine
                 {
                     argo.choose(&mut task.surroundings, fields.get("overrides"), report);
                 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::graph::{Surroundings, Task};
+use dagmar_common::graph::{Environment, Task};
 use serde_json::{Map as Members, Value as Json, json};
 
 use super::apply::choice_of;
@@ -184,7 +184,7 @@ impl Argo {
     /// Notes in a task which settings its step has chosen.
     pub(super) fn choose(
         &self,
-        surroundings: &mut Surroundings,
+        surroundings: &mut Environment,
         field: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::graph::{Surroundings, is_env_name, is_image};
+use dagmar_common::graph::{Environment, is_env_name, is_image};
 
 use super::Local;
 use super::apply::choice_of;
@@ -80,7 +80,7 @@ impl Containers {
     /// Puts a task into its container. An image of the pipeline itself comes first.
     pub fn apply(
         &self,
-        surroundings: &mut Surroundings,
+        surroundings: &mut Environment,
         overrides: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {

@@ -17,7 +17,7 @@ use dagmar_common::graph::{Return, SecretSource};
 use serde_json::{Value as Json, json};
 
 use crate::diagnostic::{Diagnostics, Report};
-use crate::export::Elsewhere;
+use crate::export::ExportTarget;
 use crate::source::Source;
 pub use argo::Argo;
 use containers::Containers;
@@ -41,7 +41,7 @@ pub struct Configuration {
 enum Executor {
     Local(Local),
     /// Another engine orders the steps.
-    Elsewhere(Box<Elsewhere>),
+    ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
     Mocked(BTreeMap<String, Patch>),
 }
@@ -139,9 +139,9 @@ pub fn read_configuration(
 
 impl Configuration {
     /// The engine that orders the steps, if that is another one.
-    pub fn elsewhere(&self) -> Option<&Elsewhere> {
+    pub fn elsewhere(&self) -> Option<&ExportTarget> {
         match &self.executor {
-            Some(Executor::Elsewhere(engine)) => Some(engine),
+            Some(Executor::ExportTarget(engine)) => Some(engine),
             _ => None,
         }
     }
@@ -171,10 +171,10 @@ impl Configuration {
                 executor["service_name"] = "mocked".into();
                 executor["patches"] = patches.keys().cloned().collect();
             }
-            Some(Executor::Elsewhere(engine)) => {
+            Some(Executor::ExportTarget(engine)) => {
                 executor = match &**engine {
-                    Elsewhere::Argo(argo) => argo.record(),
-                    Elsewhere::StepFunctions(settings) => settings.record(),
+                    ExportTarget::Argo(argo) => argo.record(),
+                    ExportTarget::StepFunctions(settings) => settings.record(),
                 };
             }
             None => {}
@@ -245,7 +245,7 @@ impl Configuration {
                 Some(false) => "local: branches and items run one at a time".to_owned(),
                 _ => "local: branches and items run at the same time".to_owned(),
             },
-            Some(Executor::Elsewhere(engine)) => {
+            Some(Executor::ExportTarget(engine)) => {
                 let file = engine.output_file();
                 format!("{}: `dagmar run` writes the pipeline to {file}", engine.name())
             }

@@ -10,7 +10,7 @@ use super::{
     NoticeWay, Notifier, Patch, PatchCommand, Store, Tracker, argo, containers, step_functions,
 };
 use crate::diagnostic::{Code, Finding, Report, shown};
-use crate::export::Elsewhere;
+use crate::export::ExportTarget;
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, returns, secrets};
@@ -159,12 +159,12 @@ fn executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> 
     match service.check_kind(&kinds, report)? {
         containers::NAME => Some(Executor::Local(containers::read(service, report)?)),
         "argo" => {
-            let argo = Elsewhere::Argo(argo::read(service, report)?);
-            Some(Executor::Elsewhere(Box::new(argo)))
+            let argo = ExportTarget::Argo(argo::read(service, report)?);
+            Some(Executor::ExportTarget(Box::new(argo)))
         }
         "step-functions" => {
-            let settings = Elsewhere::StepFunctions(step_functions::read(service, report)?);
-            Some(Executor::Elsewhere(Box::new(settings)))
+            let settings = ExportTarget::StepFunctions(step_functions::read(service, report)?);
+            Some(Executor::ExportTarget(Box::new(settings)))
         }
         "mocked" => {
             let options = service.options(keys::MOCKED, report);

@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub(crate) use dagmar_common::error::shown;
 use dagmar_common::graph::Room;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
-pub(crate) use dagmar_common::problem::shown;
 
 use crate::configuration::Configuration;
 use crate::nesting::Files;

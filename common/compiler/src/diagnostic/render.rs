@@ -3,7 +3,7 @@
 use annotate_snippets::renderer::DecorStyle;
 use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
 
-use dagmar_common::problem::visible;
+use dagmar_common::error::visible;
 
 use super::{Diagnostic, Diagnostics, Severity};
 

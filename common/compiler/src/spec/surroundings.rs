@@ -1,7 +1,7 @@
 //! The surroundings of tasks, for a step or a whole file: `env`, `working_dir`, `shell`, `python`.
 
 use dagmar_common::graph::{
-    PythonFunction, SecretSource, Shell, Surroundings, is_env_name, is_image,
+    Environment, PythonFunction, SecretSource, Shell, is_env_name, is_image,
 };
 use dagmar_common::limits::ENV_BYTES_MAX;
 use dagmar_common::time::Span;
@@ -16,7 +16,7 @@ use crate::yaml::{Map, View};
 pub(crate) struct Defaults<'t> {
     /// True if the file has a `dag:`; then a command without a type can be a Python function.
     pub is_magnus: bool,
-    pub surroundings: Surroundings,
+    pub surroundings: Environment,
     pub shell: Shell,
     /// The interpreter of Python functions, or the folder of its virtual environment.
     pub python: Option<String>,

@@ -8,10 +8,10 @@ use serde_json::Value as Json;
 use crate::argo::Shipped;
 use crate::configuration::{Configuration, read_configuration};
 use crate::diagnostic::Diagnostics;
-use crate::export::{Subject, Unsaid};
+use crate::export::{Subject, Unsupported};
 
 /// The definition of the machine for a pipeline.
-fn machine(steps: &str) -> Result<String, Vec<Unsaid>> {
+fn machine(steps: &str) -> Result<String, Vec<Unsupported>> {
     machine_with(steps, "", "s3://runs/x")
 }
 
@@ -21,7 +21,7 @@ fn read(options: &str) -> (Configuration, Diagnostics) {
     read_configuration(&[("aws.yaml".to_owned(), text)], &BTreeMap::new())
 }
 
-fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsaid>> {
+fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {
     let (configuration, faults) = read(options);
     assert!(!faults.has_errors(), "{}", faults.render(false));
     let graph = crate::compile("p.yaml", steps).graph.expect("the pipeline is right");
@@ -78,7 +78,8 @@ fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
 fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
     let unsaid = machine(text).expect_err("its value would be lost");
-    let told = |one: &Unsaid| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
+    let told =
+        |one: &Unsupported| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
     let expected = Some((Subject::Parameter("größe".to_owned()), 2));
     assert_eq!(unsaid.iter().map(told).collect::<Vec<_>>(), [expected]);
 }

@@ -6,8 +6,8 @@ use super::composite::composite;
 use super::names::step_type;
 use super::{JsonWriter, Page};
 use crate::graph::{
-    Backoff, Condition, EdgeKind, Function, Graph, NodeKind, ParameterKind, Section, Shell,
-    Surroundings, Task, TaskCommand,
+    Backoff, Condition, EdgeKind, Environment, Function, Graph, NodeKind, ParameterKind, Section,
+    Shell, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
 use crate::record::words;
@@ -231,8 +231,8 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     json.end_object()
 }
 
-fn surroundings<W: Write>(json: &mut JsonWriter<W>, own: &Surroundings) -> io::Result<()> {
-    let Surroundings { env, working_dir, container, python } = own;
+fn surroundings<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Result<()> {
+    let Environment { env, working_dir, container, python } = own;
     if !env.is_empty() {
         json.object_field("env")?;
         for (name, value) in env {

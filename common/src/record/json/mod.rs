@@ -13,7 +13,7 @@ pub use summary::write_summary;
 pub use writer::JsonWriter;
 
 pub use self::names::Names;
-use super::{CodeIdentity, Counts, NodeRecord, RunRecord, StoryEntry, spread, words};
+use super::{CodeIdentity, Counts, NodeRecord, RunLogEntry, RunRecord, spread, words};
 use crate::graph::Graph;
 use crate::time::WallTime;
 
@@ -62,11 +62,11 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         Ok(RunLogWriter { json, page, names: Names::of(page.graph), open: Vec::new() })
     }
 
-    pub fn entry(&mut self, entry: StoryEntry) -> io::Result<()> {
+    pub fn entry(&mut self, entry: RunLogEntry) -> io::Result<()> {
         spread(entry, &mut |entry| match entry {
-            StoryEntry::Node(node) => self.node(node),
-            StoryEntry::Frame(frame) => self.frame(frame.path, &frame.label, frame.status),
-            StoryEntry::Alike(_) => Ok(()),
+            RunLogEntry::Node(node) => self.node(node),
+            RunLogEntry::Frame(frame) => self.frame(frame.path, &frame.label, frame.status),
+            RunLogEntry::Alike(_) => Ok(()),
         })
     }
 

@@ -48,7 +48,7 @@ pub(in crate::record) fn graph() -> Graph {
     }
 }
 
-fn page(entries: Vec<StoryEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
+fn page(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
     let (record, graph, code) = (fixture::record(), graph(), [fixture::code()]);
     let page = Page { record: &record, graph: &graph, code: &code, is_interrupted };
     let mut writer = RunLogWriter::begin(Vec::new(), page)?;
@@ -65,7 +65,7 @@ fn keys(value: &serde_json::Value) -> String {
 
 #[test]
 fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
-    let page = page(fixture::story(), false).unwrap();
+    let page = page(fixture::run_log(), false).unwrap();
     assert_eq!(
         keys(&page),
         "run_id dag_hash use_cached tag original_run_id status steps parameters run_config \
@@ -106,7 +106,7 @@ fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
 
 #[test]
 fn items_of_a_map_stand_under_branches_with_their_text() {
-    let page = page(fixture::story(), false).unwrap();
+    let page = page(fixture::run_log(), false).unwrap();
     let map = &page["steps"]["m"];
     assert_eq!(map["step_type"], "map");
     assert_eq!(keys(&map["branches"]), "m.0 m.1");
@@ -148,7 +148,7 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     record.parameters_at_start = vec![("long".into(), long), ("n".into(), short)];
     let page = Page { record: &record, graph: &graph, code: &[], is_interrupted: false };
     let mut writer = RunLogWriter::begin(Vec::new(), page).unwrap();
-    for entry in fixture::story() {
+    for entry in fixture::run_log() {
         writer.entry(entry).unwrap();
     }
     let page: serde_json::Value = serde_json::from_slice(&writer.finish().unwrap()).unwrap();
@@ -160,8 +160,8 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
 
 #[test]
 fn a_story_out_of_order_is_refused() {
-    let mut story = fixture::story();
-    story.remove(2);
-    let refused = page(story, false).unwrap_err();
+    let mut run_log = fixture::run_log();
+    run_log.remove(2);
+    let refused = page(run_log, false).unwrap_err();
     assert_eq!(refused.kind(), io::ErrorKind::InvalidData);
 }

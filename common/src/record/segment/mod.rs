@@ -6,7 +6,7 @@ pub use v1::{decode_entry, encode_entry};
 
 use thiserror::Error;
 
-use super::{AttemptRecord, CodeIdentity, RunRecord, StoryEntry};
+use super::{AttemptRecord, CodeIdentity, RunLogEntry, RunRecord};
 use crate::envelope::{self, EnvelopeError, Kind};
 use crate::ids::Digest;
 use crate::lease::ExitReason;
@@ -80,7 +80,7 @@ impl SegmentWriter {
     /// An entry that is larger than a segment gets one of its own.
     pub fn push(
         &mut self,
-        entry: &StoryEntry,
+        entry: &RunLogEntry,
     ) -> Result<Option<(SegmentName, Vec<u8>)>, Unreadable> {
         self.scratch.clear();
         v1::encode_entry(entry, &mut self.scratch)?;
@@ -107,16 +107,16 @@ impl SegmentWriter {
     }
 }
 
-fn version_of(entry: &StoryEntry) -> u16 {
+fn version_of(entry: &RunLogEntry) -> u16 {
     let nodes = match entry {
-        StoryEntry::Node(node) => std::slice::from_ref(node),
-        StoryEntry::Alike(alike) => &alike.nodes[..],
-        StoryEntry::Frame(_) => &[],
+        RunLogEntry::Node(node) => std::slice::from_ref(node),
+        RunLogEntry::Alike(alike) => &alike.nodes[..],
+        RunLogEntry::Frame(_) => &[],
     };
     let starved = |attempt: &AttemptRecord| attempt.reason == Some(ExitReason::OutOfMemory);
     match entry {
         _ if nodes.iter().flat_map(|node| &node.attempts).any(starved) => SEGMENT_VERSION,
-        StoryEntry::Node(node) if !node.exported.is_empty() => SEGMENT_VERSION_EXPORTED,
+        RunLogEntry::Node(node) if !node.exported.is_empty() => SEGMENT_VERSION_EXPORTED,
         _ => SEGMENT_VERSION_PLAIN,
     }
 }
@@ -135,7 +135,7 @@ pub fn verify_segment(name: &SegmentName, bytes: &[u8]) -> Result<(), Unreadable
 pub fn read_segment<E: From<Unreadable>>(
     name: &SegmentName,
     bytes: &[u8],
-    visit: &mut dyn FnMut(StoryEntry) -> Result<(), E>,
+    visit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
 ) -> Result<(), E> {
     verify_segment(name, bytes)?;
     let opened = envelope::open(Kind::Segment, SEGMENT_VERSION, bytes);

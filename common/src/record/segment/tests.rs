@@ -22,9 +22,9 @@ fn a_manifest_survives_encoding_and_every_flipped_byte_is_detected() {
 
 #[test]
 fn a_segment_survives_encoding_and_every_flipped_byte_is_detected() {
-    let story = fixture::story();
-    let (name, bytes) = sealed(&story);
-    assert_eq!(read(&name, &bytes), Ok(story));
+    let run_log = fixture::run_log();
+    let (name, bytes) = sealed(&run_log);
+    assert_eq!(read(&name, &bytes), Ok(run_log));
     for place in 0..bytes.len() {
         let mut damaged = bytes.clone();
         damaged[place] ^= 0x41;
@@ -38,22 +38,22 @@ fn a_segment_survives_encoding_and_every_flipped_byte_is_detected() {
 fn version_1_keeps_its_bytes() {
     let segment = include_bytes!("golden/segment-v1.bin");
     let manifest = include_bytes!("golden/manifest-v1.bin");
-    let (name, bytes) = sealed(&fixture::story());
+    let (name, bytes) = sealed(&fixture::run_log());
     assert_eq!(bytes, segment);
-    assert_eq!(read(&name, segment), Ok(fixture::story()));
+    assert_eq!(read(&name, segment), Ok(fixture::run_log()));
     assert_eq!(seal_manifest(&fixture::manifest()).as_deref(), Ok(&manifest[..]));
     assert_eq!(open_manifest(manifest), Ok(fixture::manifest()));
 }
 
 #[test]
 fn version_2_adds_exported_outputs() {
-    let mut story = fixture::story();
-    if let Some(StoryEntry::Node(node)) = story.first_mut() {
+    let mut run_log = fixture::run_log();
+    if let Some(RunLogEntry::Node(node)) = run_log.first_mut() {
         node.exported = vec!["n".into()];
     }
-    let (name, bytes) = sealed(&story);
+    let (name, bytes) = sealed(&run_log);
     assert_eq!(bytes[6], 2, "the version in the envelope");
-    assert_eq!(read(&name, &bytes), Ok(story));
+    assert_eq!(read(&name, &bytes), Ok(run_log));
 }
 
 /// A small entry must not expand into a story without end, or into items without numbers.
@@ -75,7 +75,7 @@ fn folded_frames_out_of_bounds_are_refused() {
         (alike(u32::MAX, 2, 0), false),
         (alike(0, 3, 2), false),
     ] {
-        let (name, bytes) = sealed(&[StoryEntry::Alike(alike)]);
+        let (name, bytes) = sealed(&[RunLogEntry::Alike(alike)]);
         assert_eq!(read(&name, &bytes).is_ok(), is_sound);
     }
 }
@@ -87,7 +87,7 @@ fn a_long_story_is_cut_into_segments_below_the_bound() {
     let text: Arc<str> = "x".repeat(60 << 10).into();
     for place in 0..200 {
         let node = NodeRecord { reason: text.clone(), ..fixture::plain_node(&format!("s{place}")) };
-        names.extend(writer.push(&StoryEntry::Node(node)).unwrap().map(|(name, _)| name));
+        names.extend(writer.push(&RunLogEntry::Node(node)).unwrap().map(|(name, _)| name));
     }
     names.extend(writer.finish().map(|(name, _)| name));
     assert_eq!(names.len(), 3);
@@ -98,50 +98,51 @@ fn a_long_story_is_cut_into_segments_below_the_bound() {
 
 #[test]
 fn equal_frames_are_folded_and_unfolded() {
-    let mut story = vec![StoryEntry::Node(NodeRecord { frames: 10, ..fixture::plain_node("m") })];
+    let mut run_log =
+        vec![RunLogEntry::Node(NodeRecord { frames: 10, ..fixture::plain_node("m") })];
     for item in 0..10 {
         let status = if item == 6 { NodeStatus::Failed } else { NodeStatus::Succeeded };
-        story.push(StoryEntry::Frame(FrameRecord {
+        run_log.push(RunLogEntry::Frame(FrameRecord {
             path: format!("m.{item}").into(),
             label: format!("label {item}").into(),
             status,
         }));
         for step in ["a", "b"] {
             let node = fixture::plain_node(&format!("m.{item}.{step}"));
-            story.push(StoryEntry::Node(NodeRecord { status, ..node }));
+            run_log.push(RunLogEntry::Node(NodeRecord { status, ..node }));
         }
     }
-    story.push(StoryEntry::Node(fixture::plain_node("z")));
+    run_log.push(RunLogEntry::Node(fixture::plain_node("z")));
 
-    let folded = fold(&story);
+    let folded = fold(&run_log);
     let shapes: Vec<String> = folded.iter().map(shape).collect();
     let expected =
         ["m", "m[0..6]", "frame m.6", "m.6.a", "m.6.b", "m[7..10]", "z"].map(str::to_owned);
     assert_eq!(shapes, expected);
-    assert_eq!(unfolded(folded), story);
+    assert_eq!(unfolded(folded), run_log);
 }
 
 #[test]
 fn frames_with_composites_inside_are_not_folded() {
     let frame = |path: &str| {
         let status = NodeStatus::Succeeded;
-        StoryEntry::Frame(FrameRecord { path: path.into(), label: "".into(), status })
+        RunLogEntry::Frame(FrameRecord { path: path.into(), label: "".into(), status })
     };
-    let node = |path: &str| StoryEntry::Node(fixture::plain_node(path));
+    let node = |path: &str| RunLogEntry::Node(fixture::plain_node(path));
     let inner =
-        |path: &str| StoryEntry::Node(NodeRecord { frames: 2, ..fixture::plain_node(path) });
-    let mut story = vec![inner("m")];
+        |path: &str| RunLogEntry::Node(NodeRecord { frames: 2, ..fixture::plain_node(path) });
+    let mut run_log = vec![inner("m")];
     for outer in ["m.0", "m.1"] {
-        story.extend([frame(outer), node(&format!("{outer}.a")), inner(&format!("{outer}.n"))]);
+        run_log.extend([frame(outer), node(&format!("{outer}.a")), inner(&format!("{outer}.n"))]);
         for item in 0..2 {
-            story.extend([
+            run_log.extend([
                 frame(&format!("{outer}.n.{item}")),
                 node(&format!("{outer}.n.{item}.w")),
             ]);
         }
-        story.push(node(&format!("{outer}.z")));
+        run_log.push(node(&format!("{outer}.z")));
     }
-    let folded = fold(&story);
+    let folded = fold(&run_log);
     let shapes: Vec<String> = folded.iter().map(shape).collect();
     let outer = |o: &str| {
         [
@@ -155,18 +156,18 @@ fn frames_with_composites_inside_are_not_folded() {
     let expected: Vec<String> =
         ["m".to_owned()].into_iter().chain(outer("m.0")).chain(outer("m.1")).collect();
     assert_eq!(shapes, expected);
-    assert_eq!(unfolded(folded), story);
+    assert_eq!(unfolded(folded), run_log);
 }
 
-fn sealed(story: &[StoryEntry]) -> (SegmentName, Vec<u8>) {
+fn sealed(run_log: &[RunLogEntry]) -> (SegmentName, Vec<u8>) {
     let mut writer = SegmentWriter::default();
-    for entry in story {
+    for entry in run_log {
         assert_eq!(writer.push(entry), Ok(None));
     }
     writer.finish().unwrap()
 }
 
-fn read(name: &SegmentName, bytes: &[u8]) -> Result<Vec<StoryEntry>, Unreadable> {
+fn read(name: &SegmentName, bytes: &[u8]) -> Result<Vec<RunLogEntry>, Unreadable> {
     let mut entries = Vec::new();
     read_segment(name, bytes, &mut |entry| {
         entries.push(entry);
@@ -175,16 +176,16 @@ fn read(name: &SegmentName, bytes: &[u8]) -> Result<Vec<StoryEntry>, Unreadable>
     Ok(entries)
 }
 
-fn fold(story: &[StoryEntry]) -> Vec<StoryEntry> {
+fn fold(run_log: &[RunLogEntry]) -> Vec<RunLogEntry> {
     let (mut folder, mut folded) = (Folder::default(), Vec::new());
-    for entry in story {
+    for entry in run_log {
         folder.push(entry.clone(), &mut folded);
     }
     folder.finish(&mut folded);
     folded
 }
 
-fn unfolded(folded: Vec<StoryEntry>) -> Vec<StoryEntry> {
+fn unfolded(folded: Vec<RunLogEntry>) -> Vec<RunLogEntry> {
     let mut all = Vec::new();
     for entry in folded {
         spread(entry, &mut |entry| {
@@ -196,11 +197,11 @@ fn unfolded(folded: Vec<StoryEntry>) -> Vec<StoryEntry> {
     all
 }
 
-fn shape(entry: &StoryEntry) -> String {
+fn shape(entry: &RunLogEntry) -> String {
     match entry {
-        StoryEntry::Node(node) => node.path.to_string(),
-        StoryEntry::Frame(frame) => format!("frame {}", frame.path),
-        StoryEntry::Alike(Alike { composite, first, count, .. }) => {
+        RunLogEntry::Node(node) => node.path.to_string(),
+        RunLogEntry::Frame(frame) => format!("frame {}", frame.path),
+        RunLogEntry::Alike(Alike { composite, first, count, .. }) => {
             format!("{composite}[{first}..{}]", first + count)
         }
     }

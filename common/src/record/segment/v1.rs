@@ -10,7 +10,7 @@ use crate::ids::{Digest, Fence, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace};
 use crate::record::{
     Alike, AttemptRecord, AttemptStatus, CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus,
-    RunRecord, RunStatus, StoryEntry,
+    RunLogEntry, RunRecord, RunStatus,
 };
 use crate::time::{Span, WallTime};
 use crate::value::Value;
@@ -155,19 +155,19 @@ pub(super) fn decode_manifest(bytes: &[u8]) -> Result<Manifest, Unreadable> {
 }
 
 /// Appends the stored form of one entry.
-pub fn encode_entry(entry: &StoryEntry, out: &mut Vec<u8>) -> Result<(), Unreadable> {
+pub fn encode_entry(entry: &RunLogEntry, out: &mut Vec<u8>) -> Result<(), Unreadable> {
     let form = match entry {
-        StoryEntry::Node(node) if node.exported.is_empty() => EntryV1::Node(NodeV1::of(node)),
-        StoryEntry::Node(node) => {
+        RunLogEntry::Node(node) if node.exported.is_empty() => EntryV1::Node(NodeV1::of(node)),
+        RunLogEntry::Node(node) => {
             let exported = node.exported.iter().map(ToString::to_string);
             EntryV1::Exporting(NodeV1::of(node), exported.collect())
         }
-        StoryEntry::Frame(frame) => EntryV1::Frame(FrameV1 {
+        RunLogEntry::Frame(frame) => EntryV1::Frame(FrameV1 {
             path: frame.path.to_string(),
             label: frame.label.to_string(),
             status: node_status(frame.status),
         }),
-        StoryEntry::Alike(alike) => EntryV1::Alike(AlikeV1 {
+        RunLogEntry::Alike(alike) => EntryV1::Alike(AlikeV1 {
             composite: alike.composite.to_string(),
             first: alike.first,
             count: alike.count,
@@ -180,20 +180,20 @@ pub fn encode_entry(entry: &StoryEntry, out: &mut Vec<u8>) -> Result<(), Unreada
 }
 
 /// Decodes the first entry in `bytes` and returns it with its length.
-pub fn decode_entry(bytes: &[u8]) -> Result<(StoryEntry, usize), Unreadable> {
+pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), Unreadable> {
     let (form, taken) = decode::<EntryV1>(bytes)?;
     let entry = match form {
-        EntryV1::Node(node) => StoryEntry::Node(node.back()?),
+        EntryV1::Node(node) => RunLogEntry::Node(node.back()?),
         EntryV1::Exporting(node, exported) => {
             let exported = exported.into_iter().map(Arc::from).collect();
-            StoryEntry::Node(NodeRecord { exported, ..node.back()? })
+            RunLogEntry::Node(NodeRecord { exported, ..node.back()? })
         }
-        EntryV1::Frame(frame) => StoryEntry::Frame(FrameRecord {
+        EntryV1::Frame(frame) => RunLogEntry::Frame(FrameRecord {
             path: frame.path.into(),
             label: frame.label.into(),
             status: node_status_back(frame.status)?,
         }),
-        EntryV1::Alike(alike) => StoryEntry::Alike(alike.back()?),
+        EntryV1::Alike(alike) => RunLogEntry::Alike(alike.back()?),
     };
     Ok((entry, taken))
 }

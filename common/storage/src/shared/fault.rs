@@ -2,8 +2,8 @@
 
 use std::io::{self, ErrorKind};
 
-use dagmar_common::problem::{Code, Problem, system_says};
-use object_store::Error;
+use dagmar_common::error::{Code, Error, describe_io_error};
+use object_store::Error as StoreError;
 
 /// A longer answer of a server is no sentence.
 const CAUSE_CHARACTERS_MAX: usize = 300;
@@ -13,16 +13,16 @@ const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "token has e
 const CLOCK_IS_OFF: &str = "RequestTimeTooSkewed";
 
 /// One sentence that names the store and what it denies; `what` is writing, reading or removing.
-pub fn problem(url: &str, what: &str, error: &Error) -> Problem {
+pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
     let why = cause(error);
-    let of = |code, message: String| Problem::new(code, message).because(&why);
+    let of = |code, message: String| Error::new(code, message).with_detail(&why);
     if why.contains(CLOCK_IS_OFF) {
         return of(Code::Forbidden, format!("{url} refuses this host, because its clock is off"))
-            .try_this("timedatectl set-ntp true    then the same again");
+            .with_help("timedatectl set-ntp true    then the same again");
     }
     if EXPIRED.iter().any(|word| why.contains(word)) {
         return of(Code::Forbidden, format!("the credentials of this host for {url} have expired"))
-            .try_this(
+            .with_help(
                 "new values for AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, \
                  then start the same program again",
             );
@@ -30,38 +30,40 @@ pub fn problem(url: &str, what: &str, error: &Error) -> Problem {
     let denies = || format!("{url} denies {what} to this host");
     match error {
         _ if system(error).is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
-            of(Code::Forbidden, denies()).try_this("chmod, or the same as the user who owns it")
+            of(Code::Forbidden, denies()).with_help("chmod, or the same as the user who owns it")
         }
         _ if system(error).is_some_and(|it| it.kind() == ErrorKind::StorageFull) => {
-            of(Code::Unreachable, format!("{url} is full")).try_this("make room there")
+            of(Code::Unreachable, format!("{url} is full")).with_help("make room there")
         }
-        Error::PermissionDenied { .. } => of(Code::Forbidden, denies()).try_this(KEYS),
-        Error::Unauthenticated { .. } => {
+        StoreError::PermissionDenied { .. } => of(Code::Forbidden, denies()).with_help(KEYS),
+        StoreError::Unauthenticated { .. } => {
             of(Code::Forbidden, format!("{url} does not accept the credentials of this host"))
-                .try_this(KEYS)
+                .with_help(KEYS)
         }
-        Error::NotFound { .. } => of(Code::NotFound, format!("{url} has no such object or bucket"))
-            .try_this("create the bucket, or name another one"),
-        _ => of(Code::Unreachable, format!("{what} fails in {url}")).try_this(PLACE),
+        StoreError::NotFound { .. } => {
+            of(Code::NotFound, format!("{url} has no such object or bucket"))
+                .with_help("create the bucket, or name another one")
+        }
+        _ => of(Code::Unreachable, format!("{what} fails in {url}")).with_help(PLACE),
     }
 }
 
 const KEYS: &str = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a role of this host";
 const PLACE: &str = "AWS_ENDPOINT_URL and AWS_REGION, if they do not lead to the store";
 
-fn chain(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |it| it.source())
 }
 
 /// The error of the operating system behind it, if there is one.
-fn system(error: &Error) -> Option<&io::Error> {
+fn system(error: &StoreError) -> Option<&io::Error> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
 /// The innermost cause, which names the system's or the store's own reason, on one line.
-pub fn cause(error: &Error) -> String {
+pub fn cause(error: &StoreError) -> String {
     let text = match (system(error), chain(error).last()) {
-        (Some(error), _) => system_says(error),
+        (Some(error), _) => describe_io_error(error),
         (None, last) => last.map_or_else(String::new, ToString::to_string),
     };
     let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
-use object_store::{Error, ObjectStoreExt};
+use object_store::{Error as StoreError, ObjectStoreExt};
 
 use super::{ATTEMPTS, PART_BYTES, PAUSE, SharedStore, fault};
 use crate::store::{Intake, PUT_AGAIN, SEND_AGAIN};
 
 impl SharedStore {
     /// The content of a blob, checked; None if it is large.
-    pub(super) async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Problem> {
+    pub(super) async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Error> {
         let mut faults = Vec::new();
         for _ in 0..ATTEMPTS {
             if !faults.is_empty() {
@@ -25,7 +25,7 @@ impl SharedStore {
             faults.push(match found.map(|bytes| (Digest::of(&bytes), bytes)) {
                 Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
                 Ok((hash, _)) => {
-                    self.damaged(blob).because(format!("its content has the hash {hash}"))
+                    self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
                 }
                 // Right after it was stored, a blob may not be visible everywhere.
                 Err(error) => self.unread(blob, &error),
@@ -38,21 +38,21 @@ impl SharedStore {
         &self,
         blob: Digest,
         intake: &mut Intake<'_>,
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let mut faults = Vec::new();
         for _ in 0..ATTEMPTS {
             match self.fetch_parts(blob, intake).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => intake.give_up(blob),
-                Err(problem) if problem.code == Code::Damaged => faults.push(problem),
-                Err(problem) => return Err(problem),
+                Err(error) if error.code == Code::Damaged => faults.push(error),
+                Err(error) => return Err(error),
             }
         }
         Err(self.give_up(blob, faults).await)
     }
 
     /// Returns false if the store has not shown the whole object.
-    async fn fetch_parts(&self, blob: Digest, intake: &mut Intake<'_>) -> Result<bool, Problem> {
+    async fn fetch_parts(&self, blob: Digest, intake: &mut Intake<'_>) -> Result<bool, Error> {
         let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(false) };
         let (key, mut from) = (self.key(blob), 0);
         while from < size {
@@ -70,7 +70,7 @@ impl SharedStore {
 
     /// The last fault. The same wrong hash in all attempts is no accident on the way: such an
     /// object is removed, because no writer replaces an object of the right size.
-    async fn give_up(&self, blob: Digest, faults: Vec<Problem>) -> Problem {
+    async fn give_up(&self, blob: Digest, faults: Vec<Error>) -> Error {
         let Some(last) = faults.last() else { return self.damaged(blob) };
         let alike = faults.iter().filter(|fault| *fault == last).count();
         if last.code != Code::Damaged || alike < ATTEMPTS as usize {
@@ -78,24 +78,24 @@ impl SharedStore {
         }
         let key = self.key(blob);
         let fate = match self.store.delete(&key).await {
-            Ok(()) | Err(Error::NotFound { .. }) => "the damaged object is removed".to_owned(),
+            Ok(()) | Err(StoreError::NotFound { .. }) => "the damaged object is removed".to_owned(),
             Err(_) => format!("this host cannot remove the object {key}, which has to go first"),
         };
-        self.damaged(blob).because(fate).try_this(SEND_AGAIN).try_this(PUT_AGAIN)
+        self.damaged(blob).with_detail(fate).with_help(SEND_AGAIN).with_help(PUT_AGAIN)
     }
 
-    fn unread(&self, blob: Digest, error: &Error) -> Problem {
+    fn unread(&self, blob: Digest, error: &StoreError) -> Error {
         match error {
-            Error::NotFound { .. } if !fault::cause(error).contains("NoSuchBucket") => {
-                Problem::new(Code::NotFound, format!("{} has no blob {blob}", self.url))
-                    .try_this(SEND_AGAIN)
-                    .try_this(PUT_AGAIN)
+            StoreError::NotFound { .. } if !fault::cause(error).contains("NoSuchBucket") => {
+                Error::new(Code::NotFound, format!("{} has no blob {blob}", self.url))
+                    .with_help(SEND_AGAIN)
+                    .with_help(PUT_AGAIN)
             }
-            _ => self.problem("reading", error),
+            _ => self.error("reading", error),
         }
     }
 
-    fn damaged(&self, blob: Digest) -> Problem {
-        Problem::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
+    fn damaged(&self, blob: Digest) -> Error {
+        Error::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
     }
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use md5::{Digest as _, Md5};
 use object_store::ObjectStoreExt;
 
@@ -18,7 +18,7 @@ const SMALL_BYTES_MAX: u64 = 64 << 10;
 
 impl SharedStore {
     /// Stores blobs that are not there yet. When this returns, all of them can be fetched.
-    pub async fn send(&self, from: &Store, blobs: &[Digest]) -> Result<(), Problem> {
+    pub async fn send(&self, from: &Store, blobs: &[Digest]) -> Result<(), Error> {
         // Blobs in a row that were new and showed at once: the next one is likely to be so, too.
         let new_in_a_row = AtomicUsize::new(0);
         let send = |blob: Digest| {
@@ -51,8 +51,8 @@ impl SharedStore {
     }
 
     /// Looks for a blob, stores it, and looks again. True if the blob was new and showed at once.
-    async fn send_and_look(&self, blob: Digest, path: &Path) -> Result<bool, Problem> {
-        let unread = |error| Problem::storage("read", path, &error);
+    async fn send_and_look(&self, blob: Digest, path: &Path) -> Result<bool, Error> {
+        let unread = |error| Error::storage("read", path, &error);
         let size = fs::metadata(path).map_err(unread)?.len();
         let (key, mut last) = (self.key(blob), None);
         for attempt in 1..=ATTEMPTS {
@@ -60,20 +60,20 @@ impl SharedStore {
             if self.size_of(blob, STORED_AGAIN_AFTER).await? == Some(size) {
                 return Ok(false);
             }
-            match self.write(&key, path).await?.map_err(|error| self.problem("writing", &error)) {
+            match self.write(&key, path).await?.map_err(|error| self.error("writing", &error)) {
                 Ok(()) => {
                     if self.size_of(blob, Duration::MAX).await? == Some(size) {
                         return Ok(attempt == 1);
                     }
                 }
-                Err(problem) if problem.code == Code::Unreachable => last = Some(problem),
-                Err(problem) => return Err(problem),
+                Err(error) if error.code == Code::Unreachable => last = Some(error),
+                Err(error) => return Err(error),
             }
             tokio::time::sleep(PAUSE).await;
         }
         Err(last.unwrap_or_else(|| {
             let message = format!("{} does not show what was stored there", self.url);
-            Problem::new(Code::Unreachable, message).because(format!("blob {blob} is missing"))
+            Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
         }))
     }
 }

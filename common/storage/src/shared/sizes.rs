@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 
 use super::{SharedStore, at_once};
 
 impl SharedStore {
     /// Those of the blobs that are there, however old, each with its bytes.
-    pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Problem> {
+    pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         let mut found = Vec::new();
         let look = |blob: Digest| {
             let shared = self.clone();

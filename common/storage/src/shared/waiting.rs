@@ -3,8 +3,8 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use dagmar_common::problem::Problem;
-use object_store::{Error, ObjectStoreExt};
+use dagmar_common::error::Error;
+use object_store::{Error as StoreError, ObjectStoreExt};
 use tokio::time::timeout;
 
 use super::{NAME, PROBE_REPEATED_FOR, SharedStore};
@@ -17,8 +17,8 @@ impl SharedStore {
     /// Does work with the store, for as long as the store answers small questions meanwhile.
     pub async fn while_it_answers<T>(
         &self,
-        work: impl Future<Output = Result<T, Problem>>,
-    ) -> Result<T, Problem> {
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         let mut work = pin!(work);
         loop {
             if let Ok(done) = timeout(LOOK_EVERY, &mut work).await {
@@ -32,20 +32,20 @@ impl SharedStore {
     }
 
     /// Checks with one small request that this host can read a store that has a name.
-    pub async fn check(&self) -> Result<(), Problem> {
+    pub async fn check(&self) -> Result<(), Error> {
         let read = timeout(ANSWERED_WITHIN, self.get_bytes(NAME)).await;
         read.map_err(|_| self.is_silent(ANSWERED_WITHIN))?.map(drop)
     }
 
-    async fn answers(&self) -> Result<(), Problem> {
+    async fn answers(&self) -> Result<(), Error> {
         if self.is_private() {
             return Ok(());
         }
         let asked = SharedStore::open_for(&self.url, PROBE_REPEATED_FOR)?;
         let key = self.prefix.clone().join(NAME);
         match timeout(ANSWERED_WITHIN, asked.store.head(&key)).await {
-            Ok(Ok(_) | Err(Error::NotFound { .. })) => Ok(()),
-            Ok(Err(error)) => Err(self.problem("reading", &error)),
+            Ok(Ok(_) | Err(StoreError::NotFound { .. })) => Ok(()),
+            Ok(Err(error)) => Err(self.error("reading", &error)),
             Err(_) => Err(self.is_silent(ANSWERED_WITHIN)),
         }
     }

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::Problem;
 
 use super::Store;
 
@@ -46,12 +46,12 @@ impl Store {
 
     /// Frees up to `bytes` of a cache, least recently used blobs first. Without `is_idle` recently
     /// used ones stay: a step may be about to read them.
-    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Problem> {
+    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         if self.cache.is_none() {
             return Ok(());
         }
         let evicted = self.shrink(|_| bytes, if is_idle { Duration::ZERO } else { KEPT_FOR });
-        evicted.map_err(|error| Problem::storage("evict files from", &self.root, &error))
+        evicted.map_err(|error| Error::storage("evict files from", &self.root, &error))
     }
 
     /// `excess` gives the bytes to remove from the bytes of all blobs.
@@ -79,7 +79,7 @@ impl Store {
 
     /// Removes copies that a removed run has left, except for those that were used of late: a step
     /// may be about to read them. Returns whether all are gone.
-    pub fn forget_unused(&self, blobs: &[Digest]) -> Result<bool, Problem> {
+    pub fn forget_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_used = |blob: &Digest| {
             let used = self.used(*blob);
             used.is_some_and(|at| at.elapsed().map_or(true, |ago| ago < KEPT_FOR))

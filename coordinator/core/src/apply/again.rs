@@ -7,7 +7,7 @@ use dagmar_common::ids::Digest;
 
 use crate::command::RetryStep;
 use crate::effect::{Applied, Refusal, Reply};
-use crate::retry::{NoRetry, Plan, Planner, Wanted};
+use crate::retry::{NoRetry, Plan, Planner, RetrySelection};
 use crate::rules::EntryContext;
 use crate::rules::again::Part;
 use crate::state::State;
@@ -52,7 +52,7 @@ impl State {
         let run = self.runs.get(slot);
         let part = run.part_around(path)?;
         run.may_run_again(part, self.ruleset.entry_units)?;
-        let wanted = Wanted::Named(BTreeSet::from([path.to_owned()]));
+        let wanted = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
         let mut planner = Planner::new(&run.graph.graph, wanted);
         let entries = run.part(self, part);
         entries.iter().for_each(|entry| planner.push(entry));

@@ -71,7 +71,7 @@ impl State {
 
     /// Remembers a removed member for ever: there are few, and a certificate can be old.
     pub(super) fn expel(&mut self, member: &str, until: WallTime) -> Reply {
-        let latest = self.expelled.entry(member.into()).or_default();
+        let latest = self.revocations.entry(member.into()).or_default();
         *latest = until.max(*latest);
         Reply::Done
     }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use dagmar_common::error::{shell_word, shown};
 use dagmar_common::ids::RunNo;
-use dagmar_common::problem::{shell_word, shown};
 use dagmar_common::record::words;
 
 use super::question::Question;

@@ -1,10 +1,10 @@
 //! The reason why a step ended as it did, in a few words.
 
+use dagmar_common::error::shown;
 use dagmar_common::graph::{CompositeMode, Given, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::large;
 use dagmar_common::limits::LARGE_VALUE_BYTES;
-use dagmar_common::problem::shown;
 use dagmar_common::record::NodeStatus;
 
 use super::records::Source;

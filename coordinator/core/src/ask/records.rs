@@ -9,7 +9,7 @@ use dagmar_common::ids::{Fence, LogIndex, NodeNo, SectionNo, WorkerNo};
 use dagmar_common::lease::{LogPlace, OutputWay};
 use dagmar_common::limits::ALIKE_ITEMS_MAX;
 use dagmar_common::record::{
-    Alike, AttemptRecord, AttemptStatus, FrameRecord, NodeRecord, NodeStatus, StoryEntry,
+    Alike, AttemptRecord, AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -88,9 +88,9 @@ impl<'a> NodeRecords<'a> {
 }
 
 impl Iterator for NodeRecords<'_> {
-    type Item = StoryEntry;
+    type Item = RunLogEntry;
 
-    fn next(&mut self) -> Option<StoryEntry> {
+    fn next(&mut self) -> Option<RunLogEntry> {
         loop {
             match self.stack.last_mut()? {
                 Level::Block(block) => {
@@ -116,14 +116,14 @@ impl Iterator for NodeRecords<'_> {
                         Some(begun) => begun.told(record),
                         None => record,
                     };
-                    return Some(StoryEntry::Node(told));
+                    return Some(RunLogEntry::Node(told));
                 }
                 Level::Items(items) => match items.step(self.state, self.run) {
                     Some(Next::Frame(frame, block)) => {
                         self.stack.push(Level::Block(block));
-                        return Some(StoryEntry::Frame(frame));
+                        return Some(RunLogEntry::Frame(frame));
                     }
-                    Some(Next::Alike(alike)) => return Some(StoryEntry::Alike(alike)),
+                    Some(Next::Alike(alike)) => return Some(RunLogEntry::Alike(alike)),
                     None => {
                         self.stack.pop();
                     }

@@ -12,7 +12,7 @@ use dagmar_common::record::compare::general;
 use dagmar_common::view::Rank;
 
 /// The changes outside of the graph.
-pub struct Surroundings<'a> {
+pub struct ExternalChanges<'a> {
     /// The parameters that are not the same, each with its edit if it is a list in both runs.
     pub given: BTreeMap<Arc<str>, Option<ListEdit>>,
     /// Whether a task in a map may read the whole list of this name, beside its item.
@@ -67,7 +67,11 @@ pub struct Changes {
 }
 
 impl Changes {
-    pub fn between(earlier: &Graph, changed: &Graph, surroundings: &Surroundings<'_>) -> Changes {
+    pub fn between(
+        earlier: &Graph,
+        changed: &Graph,
+        surroundings: &ExternalChanges<'_>,
+    ) -> Changes {
         let mut comparison = Comparison {
             graphs: [earlier, changed],
             surroundings,
@@ -130,7 +134,7 @@ fn way_to(path: &str) -> impl Iterator<Item = &str> {
 struct Comparison<'a> {
     /// That of the earlier run, and the changed one.
     graphs: [&'a Graph; 2],
-    surroundings: &'a Surroundings<'a>,
+    surroundings: &'a ExternalChanges<'a>,
     written: OnceCell<Written>,
     changes: Changes,
 }

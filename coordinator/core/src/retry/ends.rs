@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::NodeNo;
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, StoryEntry};
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry};
 
 /// The end of one step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,22 +47,22 @@ impl Ends {
         ends
     }
 
-    pub fn push(&mut self, entry: &StoryEntry) {
+    pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
-            StoryEntry::Frame(frame) => {
+            RunLogEntry::Frame(frame) => {
                 self.unseen.remove(&*frame.path);
                 if frame.status != NodeStatus::Succeeded {
                     self.note_frames(&frame.path);
                 }
             }
-            StoryEntry::Node(node) => self.push_node(node),
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Node(node) => self.push_node(node),
+            RunLogEntry::Alike(alike) => {
                 let is_quiet = self.unseen.is_empty() && self.once.is_empty();
                 if alike.status == NodeStatus::Succeeded && is_quiet {
                     return;
                 }
                 for (frame, nodes) in alike.spread() {
-                    self.push(&StoryEntry::Frame(frame));
+                    self.push(&RunLogEntry::Frame(frame));
                     nodes.iter().for_each(|node| self.push_node(node));
                 }
             }

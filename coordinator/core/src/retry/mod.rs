@@ -16,18 +16,18 @@ use dagmar_common::large;
 use dagmar_common::record::again::{StepPlan, Taken};
 use dagmar_common::record::compare::general;
 use dagmar_common::record::segment::{Unreadable, decode_entry, encode_entry};
-use dagmar_common::record::{Alike, NodeRecord, NodeStatus, StoryEntry, spread};
+use dagmar_common::record::{Alike, NodeRecord, NodeStatus, RunLogEntry, spread};
 
 use crate::state::imported::alike_key;
 use crate::stored::encode_steps;
-pub use changes::{Changes, ListEdit, Surroundings, Written};
+pub use changes::{Changes, ExternalChanges, ListEdit, Written};
 use ends::Ends;
 use told::Told;
 
 /// The steps that a user wants to run again. Whatever follows from them runs again too, and so
 /// does every cancelled step.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum RetrySelection {
     /// Failed steps, unless the failure was handled.
     Failed,
     /// All failed steps.
@@ -36,11 +36,11 @@ pub enum Wanted {
     Named(BTreeSet<String>),
 }
 
-impl Wanted {
+impl RetrySelection {
     fn named(&self) -> Option<&BTreeSet<String>> {
         match self {
-            Wanted::Named(paths) => Some(paths),
-            Wanted::Failed | Wanted::AllFailed => None,
+            RetrySelection::Named(paths) => Some(paths),
+            RetrySelection::Failed | RetrySelection::AllFailed => None,
         }
     }
 
@@ -75,7 +75,7 @@ const MAY_HAVE_RUN: &str = "cancelled while it ran, and must not run twice";
 #[derive(Debug)]
 pub struct Planner<'a> {
     graph: &'a Graph,
-    wanted: Wanted,
+    wanted: RetrySelection,
     ends: Ends,
     changes: Option<Changes>,
     /// The run whose results a new run takes.
@@ -132,12 +132,12 @@ pub fn gathered(nodes: impl Iterator<Item = NodeRecord>) -> Result<Vec<u8>, Unre
 
 fn encode(node: NodeRecord) -> Result<Vec<u8>, Unreadable> {
     let mut record = Vec::new();
-    encode_entry(&StoryEntry::Node(node), &mut record)?;
+    encode_entry(&RunLogEntry::Node(node), &mut record)?;
     Ok(record)
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(graph: &'a Graph, wanted: Wanted) -> Self {
+    pub fn new(graph: &'a Graph, wanted: RetrySelection) -> Self {
         let none = BTreeSet::new();
         let ends = Ends::watching(graph, wanted.named().unwrap_or(&none));
         Planner { graph, wanted, ends, changes: None, source: None }
@@ -146,14 +146,14 @@ impl<'a> Planner<'a> {
     /// Plans the next generation of a run with a changed graph. With a `source`, a new run takes
     /// the results of that one.
     pub fn changed(graph: &'a Graph, changes: Changes, source: Option<RunId>) -> Self {
-        let mut planner = Planner::new(graph, Wanted::AllFailed);
+        let mut planner = Planner::new(graph, RetrySelection::AllFailed);
         if source.is_some() {
             planner.ends = Ends::default();
         }
         Planner { changes: Some(changes), source, ..planner }
     }
 
-    pub fn push(&mut self, entry: &StoryEntry) {
+    pub fn push(&mut self, entry: &RunLogEntry) {
         self.ends.push(entry);
     }
 
@@ -213,14 +213,14 @@ impl Again {
 }
 
 impl Plan {
-    pub fn push(&mut self, entry: StoryEntry) -> Result<(), Unreadable> {
+    pub fn push(&mut self, entry: RunLogEntry) -> Result<(), Unreadable> {
         let entry = match entry {
-            StoryEntry::Alike(alike) if self.keeps_all(&alike) => return self.import_alike(alike),
+            RunLogEntry::Alike(alike) if self.keeps_all(&alike) => return self.import_alike(alike),
             entry => entry,
         };
         spread(entry, &mut |entry| match entry {
-            StoryEntry::Node(node) => self.import(node),
-            StoryEntry::Frame(_) | StoryEntry::Alike(_) => Ok(()),
+            RunLogEntry::Node(node) => self.import(node),
+            RunLogEntry::Frame(_) | RunLogEntry::Alike(_) => Ok(()),
         })
     }
 
@@ -238,21 +238,21 @@ impl Plan {
         // The list of the map has them.
         alike.labels.clear();
         let (key, mut record) = (alike_key(&alike.composite, alike.first), Vec::new());
-        encode_entry(&StoryEntry::Alike(alike), &mut record)?;
+        encode_entry(&RunLogEntry::Alike(alike), &mut record)?;
         self.steps.insert(key.into(), record);
         Ok(())
     }
 
     /// Takes the story of an earlier generation, newest first: the attempts of items and branches
     /// that later generations did not have.
-    pub fn push_earlier(&mut self, entry: StoryEntry) -> Result<(), Unreadable> {
+    pub fn push_earlier(&mut self, entry: RunLogEntry) -> Result<(), Unreadable> {
         spread(entry, &mut |entry| match entry {
-            StoryEntry::Node(node) if node.path.contains('.') => {
+            RunLogEntry::Node(node) if node.path.contains('.') => {
                 let is_lost =
                     self.again.contains(&node.path) && !self.steps.contains_key(&node.path);
                 if is_lost { self.import(node) } else { Ok(()) }
             }
-            StoryEntry::Node(_) | StoryEntry::Frame(_) | StoryEntry::Alike(_) => Ok(()),
+            RunLogEntry::Node(_) | RunLogEntry::Frame(_) | RunLogEntry::Alike(_) => Ok(()),
         })
     }
 
@@ -369,12 +369,12 @@ impl Plan {
         let mut nodes = Vec::new();
         for record in self.steps.values() {
             match decode_entry(record)?.0 {
-                StoryEntry::Node(node) => nodes.push(node),
-                StoryEntry::Alike(alike) => {
+                RunLogEntry::Node(node) => nodes.push(node),
+                RunLogEntry::Alike(alike) => {
                     let all = alike.spread().flat_map(|(_, nodes)| nodes);
                     nodes.extend(all.filter(|node| !node.attempts.is_empty()));
                 }
-                StoryEntry::Frame(_) => {}
+                RunLogEntry::Frame(_) => {}
             }
         }
         Ok(nodes)

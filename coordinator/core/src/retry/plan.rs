@@ -8,7 +8,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
 
 use super::ends::{End, Ends};
-use super::{Again, Changes, Wanted};
+use super::{Again, Changes, RetrySelection};
 use crate::rules::behind_fail;
 
 /// Steps that are causes by themselves, besides those that were asked for by name. Cancelled steps
@@ -31,14 +31,16 @@ struct Search<'a> {
 /// Returns what runs again; None if nothing is left to run, not even an item that never began.
 pub(super) fn again(
     graph: &Graph,
-    wanted: &Wanted,
+    wanted: &RetrySelection,
     ends: &Ends,
     changes: Option<&Changes>,
 ) -> Option<Again> {
     let (causes, named) = match wanted {
-        Wanted::Failed => (Causes::Failed, BTreeSet::new()),
-        Wanted::AllFailed => (Causes::AllFailed, BTreeSet::new()),
-        Wanted::Named(paths) => (Causes::Cancelled, paths.iter().map(String::as_str).collect()),
+        RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
+        RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
+        RetrySelection::Named(paths) => {
+            (Causes::Cancelled, paths.iter().map(String::as_str).collect())
+        }
     };
     let mut search = Search { graph, ends, named, changes, again: Again::default() };
     search.frame(SectionNo(0), &[], causes).then_some(search.again)

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use dagmar_common::record::segment::decode_entry;
-use dagmar_common::record::{Alike, NodeRecord, StoryEntry};
+use dagmar_common::record::{Alike, NodeRecord, RunLogEntry};
 
 /// Records by dot path, in the form in which archives store them: decoding all of them at once
 /// would make one long entry. Items that ended alike share one, under the key of the first.
@@ -19,7 +19,7 @@ impl ImportedSteps {
     pub fn get(&self, path: &str) -> Option<NodeRecord> {
         let Some(record) = self.records.get(path) else { return self.get_alike(path) };
         match decode_entry(record) {
-            Ok((StoryEntry::Node(record), _)) => Some(record),
+            Ok((RunLogEntry::Node(record), _)) => Some(record),
             _ => None,
         }
     }
@@ -49,7 +49,7 @@ impl ImportedSteps {
             return None;
         }
         match decode_entry(record) {
-            Ok((StoryEntry::Alike(alike), _)) => {
+            Ok((RunLogEntry::Alike(alike), _)) => {
                 (item - alike.first < alike.count).then_some(alike)
             }
             _ => None,

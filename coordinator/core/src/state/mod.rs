@@ -56,7 +56,7 @@ pub struct State {
     pub(crate) staging: Staging,
     pub(crate) schedule: Schedule,
     /// Removed members by name; their certificates up to a time are void.
-    pub(crate) expelled: BTreeMap<Arc<str>, WallTime>,
+    pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
     /// Runs that begin by themselves, by the names of their schedules.
     pub(crate) recurring: BTreeMap<Arc<str>, Arc<[u8]>>,
     /// Where large files are.
@@ -122,7 +122,7 @@ impl State {
             requests: Requests::default(),
             staging: Staging::default(),
             schedule: Schedule::default(),
-            expelled: BTreeMap::new(),
+            revocations: BTreeMap::new(),
             recurring: BTreeMap::new(),
             holders: Holders::new(),
             round: VecDeque::new(),
@@ -174,8 +174,8 @@ impl State {
     }
 
     /// The members that were removed, each with the time up to which its certificates are void.
-    pub fn expelled(&self) -> impl Iterator<Item = (&str, WallTime)> {
-        self.expelled.iter().map(|(member, until)| (&**member, *until))
+    pub fn revocations(&self) -> impl Iterator<Item = (&str, WallTime)> {
+        self.revocations.iter().map(|(member, until)| (&**member, *until))
     }
 
     /// Runs that begin by themselves: the names of their schedules, and the texts that were kept.

@@ -43,7 +43,7 @@ impl State {
             requests: self.requests.freeze(),
             staging: self.staging.freeze(),
             schedule: self.schedule.freeze(),
-            expelled: self.expelled.clone(),
+            revocations: self.revocations.clone(),
             recurring: self.recurring.clone(),
             holders: self.holders.clone(),
             round: self.round.clone(),
@@ -167,7 +167,7 @@ impl Pack for State {
             self.ruleset.pack(out);
         }
         if out.version() >= 3 {
-            self.expelled.pack(out);
+            self.revocations.pack(out);
         }
         if out.version() >= 5 {
             self.recurring.pack(out);
@@ -198,7 +198,7 @@ impl Pack for State {
             state.ruleset = Pack::unpack(from)?;
         }
         if from.version() >= 3 {
-            state.expelled = Pack::unpack(from)?;
+            state.revocations = Pack::unpack(from)?;
         }
         if from.version() >= 5 {
             state.recurring = Pack::unpack(from)?;

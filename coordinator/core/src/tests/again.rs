@@ -12,7 +12,7 @@ use super::retry::retried_with;
 use super::world::World;
 use crate::command::{Command, RetryStep};
 use crate::effect::Reply;
-use crate::retry::Wanted;
+use crate::retry::RetrySelection;
 
 const RUN: RunNo = RunNo(1);
 const GIVEN: &[(&str, &str)] = &[("xs", "[10, 20, 30]")];
@@ -229,7 +229,7 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
             if !records(&world, RUN).iter().any(has_failed) {
                 break;
             }
-            let next = retried_with(&world, &graph, &random::GIVEN, Wanted::AllFailed);
+            let next = retried_with(&world, &graph, &random::GIVEN, RetrySelection::AllFailed);
             world = next.unwrap_or_else(|why| panic!("seed {seed}: {why:?}"));
         }
         random::expected(&graph, seed, true, |succeeds, wrote, model| {

@@ -3,7 +3,7 @@
 use dagmar_common::ids::{RunNo, WorkerId};
 use dagmar_common::lease::{Ending, ExitReason, Outcome, Returned};
 use dagmar_common::limits::{OTHER_WORKER_WAITS, STAGING_FAILURES_MAX};
-use dagmar_common::record::{AttemptStatus, RunStatus, StoryEntry};
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
 use dagmar_common::time::Span;
 
 use super::care::passes;
@@ -95,7 +95,7 @@ fn the_sixth_staging_failure_fails_the_step_with_its_reason() {
     (0..=STAGING_FAILURES_MAX).for_each(|_| fail_staging(&mut world, "a"));
     assert_eq!(world.paths(), ["h"]);
     let failed = world.state.node_records(run).unwrap().find_map(|entry| match entry {
-        StoryEntry::Node(node) if &*node.path == "a" => Some(node.attempts),
+        RunLogEntry::Node(node) if &*node.path == "a" => Some(node.attempts),
         _ => None,
     });
     let failed = failed.unwrap();

@@ -10,18 +10,18 @@ use super::random::{self, Chance, GIVEN, records, seeds};
 use super::world::World;
 use crate::command::{Command as Order, Import, Payload};
 use crate::effect::Reply;
-use crate::retry::{Changes, Plan, Planner, Surroundings, Written};
+use crate::retry::{Changes, ExternalChanges, Plan, Planner, Written};
 use crate::ruleset::LEVEL;
 
 /// Plans a run of the changed graph after the first run of a world.
 fn plan(world: &World, graph: &Graph, changed: &Graph) -> Plan {
-    let story = || world.state.node_records(RunNo(1)).expect("the run is not archived");
+    let run_log = || world.state.node_records(RunNo(1)).expect("the run is not archived");
     let written = || {
         let mut written = Written::default();
         records(world, RunNo(1)).iter().for_each(|node| written.push(node));
         written
     };
-    let surroundings = Surroundings {
+    let surroundings = ExternalChanges {
         given: Default::default(),
         reads_list: &|_, _| true,
         files: &|_, _| Vec::new(),
@@ -30,9 +30,9 @@ fn plan(world: &World, graph: &Graph, changed: &Graph) -> Plan {
     };
     let changes = Changes::between(graph, changed, &surroundings);
     let mut planner = Planner::changed(changed, changes, Some(RunId::new("run-1")));
-    story().for_each(|entry| planner.push(&entry));
+    run_log().for_each(|entry| planner.push(&entry));
     let mut plan = planner.finish().expect("a new run can run everything");
-    story().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
+    run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
     plan
 }
 

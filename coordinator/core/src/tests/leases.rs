@@ -52,7 +52,7 @@ fn numbers(world: &World, run: RunNo) -> Vec<u32> {
 fn records(world: &World, run: RunNo) -> Vec<AttemptRecord> {
     let records = world.state.node_records(run).expect("it is not archived");
     let nodes = records.filter_map(|entry| match entry {
-        dagmar_common::record::StoryEntry::Node(node) => Some(node),
+        dagmar_common::record::RunLogEntry::Node(node) => Some(node),
         _ => None,
     });
     nodes.flat_map(|node| node.attempts).collect()
@@ -447,7 +447,7 @@ fn only_what_has_begun_is_told_as_running() {
     let view = world.state.run(run).expect("it is not archived");
     let shown = |view: RunView<'_>| {
         let of_node = |entry| match entry {
-            dagmar_common::record::StoryEntry::Node(node) => (node.status, node.attempts.len()),
+            dagmar_common::record::RunLogEntry::Node(node) => (node.status, node.attempts.len()),
             _ => panic!("there is no map"),
         };
         let steps: Vec<_> = view.root_steps().map(|step| (step.status, step.began)).collect();

@@ -254,7 +254,7 @@ pub fn records(world: &World, run: RunNo) -> Vec<NodeRecord> {
     let mut records = Vec::new();
     for entry in world.state.node_records(run).expect("it is not archived") {
         let spread = record::spread::<()>(entry, &mut |entry| {
-            if let record::StoryEntry::Node(node) = entry {
+            if let record::RunLogEntry::Node(node) = entry {
                 records.push(node);
             }
             Ok(())
@@ -331,7 +331,7 @@ fn random_pipelines_end_as_the_model_says() {
 /// Checks that the state and one restored from its snapshot give the same run log.
 fn check_told_alike(world: &mut World, run: RunNo, seed: u64) {
     let restored = State::restore(snapshot(&mut world.state)).expect("a snapshot can be restored");
-    let told = |state: &State| -> Vec<record::StoryEntry> {
+    let told = |state: &State| -> Vec<record::RunLogEntry> {
         state.node_records(run).expect("it is not archived").collect()
     };
     let (here, there) = (told(&world.state), told(&restored));

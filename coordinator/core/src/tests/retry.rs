@@ -3,29 +3,34 @@
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::{Ending, ExitReason};
-use dagmar_common::record::{Folder, NodeRecord, NodeStatus, RunStatus, StoryEntry};
+use dagmar_common::record::{Folder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
 use super::drawing::{Mode, Step, composite, graph as draw, map, stub, task};
 use super::random::{self, Chance, records, seeds};
 use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
-use crate::retry::{NoRetry, Planner, Wanted};
+use crate::retry::{NoRetry, Planner, RetrySelection};
 use crate::ruleset::LEVEL;
 
 const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]")];
 /// The values that steps write, by the name of the step.
 const WRITES: &[(&str, &str, &str)] = &[("t", "y", "1")];
 
-fn named(paths: &[&str]) -> Wanted {
-    Wanted::Named(paths.iter().map(|path| path.to_string()).collect())
+fn named(paths: &[&str]) -> RetrySelection {
+    RetrySelection::Named(paths.iter().map(|path| path.to_string()).collect())
 }
 
 /// Encodes the steps that the next generation of a run imports.
-fn steps(world: &World, run: RunNo, graph: &Graph, wanted: Wanted) -> Result<Vec<u8>, NoRetry> {
-    let story = || world.state.node_records(run).expect("the run is not archived");
+fn steps(
+    world: &World,
+    run: RunNo,
+    graph: &Graph,
+    wanted: RetrySelection,
+) -> Result<Vec<u8>, NoRetry> {
+    let run_log = || world.state.node_records(run).expect("the run is not archived");
     let mut planner = Planner::new(graph, wanted);
-    let folded = folded(story());
+    let folded = folded(run_log());
     folded.iter().for_each(|entry| planner.push(entry));
     let mut plan = planner.finish()?;
     folded.into_iter().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
@@ -33,14 +38,14 @@ fn steps(world: &World, run: RunNo, graph: &Graph, wanted: Wanted) -> Result<Vec
 }
 
 /// The story as archives have it.
-fn folded(story: impl Iterator<Item = StoryEntry>) -> Vec<StoryEntry> {
+fn folded(run_log: impl Iterator<Item = RunLogEntry>) -> Vec<RunLogEntry> {
     let (mut folder, mut all) = (Folder::default(), Vec::new());
-    story.for_each(|entry| folder.push(entry, &mut all));
+    run_log.for_each(|entry| folder.push(entry, &mut all));
     folder.finish(&mut all);
     all
 }
 
-fn retried(world: &World, graph: &Graph, wanted: Wanted) -> Result<World, NoRetry> {
+fn retried(world: &World, graph: &Graph, wanted: RetrySelection) -> Result<World, NoRetry> {
     retried_with(world, graph, GIVEN, wanted)
 }
 
@@ -49,7 +54,7 @@ pub fn retried_with(
     world: &World,
     graph: &Graph,
     given: &[(&str, &str)],
-    wanted: Wanted,
+    wanted: RetrySelection,
 ) -> Result<World, NoRetry> {
     let run = RunNo(1);
     let steps = steps(world, run, graph, wanted)?;
@@ -69,7 +74,12 @@ pub fn retried_with(
 
 /// Runs the pipeline with failures, retries it, and lists the steps that run again.
 #[track_caller]
-fn check(steps: &[Step], failing: &[&str], wanted: Wanted, expected: Result<&str, NoRetry>) {
+fn check(
+    steps: &[Step],
+    failing: &[&str],
+    wanted: RetrySelection,
+    expected: Result<&str, NoRetry>,
+) {
     let graph = draw(steps);
     let mut world = World::new(2);
     let run = world.submit(&graph, GIVEN);
@@ -93,19 +103,19 @@ fn record(world: &World, path: &str) -> NodeRecord {
 #[test]
 fn a_handled_failure_runs_again_by_name_only() {
     let steps = [task("a").next("b").fails("h"), task("b"), task("h").next("success")];
-    check(&steps, &["a"], Wanted::Failed, Err(NoRetry::NothingToRun));
+    check(&steps, &["a"], RetrySelection::Failed, Err(NoRetry::NothingToRun));
     check(&steps, &["a"], named(&["a"]), Ok("a b"));
 }
 
 #[test]
 fn a_handler_that_led_to_fail_runs_again_with_its_cause() {
     let steps = [task("a").next("b").fails("h"), task("b"), task("h").next("fail")];
-    check(&steps, &["a"], Wanted::Failed, Ok("a b"));
+    check(&steps, &["a"], RetrySelection::Failed, Ok("a b"));
     let graph = draw(&steps);
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
     world.play(&["a"], &[]);
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     next.play(&["a"], &[]);
     assert_eq!(next.shape(RunNo(1)), "a✗ b– h✓", "the handler runs again, too");
 }
@@ -129,24 +139,24 @@ fn a_handler_learns_of_a_failure_that_a_retry_has_kept() {
 #[test]
 fn failures_that_were_handled_stay() {
     let chain = [task("a").next("c").fails("h"), task("h").next("c"), task("c")];
-    check(&chain, &["a", "c"], Wanted::Failed, Ok("c"));
-    check(&chain, &["a", "c"], Wanted::AllFailed, Ok("a c"));
+    check(&chain, &["a", "c"], RetrySelection::Failed, Ok("c"));
+    check(&chain, &["a", "c"], RetrySelection::AllFailed, Ok("a c"));
 }
 
 #[test]
 fn items_that_succeeded_are_kept() {
     let body = [task("s").next("t"), task("t")];
     let steps = [task("a").next("m"), map("m", "xs", &body).next("z"), task("z")];
-    check(&steps, &["m.1.t"], Wanted::Failed, Ok("m.1.t z"));
-    check(&steps, &["m.1.t", "m.2.s"], Wanted::Failed, Ok("m.1.t m.2.s m.2.t z"));
+    check(&steps, &["m.1.t"], RetrySelection::Failed, Ok("m.1.t z"));
+    check(&steps, &["m.1.t", "m.2.s"], RetrySelection::Failed, Ok("m.1.t m.2.s m.2.t z"));
     check(&steps, &["m.1.t", "m.2.s"], named(&["m.1"]), Ok("m.1.t"));
     check(&steps, &["m.1.t"], named(&["m.0"]), Ok("m.0.s m.0.t"));
     check(&steps, &[], named(&["m.0.t"]), Ok("m.0.t z"));
     check(&steps, &[], named(&["a"]), Ok("a m.0.s m.0.t m.1.s m.1.t m.2.s m.2.t z"));
     let reduced = [map("m", "xs", &body).reduced().next("z"), task("z")];
-    check(&reduced, &["m.1.t"], Wanted::Failed, Ok("m.1.t m.all.reducer z"));
-    check(&reduced, &["m.all.reducer"], Wanted::Failed, Ok("m.all.reducer z"));
-    check(&reduced, &["z"], Wanted::Failed, Ok("z"));
+    check(&reduced, &["m.1.t"], RetrySelection::Failed, Ok("m.1.t m.all.reducer z"));
+    check(&reduced, &["m.all.reducer"], RetrySelection::Failed, Ok("m.all.reducer z"));
+    check(&reduced, &["z"], RetrySelection::Failed, Ok("z"));
     let missing = NoRetry::NoSuchStep { path: "m.3".into() };
     check(&steps, &["m.1.t"], named(&["m.3"]), Err(missing));
 }
@@ -172,16 +182,16 @@ fn closing_steps_run_again_with_what_they_close() {
         task("clean").when("always()"),
         task("tell").when("failure()"),
     ];
-    check(&steps, &["train"], Wanted::Failed, Ok("clean train"));
-    check(&steps, &["clean"], Wanted::Failed, Ok("clean"));
+    check(&steps, &["train"], RetrySelection::Failed, Ok("clean train"));
+    check(&steps, &["clean"], RetrySelection::Failed, Ok("clean"));
 }
 
 #[test]
 fn a_step_that_must_not_run_twice_keeps_its_result() {
     let closing = [task("a"), task("pay").once().when("always()")];
-    check(&closing, &["a"], Wanted::Failed, Ok("a"));
+    check(&closing, &["a"], RetrySelection::Failed, Ok("a"));
     let chain = [task("a").next("pay"), task("pay").once().next("z"), task("z")];
-    check(&chain, &["pay"], Wanted::Failed, Ok("pay z"));
+    check(&chain, &["pay"], RetrySelection::Failed, Ok("pay z"));
     check(&chain, &[], named(&["a"]), Ok("a z"));
     check(&chain, &[], named(&["a", "pay"]), Ok("a pay z"));
     // A step that was cancelled while it ran may have done its work.
@@ -209,7 +219,7 @@ fn a_map_merges_kept_results_with_new_ones() {
     world.submit(&graph, GIVEN);
     let first = [("m.0.s", "y", "10"), ("m.0.s", "~last", "1"), ("m.2.s", "y", "30")];
     world.play(&["m.1.s"], &first);
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.paths(), ["m.1.s"]);
     next.succeed("m.1.s", &[("y", "20"), ("~last", "2")]);
     assert_eq!(next.sees("z", "y").as_deref(), Some("[10, 20, 30]"));
@@ -222,7 +232,7 @@ fn attempts_of_earlier_generations_stay_and_numbers_go_on() {
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
     world.play(&["b"], &[("a", "x", "7")]);
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     let fence = next.fence("b");
     assert!(world.state.leases.last_fence < fence.0, "fences only grow");
     assert_eq!(next.running[&fence].name.attempt, 3);
@@ -237,7 +247,7 @@ fn attempts_of_earlier_generations_stay_and_numbers_go_on() {
         record(&next, "a"),
         NodeRecord { ended: record(&next, "a").ended, ..record(&world, "a") }
     );
-    let mut last = retried(&next, &graph, Wanted::Failed).expect("another retry");
+    let mut last = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
     last.play(&[], &[]);
     assert_eq!(last.ended[&RunNo(1)], RunStatus::Succeeded);
     assert_eq!(numbers(&last, "b"), [1, 2, 3, 4, 5]);
@@ -253,13 +263,13 @@ fn a_cancelled_retry_keeps_what_it_had_not_reached() {
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
     world.play(&["m.0.n.0.s"], &[]);
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.paths(), ["m.0.n.0.s"]);
     next.cancel(RunNo(1));
     let fence = next.fence("m.0.n.0.s");
     next.end(fence, Ending::Cancelled, &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Cancelled);
-    let mut last = retried(&next, &graph, Wanted::Failed).expect("another retry");
+    let mut last = retried(&next, &graph, RetrySelection::Failed).expect("another retry");
     assert_eq!(last.paths(), ["m.0.n.0.s"]);
     last.play(&[], &[]);
     assert_eq!(last.ended[&RunNo(1)], RunStatus::Succeeded);
@@ -275,7 +285,7 @@ fn a_cancelled_run_goes_on_with_what_never_began() {
     let fence = world.fence("m.1.s");
     world.end(fence, Ending::Succeeded, &[]);
     assert_eq!(world.ended[&RunNo(1)], RunStatus::Cancelled);
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.paths(), ["m.2.s"]);
     next.play(&[], &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);
@@ -289,7 +299,7 @@ fn an_unknown_attempt_runs_again_by_name_only() {
     world.submit(&graph, GIVEN);
     world.lose("a");
     assert_eq!(world.ended[&RunNo(1)], RunStatus::Failed);
-    assert_eq!(retried(&world, &graph, Wanted::Failed).err(), Some(NoRetry::NothingToRun));
+    assert_eq!(retried(&world, &graph, RetrySelection::Failed).err(), Some(NoRetry::NothingToRun));
     let next = retried(&world, &graph, named(&["a"])).expect("a retry");
     assert_eq!(next.paths(), ["a"]);
 }
@@ -304,7 +314,7 @@ fn a_step_that_was_cancelled_while_it_ran_and_must_not_run_twice_runs_again_by_n
         let fence = world.fence(step);
         world.end(fence, Ending::Cancelled, &[]);
     }
-    let mut next = retried(&world, &graph, Wanted::Failed).expect("a retry");
+    let mut next = retried(&world, &graph, RetrySelection::Failed).expect("a retry");
     assert_eq!(next.paths(), ["b"]);
     next.play(&[], &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Failed, "{}", next.shape(RunNo(1)));
@@ -318,7 +328,7 @@ fn a_generation_continues_an_archived_run_and_no_live_one() {
     let mut world = World::new(2);
     let run = world.submit(&graph, GIVEN);
     world.play(&["a"], &[]);
-    let steps = steps(&world, run, &graph, Wanted::Failed).expect("a retry");
+    let steps = steps(&world, run, &graph, RetrySelection::Failed).expect("a retry");
     let import = |world: &mut World, generation| {
         let submit = world.submission("run-1", &graph, GIVEN);
         let steps = Payload::Inline(steps.clone());
@@ -360,7 +370,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
             if !records(&world, run).iter().any(is_open) {
                 break;
             }
-            let next = retried_with(&world, &graph, &random::GIVEN, Wanted::AllFailed);
+            let next = retried_with(&world, &graph, &random::GIVEN, RetrySelection::AllFailed);
             world = next.unwrap_or_else(|why| panic!("seed {seed}: {why:?}"));
         }
         if world.ended[&run] == RunStatus::Cancelled {
@@ -394,10 +404,11 @@ fn a_retry_takes_over_many_items_at_once() {
     world.apply(vec![Command::Outcomes { worker: WORKER, outcomes }]);
     world.settle();
 
-    let mut next = retried_with(&world, &graph, &given, Wanted::Failed).expect("some have failed");
+    let mut next =
+        retried_with(&world, &graph, &given, RetrySelection::Failed).expect("some have failed");
     assert_eq!(next.paths(), ["m.30.s", "m.31.s"], "two at once");
-    let story = next.state.node_records(RunNo(1)).expect("it goes on");
-    let alike = story.filter(|entry| matches!(entry, StoryEntry::Alike(_))).count();
+    let run_log = next.state.node_records(RunNo(1)).expect("it goes on");
+    let alike = run_log.filter(|entry| matches!(entry, RunLogEntry::Alike(_))).count();
     assert_eq!(alike, 3, "before, between and behind them");
     next.play(&[], &[]);
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);

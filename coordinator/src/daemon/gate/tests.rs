@@ -99,7 +99,7 @@ fn tokens() -> Arc<Tokens> {
 }
 
 /// The answer of a server behind the gate: None if the request reached it.
-async fn ask(path: &str, certificate: Option<Facts>, token: Option<&str>) -> Option<Problem> {
+async fn ask(path: &str, certificate: Option<Facts>, token: Option<&str>) -> Option<Error> {
     ask_for(path, certificate, token, None).await
 }
 
@@ -109,12 +109,12 @@ async fn ask_for(
     certificate: Option<Facts>,
     token: Option<&str>,
     caller: Option<&str>,
-) -> Option<Problem> {
+) -> Option<Error> {
     let latest = Arc::new(Latest::open(std::path::Path::new("/nowhere")).unwrap());
-    let expelled = Arc::new(Expelled::of("bob", WallTime(i64::MAX), latest));
+    let revocations = Arc::new(Revocations::of("bob", WallTime(i64::MAX), latest));
     let (own, cluster) = (Token::new("secret").unwrap(), "c".to_owned());
     let (quotas, stall_timeout) = (Quotas::default(), DAY);
-    let gate = Gate { token: own, cluster, tokens: tokens(), expelled, quotas, stall_timeout };
+    let gate = Gate { token: own, cluster, tokens: tokens(), revocations, quotas, stall_timeout };
     let server = Router::new().fallback(async || "reached");
     let server = gate.before(server).into_axum_router();
     let address = "10.0.0.9:1".parse().unwrap();
@@ -203,9 +203,9 @@ async fn each_role_may_call_what_the_table_says() {
             let certificate = role.map(|role| facts(role, "c", now));
             let letter = role.map_or('n', |role| char::from(role.word().as_bytes()[0]));
             let refused = ask(&method, certificate, None).await;
-            if let Some(problem) = &refused {
-                assert_eq!(problem.code, Code::Forbidden, "{method}: {problem}");
-                assert!(!problem.help.is_empty(), "{problem:?}");
+            if let Some(error) = &refused {
+                assert_eq!(error.code, Code::Forbidden, "{method}: {error}");
+                assert!(!error.help.is_empty(), "{error:?}");
             }
             letters.push(if refused.is_none() { letter } else { '.' });
         }
@@ -218,8 +218,8 @@ async fn each_role_may_call_what_the_table_says() {
 async fn a_token_counts_on_this_machine_only() {
     let list = "/dagmar.v1.RunService/ListRuns";
     assert_eq!(ask(list, None, Some("secret")).await, None);
-    let problem = ask(list, None, Some("secreT")).await.unwrap();
-    assert!(problem.message.contains("no valid token"), "{problem}");
+    let error = ask(list, None, Some("secreT")).await.unwrap();
+    assert!(error.message.contains("no valid token"), "{error}");
     let unknown = ask("/dagmar.v1.RunService/Drop", None, Some("secret")).await.unwrap();
     assert_eq!(unknown.code, Code::Newer);
 }
@@ -243,8 +243,8 @@ async fn a_program_calls_from_elsewhere_with_its_token() {
         (list, &token(Role::Viewer, "anna", WallTime(now.0 - 1)), "your access ended at"),
         (roles::RENEW, &viewer, "a token that is not for programs"),
     ] {
-        let problem = ask(path, None, Some(token)).await.unwrap();
-        assert!(problem.message.contains(said), "{problem}");
+        let error = ask(path, None, Some(token)).await.unwrap();
+        assert!(error.message.contains(said), "{error}");
     }
 }
 
@@ -258,8 +258,8 @@ async fn a_certificate_counts_in_its_time_and_in_its_cluster() {
         (facts(Role::Admin, "d", now), "names no member of this cluster"),
         (of_bob(facts(Role::Admin, "c", now)), "you were removed from this cluster"),
     ] {
-        let problem = ask(list, Some(certificate), None).await.unwrap();
-        assert!(problem.message.contains(said), "{problem}");
+        let error = ask(list, Some(certificate), None).await.unwrap();
+        assert!(error.message.contains(said), "{error}");
     }
     // The clock of the coordinator went back since the certificate was signed.
     let early = facts(Role::Admin, "c", now.plus(DAY));

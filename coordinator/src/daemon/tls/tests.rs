@@ -29,7 +29,7 @@ fn outside() -> (String, Issuer<'static, KeyPair>) {
 }
 
 /// The member in the certificate that a visitor shows, as the coordinator understands it.
-async fn visit(data: &Path, visitor: &Path) -> Result<String, Problem> {
+async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
     let authority = Arc::new(Authority::open(data).unwrap());
     let tls = acceptor(data, authority)?;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -12,7 +12,7 @@ fn prepared(scratch: &Scratch) -> History {
     History::at(scratch.path())
 }
 
-fn write_one(history: &History, entries: Vec<StoryEntry>) -> Manifest {
+fn write_one(history: &History, entries: Vec<RunLogEntry>) -> Manifest {
     let logs = history.runs().with_file_name("logs-of-the-worker");
     let extras = Extras {
         pipeline: "hello.yaml",
@@ -23,11 +23,11 @@ fn write_one(history: &History, entries: Vec<StoryEntry>) -> Manifest {
     write(history, testing::story_of(entries), extras).unwrap()
 }
 
-fn opened(history: &History) -> Result<Archive, Problem> {
+fn opened(history: &History) -> Result<Archive, Error> {
     Ok(Archive::newest(history, &RunId::new(testing::RUN))?.unwrap())
 }
 
-fn read_all(history: &History) -> Result<Vec<StoryEntry>, Problem> {
+fn read_all(history: &History) -> Result<Vec<RunLogEntry>, Error> {
     let archive = opened(history)?;
     archive.graph()?;
     archive.entries().collect()
@@ -87,10 +87,10 @@ fn a_long_story_goes_through_in_pieces() {
     let scratch = Scratch::new();
     let history = prepared(&scratch);
     let text = "x".repeat(40 << 10);
-    let entries: Vec<StoryEntry> = (0..300)
+    let entries: Vec<RunLogEntry> = (0..300)
         .map(|number| {
             let node = testing::node(&format!("s{number}"), NodeStatus::Succeeded);
-            StoryEntry::Node(NodeRecord { reason: text.as_str().into(), ..node })
+            RunLogEntry::Node(NodeRecord { reason: text.as_str().into(), ..node })
         })
         .collect();
     let manifest = write_one(&history, entries.clone());

@@ -54,9 +54,9 @@ fn apply(state: &mut State, command: Command) -> Reply {
 /// place.
 fn serve(
     mut meddle: impl FnMut(&mut State, &Command) -> Option<Reply> + Send + 'static,
-) -> (Here, JoinHandle<State>) {
+) -> (LiveRuns, JoinHandle<State>) {
     let (handle, inputs) = Handle::new();
-    let here = Here::new(handle, Arc::new(NoLogs), || None);
+    let here = LiveRuns::new(handle, Arc::new(NoLogs), || None);
     let served = std::thread::spawn(move || {
         let mut state = State::new();
         while let Ok(DriverInput::Propose(proposals)) = inputs.recv() {
@@ -75,7 +75,7 @@ fn serve(
 }
 
 /// Submits a graph whose staged parts are taken this many times by a submission of the same graph.
-fn robbed(times: u128) -> Result<RunId, Problem> {
+fn robbed(times: u128) -> Result<RunId, Error> {
     let mut robberies = 0;
     let (here, served) = serve(move |state, command| {
         let Command::Submit(submit) = command else { return None };

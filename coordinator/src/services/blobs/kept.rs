@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
 
@@ -19,17 +19,13 @@ impl Blobs {
         &self,
         is_wanted: impl Fn(&RunId) -> bool,
         visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         let lists = progress::of(&self.store, is_wanted).into_iter().map(|(list, _)| list);
         self.each_listed(lists.collect(), visit)
     }
 
     /// The same for all that a run has ever kept, and for the files of its failed attempts.
-    pub fn each_ever_kept(
-        &self,
-        run: &RunId,
-        visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Problem> {
+    pub fn each_ever_kept(&self, run: &RunId, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
         let lists = progress::ever_of(&self.store, run)?.into_iter().chain(self.marked(run)?);
         self.each_listed(lists.collect(), visit)
     }
@@ -38,28 +34,28 @@ impl Blobs {
         &self,
         lists: BTreeSet<Digest>,
         visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Problem> {
+    ) -> Result<(), Error> {
         for list in lists {
             visit(list);
             match self.read(list) {
                 Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
                 // Without its list a step begins anew.
-                Err(problem) if problem.code == Code::NotFound => {}
-                Err(problem) => return Err(problem),
+                Err(error) if error.code == Code::NotFound => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
     /// Notes the folders that a sent run brings along. Notes of this cluster's own leases win.
-    pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Problem> {
+    pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Error> {
         let (run, mut context) = (submission.run.as_str(), submission.context.to_json());
         let Some(kept) = context.as_object_mut().and_then(|all| all.remove(KEPT)) else {
             return Ok(());
         };
         for (key, list) in kept.as_object().into_iter().flatten() {
             let pair = Digest::from_hex(key).zip(list.as_str().and_then(Digest::from_hex));
-            let wrong = || Problem::new(Code::Usage, format!("`{KEPT}` has to hold hashes"));
+            let wrong = || Error::new(Code::Usage, format!("`{KEPT}` has to hold hashes"));
             let (key, list) = pair.ok_or_else(wrong)?;
             // A note of anything but a list would stop each removal of files.
             DataFile::listed(&self.read(list)?)?;
@@ -71,7 +67,7 @@ impl Blobs {
     }
 
     /// Removes the notes on these files.
-    pub fn forget_kept(&self, runs: &BTreeSet<RunId>) -> Result<(), Problem> {
+    pub fn forget_kept(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         progress::forget_runs(&self.store, runs)?;
         let Some(store) = self.shared_results() else { return Ok(()) };
         for run in runs {
@@ -84,13 +80,13 @@ impl Blobs {
     }
 
     /// Tells the other coordinators of a list, since any of them may remove the run.
-    pub(super) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Problem> {
+    pub(super) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Error> {
         let Some(store) = self.shared_results() else { return Ok(()) };
         store.put_mark(&format!("{}/{list}", marks_of(run))).await
     }
 
     /// The lists of a run that all coordinators have noted.
-    fn marked(&self, run: &RunId) -> Result<Vec<Digest>, Problem> {
+    fn marked(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
         let Some(store) = self.shared_results() else { return Ok(Vec::new()) };
         let names = self.runtime.block_on(store.names_after(&marks_of(run.as_str()), ""))?;
         Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())

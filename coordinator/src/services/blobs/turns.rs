@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::value::Value;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -30,7 +30,7 @@ pub type Beginning<'a> = RwLockReadGuard<'a, AtomicU64>;
 impl Blobs {
     /// Takes a turn for a run with this context, and refuses a project that has lost files since
     /// its upload. For threads outside of the runtime.
-    pub fn turn_to_begin(&self, context: &Value) -> Result<Beginning<'_>, Problem> {
+    pub fn turn_to_begin(&self, context: &Value) -> Result<Beginning<'_>, Error> {
         let turn = self.turns.begun.blocking_read();
         turn.fetch_add(1, Ordering::Relaxed);
         if self.removed_of_late().is_empty() {
@@ -47,9 +47,9 @@ impl Blobs {
         if self.sizes(&doubtful)?.len() == doubtful.len() {
             return Ok(turn);
         }
-        Err(Problem::new(Code::FilesMissing, "files of this project have just been removed")
-            .because("a removed run had the same files")
-            .try_this("the same again    sends the files again"))
+        Err(Error::new(Code::FilesMissing, "files of this project have just been removed")
+            .with_detail("a removed run had the same files")
+            .with_help("the same again    sends the files again"))
     }
 
     /// Takes a turn in which no run begins, with the number of beginnings so far. For threads

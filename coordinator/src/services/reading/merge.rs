@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::Sender;
-use dagmar_common::problem::Problem;
+use dagmar_common::error::Error;
 use dagmar_common::record::follow::LogPiece;
 use dagmar_common::time::WallTime;
 
@@ -12,7 +12,7 @@ use dagmar_common::time::WallTime;
 const WINDOW_BYTES: usize = 1 << 20;
 
 pub struct Merge<'a> {
-    client: &'a Sender<Result<LogPiece, Problem>>,
+    client: &'a Sender<Result<LogPiece, Error>>,
     window: Vec<(WallTime, LogPiece)>,
     bytes: usize,
     /// The latest time of each step. Its pieces keep their order even if a clock goes back.
@@ -20,7 +20,7 @@ pub struct Merge<'a> {
 }
 
 impl<'a> Merge<'a> {
-    pub fn new(client: &'a Sender<Result<LogPiece, Problem>>) -> Self {
+    pub fn new(client: &'a Sender<Result<LogPiece, Error>>) -> Self {
         Merge { client, window: Vec::new(), bytes: 0, latest: HashMap::new() }
     }
 

@@ -16,17 +16,17 @@ use dagmar_coordinator_core::effect::Reply;
 use super::*;
 use crate::handle::{DriverInput, Handle};
 use crate::services::testing::submission;
-use crate::services::{Live, Logs, Runs};
+use crate::services::{Live, Logs, RunService};
 
 /// A running attempt that writes one byte after another.
 struct Chatter;
 
 impl Logs for Chatter {
-    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Problem> {
+    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
         Ok(())
     }
 
-    fn live(&self, _: Fence, from: u64) -> Result<Option<Live>, Problem> {
+    fn live(&self, _: Fence, from: u64) -> Result<Option<Live>, Error> {
         let text = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: vec![b'x'] };
         Ok(Some(Live { pieces: vec![text], next: from + 1 }))
     }
@@ -56,7 +56,7 @@ fn worker() -> WorkerHello {
 }
 
 /// A coordinator with one worker and without a disk, which counts the reads of its state.
-fn serve(reads: Arc<AtomicU64>) -> Here {
+fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
     let (handle, inputs) = Handle::new();
     std::thread::spawn(move || {
         let mut state = State::new();
@@ -81,7 +81,7 @@ fn serve(reads: Arc<AtomicU64>) -> Here {
             }
         }
     });
-    Here::new(handle, Arc::new(Chatter), || None)
+    LiveRuns::new(handle, Arc::new(Chatter), || None)
 }
 
 fn one_task() -> Graph {

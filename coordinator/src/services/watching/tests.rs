@@ -11,7 +11,7 @@ use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
 
 use super::*;
 use crate::handle::{DriverInput, Handle};
-use crate::services::Runs;
+use crate::services::RunService;
 use crate::services::testing::{NoLogs, stubs, submission};
 
 /// The wall clock of the entry with this index.
@@ -33,7 +33,7 @@ fn apply(state: &mut State, command: Command, watcher: Option<&Sender<Watched>>)
 }
 
 /// A coordinator without a disk or a worker, which lives as long as its handle.
-fn serve() -> Here {
+fn serve() -> LiveRuns {
     let (handle, inputs) = Handle::new();
     std::thread::spawn(move || {
         let (mut state, mut watcher) = (State::new(), None);
@@ -54,7 +54,7 @@ fn serve() -> Here {
             }
         }
     });
-    Here::new(handle, Arc::new(NoLogs), || None)
+    LiveRuns::new(handle, Arc::new(NoLogs), || None)
 }
 
 #[test]

@@ -68,13 +68,13 @@ fn records_and_stories_come_back() {
     ];
     for reason in reasons {
         let entries = [
-            StoryEntry::Node(node(reason)),
-            StoryEntry::Frame(FrameRecord {
+            RunLogEntry::Node(node(reason)),
+            RunLogEntry::Frame(FrameRecord {
                 path: "m.1".into(),
                 label: "b".into(),
                 status: NodeStatus::Ready,
             }),
-            StoryEntry::Alike(Alike {
+            RunLogEntry::Alike(Alike {
                 composite: "m".into(),
                 first: 2,
                 count: 2,
@@ -84,7 +84,7 @@ fn records_and_stories_come_back() {
             }),
         ];
         for entry in entries {
-            assert_eq!(StoryEntry::try_from(v1::StoryEntry::from(&entry)), Ok(entry));
+            assert_eq!(RunLogEntry::try_from(v1::RunLogEntry::from(&entry)), Ok(entry));
         }
     }
 }

@@ -20,7 +20,7 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 }
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
-fn spares_after(ending: Ending, tenant: Option<Tenant>) -> usize {
+fn spares_after(ending: Ending, tenant: Option<RunAs>) -> usize {
     let (memory, directory) = (Memory::default(), Directory::new());
     let start = Start { code: Some(project(&memory)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
@@ -53,7 +53,7 @@ fn only_the_copy_of_a_trial_that_has_succeeded_serves_the_next_one() {
 fn a_copy_that_belongs_to_another_user_serves_no_other_trial() {
     // Only root has tenants. With root as the tenant, the owners of the files stay the same.
     if rustix::process::geteuid().is_root() {
-        assert_eq!(spares_after(Ending::Succeeded, Tenant::find("0").ok()), 0);
+        assert_eq!(spares_after(Ending::Succeeded, RunAs::find("0").ok()), 0);
     }
 }
 

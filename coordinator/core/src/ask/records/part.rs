@@ -4,7 +4,7 @@ use std::iter;
 use std::sync::Arc;
 
 use dagmar_common::graph::NodeKind;
-use dagmar_common::record::{NodeStatus, StoryEntry};
+use dagmar_common::record::{NodeStatus, RunLogEntry};
 use dagmar_common::view::View;
 
 use super::{Block, Items, Level, Next, NodeRecords, Source};
@@ -14,7 +14,7 @@ use crate::state::node::NONE;
 use crate::state::run::RunRow;
 
 impl RunRow {
-    pub(crate) fn part(&self, state: &State, part: Part) -> Vec<StoryEntry> {
+    pub(crate) fn part(&self, state: &State, part: Part) -> Vec<RunLogEntry> {
         let (first, level) = match part {
             Part::Step(row) => {
                 let node = self.nodes.get(row);
@@ -26,14 +26,14 @@ impl RunRow {
                 let has_frames =
                     matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
                 let items = has_frames.then(|| Level::Items(self.items(node.link)));
-                (Some(StoryEntry::Node(record)), items)
+                (Some(RunLogEntry::Node(record)), items)
             }
             Part::Item { group, item } => {
                 match (Items { next: item, ..self.items(group) }).step(state, self) {
                     Some(Next::Frame(frame, block)) => {
-                        (Some(StoryEntry::Frame(frame)), Some(Level::Block(block)))
+                        (Some(RunLogEntry::Frame(frame)), Some(Level::Block(block)))
                     }
-                    Some(Next::Alike(alike)) => (Some(StoryEntry::Alike(alike)), None),
+                    Some(Next::Alike(alike)) => (Some(RunLogEntry::Alike(alike)), None),
                     None => (None, None),
                 }
             }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
-use dagmar_common::problem::{Code, Problem};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
@@ -16,7 +16,7 @@ use crate::authority::Latest;
 use crate::handle::{Handle, Stopped};
 
 /// A copy of the state's list, so that a call costs no question to the driver.
-pub struct Expelled {
+pub struct Revocations {
     driver: Handle,
     latest: Arc<Latest>,
     /// None until the list was read for the first time.
@@ -26,28 +26,28 @@ pub struct Expelled {
 /// How often a coordinator that may not lead reads the list again.
 const READ_EVERY: Duration = Duration::from_secs(3);
 
-impl Expelled {
+impl Revocations {
     /// Reads the list. One of several coordinators reads it again and again, because others may
     /// change it, and for the first time when there is a leader.
     pub fn open(
         driver: Handle,
         latest: Arc<Latest>,
         is_alone: bool,
-    ) -> Result<Arc<Expelled>, Problem> {
-        let expelled = Arc::new(Expelled { driver, latest, members: RwLock::default() });
+    ) -> Result<Arc<Revocations>, Error> {
+        let revocations = Arc::new(Revocations { driver, latest, members: RwLock::default() });
         if is_alone {
-            expelled.read().map_err(|stopped| unknown(&stopped))?;
-            return Ok(expelled);
+            revocations.read().map_err(|stopped| unknown(&stopped))?;
+            return Ok(revocations);
         }
-        let list = expelled.clone();
+        let list = revocations.clone();
         let work = move || {
             while list.read().is_ok() {
                 std::thread::sleep(READ_EVERY);
             }
         };
         let thread = std::thread::Builder::new().name("expelled".to_owned()).spawn(work);
-        thread.map_err(|error| Problem::new(Code::Busy, format!("no thread: {error}")))?;
-        Ok(expelled)
+        thread.map_err(|error| Error::new(Code::Busy, format!("no thread: {error}")))?;
+        Ok(revocations)
     }
 
     /// Whether the list was read.
@@ -57,13 +57,13 @@ impl Expelled {
 
     /// A list without a driver behind it.
     #[cfg(test)]
-    pub fn of(member: &str, until: WallTime, latest: Arc<Latest>) -> Expelled {
+    pub fn of(member: &str, until: WallTime, latest: Arc<Latest>) -> Revocations {
         let members = RwLock::new(Some([(member.to_owned(), until)].into()));
-        Expelled { driver: Handle::new().0, latest, members }
+        Revocations { driver: Handle::new().0, latest, members }
     }
 
     /// Makes the certificates of a member void. Returns when this is durable.
-    pub fn add(&self, member: &str) -> Result<(), Problem> {
+    pub fn add(&self, member: &str) -> Result<(), Error> {
         let command = Command::Expel { member: member.to_owned(), until: self.latest.or(now()) };
         for _ in 0..TRIES_MAX {
             match self.driver.propose(command.clone()).map_err(|it| unknown(&it))? {
@@ -91,13 +91,13 @@ impl Expelled {
 
     fn read(&self) -> Result<(), Stopped> {
         let members = self.driver.read(|state| {
-            state.expelled().map(|(member, until)| (member.to_owned(), until)).collect()
+            state.revocations().map(|(member, until)| (member.to_owned(), until)).collect()
         })?;
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = Some(members);
         Ok(())
     }
 }
 
-fn unknown(stopped: &Stopped) -> Problem {
-    Problem::new(Code::Interrupted, stopped.to_string())
+fn unknown(stopped: &Stopped) -> Error {
+    Error::new(Code::Interrupted, stopped.to_string())
 }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::problem::Problem;
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
-use dagmar_common::record::{RunRecord, StoryEntry};
-use dagmar_coordinator::services::Story;
+use dagmar_common::record::{RunLogEntry, RunRecord};
+use dagmar_coordinator::services::RunLog;
 use dagmar_proto::convert::{Malformed, timeline_back, timeline_request};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_client::PictureServiceClient;
@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use super::{ANSWER_BYTES_MAX, Client, REPEATS, Request, malformed};
 
 impl Client {
-    pub(super) fn read_story(&self, run: &RunId) -> Result<Story, Problem> {
+    pub(super) fn read_story(&self, run: &RunId) -> Result<RunLog, Error> {
         let request = v1::GetRunRequest { run_id: run.as_str().to_owned() };
         let stream = self.ask_patiently(REPEATS, || {
             let request = request.clone();
@@ -42,13 +42,13 @@ impl Client {
         let parts = first.map(Ok).into_iter().chain(rest);
         let entries = parts.flat_map(|part| match part {
             Ok(v1::get_run_response::Part::Entries(several)) => {
-                let one = |entry: v1::StoryEntry| StoryEntry::try_from(entry).map_err(malformed);
+                let one = |entry: v1::RunLogEntry| RunLogEntry::try_from(entry).map_err(malformed);
                 several.entries.into_iter().map(one).collect()
             }
             Ok(_) => vec![Err(malformed(Malformed("entries")))],
-            Err(problem) => vec![Err(problem)],
+            Err(error) => vec![Err(error)],
         });
-        Ok(Story { record, graph: Bytes::from(graph), entries: Box::new(entries) })
+        Ok(RunLog { record, graph: Bytes::from(graph), entries: Box::new(entries) })
     }
 
     /// Asks page by page, since a server answers with so many rows and no more.
@@ -56,7 +56,7 @@ impl Client {
         &self,
         run: &RunId,
         question: &TimelineQuestion,
-    ) -> Result<Timeline, Problem> {
+    ) -> Result<Timeline, Error> {
         let mut whole = Timeline::default();
         loop {
             let (skip, most) = (question.skip + whole.rows.len(), question.most - whole.rows.len());
@@ -84,7 +84,7 @@ struct Parts {
 }
 
 impl Parts {
-    fn next(&mut self) -> Result<Option<v1::get_run_response::Part>, Problem> {
+    fn next(&mut self) -> Result<Option<v1::get_run_response::Part>, Error> {
         let (within, message) = (self.asked.within, self.stream.message());
         let message = self.runtime.block_on(async { tokio::time::timeout(within, message).await });
         match message.map_err(|_| self.asked.no_answer(within))? {

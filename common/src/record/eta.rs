@@ -12,7 +12,7 @@ const LEFT_OUT: usize = 10;
 pub const RUNS: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outlook {
+pub enum Eta {
     Between {
         earliest: WallTime,
         latest: WallTime,
@@ -24,7 +24,7 @@ pub enum Outlook {
 }
 
 /// None if the run has ended, or if too few runs of its pipeline have succeeded.
-pub fn outlook(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Outlook> {
+pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Eta> {
     let is_like = |other: &&RunSummary| {
         // The time of a retry says nothing about a whole run.
         other.status == RunStatus::Succeeded && other.generation == 0 && other.run_id != run.run_id
@@ -41,12 +41,12 @@ pub fn outlook(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Optio
     lengths.retain(|length| *length > past);
     let cut = lengths.len() / LEFT_OUT;
     Some(match (lengths.get(cut), lengths.iter().nth_back(cut)) {
-        (Some(shortest), Some(longest)) => Outlook::Between {
+        (Some(shortest), Some(longest)) => Eta::Between {
             earliest: run.submitted.plus(*shortest),
             latest: run.submitted.plus(*longest),
             runs,
         },
-        _ => Outlook::Late { longest, runs },
+        _ => Eta::Late { longest, runs },
     })
 }
 
@@ -75,11 +75,9 @@ mod tests {
         // A failure comes early and says nothing.
         earlier.push(run(98, RunStatus::Failed, Some(1)));
         let live = run(99, RunStatus::Running, None);
-        match outlook(&live, &earlier, WallTime(past * SECOND))? {
-            Outlook::Between { earliest, latest, .. } => {
-                Some((earliest.0 / SECOND, latest.0 / SECOND))
-            }
-            Outlook::Late { longest, .. } => Some((longest.0 as i64 / SECOND, 0)),
+        match eta(&live, &earlier, WallTime(past * SECOND))? {
+            Eta::Between { earliest, latest, .. } => Some((earliest.0 / SECOND, latest.0 / SECOND)),
+            Eta::Late { longest, .. } => Some((longest.0 as i64 / SECOND, 0)),
         }
     }
 

@@ -23,13 +23,13 @@ steps:
 ";
 
 /// The directory; dropping it removes all files and ends all processes in it.
-pub struct Room {
+pub struct TestProject {
     dir: PathBuf,
 }
 
 /// The exit code and the output of a process.
 #[derive(Debug)]
-pub struct Said {
+pub struct CommandOutput {
     /// None if a signal ended the process.
     pub code: Option<i32>,
     pub out: String,
@@ -37,51 +37,51 @@ pub struct Said {
 }
 
 /// A running process of the program.
-pub struct Working {
+pub struct RunningCommand {
     child: Child,
     out: Option<JoinHandle<String>>,
     err: Option<JoinHandle<String>>,
 }
 
-impl Room {
-    pub fn new() -> Room {
-        static ROOMS: AtomicU32 = AtomicU32::new(0);
-        let number = ROOMS.fetch_add(1, Ordering::Relaxed);
+impl TestProject {
+    pub fn new() -> TestProject {
+        static PROJECTS: AtomicU32 = AtomicU32::new(0);
+        let number = PROJECTS.fetch_add(1, Ordering::Relaxed);
         let name = format!("dagmar-it-{}-{number}", std::process::id());
         let dir = std::env::temp_dir().join(name);
         fs::create_dir_all(&dir).expect("a temporary directory can be made");
         let dir = dir.canonicalize().expect("it is there");
-        Room { dir }
+        TestProject { dir }
     }
 
     /// Creates a directory with one file, `pipeline.yaml`.
-    pub fn with(pipeline: &str) -> Room {
-        let room = Room::new();
-        room.write("pipeline.yaml", pipeline);
-        room
+    pub fn with(pipeline: &str) -> TestProject {
+        let project = TestProject::new();
+        project.write("pipeline.yaml", pipeline);
+        project
     }
 
     /// Creates a directory with two runs of the pipeline, such as [`TWO_STEPS`]. `other` has ended.
     /// The owner of `r` was killed during the second step, and nothing will hold up its `resume`.
-    pub fn interrupted(pipeline: &str) -> Room {
-        let room = Room::with(pipeline);
-        room.write("go", "");
-        assert_eq!(room.dagmar(&["run", "--run-id", "other"]).code, Some(0));
-        room.remove("go");
-        room.remove("ran");
-        let owner = room.begin("r");
-        until("the second step runs", || (room.read("ran") == "two\n").then_some(()));
+    pub fn interrupted(pipeline: &str) -> TestProject {
+        let project = TestProject::with(pipeline);
+        project.write("go", "");
+        assert_eq!(project.dagmar(&["run", "--run-id", "other"]).code, Some(0));
+        project.remove("go");
+        project.remove("ran");
+        let owner = project.begin("r");
+        until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
         owner.signal(Signal::KILL);
         owner.end();
-        room.until_nothing_runs();
-        room.write("go", "");
-        room
+        project.until_nothing_runs();
+        project.write("go", "");
+        project
     }
 
     /// The way to a file from another room.
     pub fn beside(&self, name: &str) -> String {
-        let room = self.dir.file_name().expect("it has a name").to_string_lossy();
-        format!("../{room}/{name}")
+        let project = self.dir.file_name().expect("it has a name").to_string_lossy();
+        format!("../{project}/{name}")
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -133,16 +133,16 @@ impl Room {
     }
 
     /// Runs a command to its end.
-    pub fn dagmar(&self, arguments: &[&str]) -> Said {
+    pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
         self.start(arguments).end()
     }
 
-    pub fn start(&self, arguments: &[&str]) -> Working {
-        Working::start(self.command(arguments))
+    pub fn start(&self, arguments: &[&str]) -> RunningCommand {
+        RunningCommand::start(self.command(arguments))
     }
 
     /// Starts a run with this name, and returns when its process owns it.
-    pub fn begin(&self, run: &str) -> Working {
+    pub fn begin(&self, run: &str) -> RunningCommand {
         let working = self.start(&["run", "--run-id", run]);
         let log = self.path(&format!(".dagmar/live/{run}/log/log.redb"));
         until("the run begins", || log.exists().then_some(()));
@@ -179,7 +179,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for TestProject {
     fn drop(&mut self) {
         // Processes are left only after a failed test. They are killed by their ids until none is
         // left.
@@ -197,14 +197,14 @@ impl Drop for Room {
     }
 }
 
-impl Working {
-    pub fn start(mut command: Command) -> Working {
-        Working::of(command.spawn().expect("the program starts"))
+impl RunningCommand {
+    pub fn start(mut command: Command) -> RunningCommand {
+        RunningCommand::of(command.spawn().expect("the program starts"))
     }
 
-    pub fn of(mut child: Child) -> Working {
+    pub fn of(mut child: Child) -> RunningCommand {
         let (out, err) = (child.stdout.take(), child.stderr.take());
-        Working { child, out: out.map(reader), err: err.map(reader) }
+        RunningCommand { child, out: out.map(reader), err: err.map(reader) }
     }
 
     pub fn signal(&self, what: Signal) {
@@ -215,13 +215,13 @@ impl Working {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
-    pub fn end(mut self) -> Said {
+    pub fn end(mut self) -> CommandOutput {
         let status = until("the process ends", || self.child.try_wait().expect("it is ours"));
         let text = |reader: Option<JoinHandle<String>>| {
             reader.map_or_else(String::new, |reader| reader.join().expect("a reader reads"))
         };
         let (out, err) = (text(self.out.take()), text(self.err.take()));
-        Said { code: status.code(), out, err }
+        CommandOutput { code: status.code(), out, err }
     }
 }
 

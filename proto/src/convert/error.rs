@@ -1,13 +1,13 @@
 //! Conversion of problems to gRPC statuses: a standard code, our message, and the whole problem in
 //! the details.
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 use prost::Message;
 use tonic::Status;
 
 use crate::v1;
 
-const PROBLEM_URL: &str = "type.googleapis.com/dagmar.v1.Problem";
+const ERROR_URL: &str = "type.googleapis.com/dagmar.v1.Error";
 
 /// `google.rpc.Status`, in which clients of every language find error details.
 #[derive(Clone, PartialEq, Message)]
@@ -20,21 +20,21 @@ struct RichStatus {
     details: Vec<prost_types::Any>,
 }
 
-pub fn to_status(problem: &Problem) -> Status {
-    let code = grpc_code(problem.code);
-    let message = v1::Problem {
-        code: problem.code.number().into(),
-        reason: problem.code.reason().to_owned(),
-        message: problem.message.clone(),
-        place: problem.place.clone(),
-        details: problem.details.clone(),
-        help: problem.help.clone(),
+pub fn to_status(error: &Error) -> Status {
+    let code = grpc_code(error.code);
+    let message = v1::Error {
+        code: error.code.number().into(),
+        reason: error.code.reason().to_owned(),
+        message: error.message.clone(),
+        place: error.place.clone(),
+        details: error.details.clone(),
+        help: error.help.clone(),
     };
     let detail =
-        prost_types::Any { type_url: PROBLEM_URL.to_owned(), value: message.encode_to_vec() };
+        prost_types::Any { type_url: ERROR_URL.to_owned(), value: message.encode_to_vec() };
     let rich =
-        RichStatus { code: code as i32, message: problem.message.clone(), details: vec![detail] };
-    Status::with_details(code, problem.message.clone(), rich.encode_to_vec().into())
+        RichStatus { code: code as i32, message: error.message.clone(), details: vec![detail] };
+    Status::with_details(code, error.message.clone(), rich.encode_to_vec().into())
 }
 
 /// Whether a connection broke, as opposed to an answer, which always carries its problem.
@@ -45,10 +45,10 @@ pub fn is_broken(status: &Status) -> bool {
 }
 
 /// Extracts the problem from a status, or makes one from its code and message.
-pub fn from_status(status: &Status) -> Problem {
+pub fn from_status(status: &Status) -> Error {
     let carried = RichStatus::decode(status.details()).ok().and_then(|rich| {
-        let detail = rich.details.into_iter().find(|detail| detail.type_url == PROBLEM_URL)?;
-        v1::Problem::decode(&*detail.value).ok()
+        let detail = rich.details.into_iter().find(|detail| detail.type_url == ERROR_URL)?;
+        v1::Error::decode(&*detail.value).ok()
     });
     let Some(message) = carried else {
         let code = match status.code() {
@@ -59,10 +59,10 @@ pub fn from_status(status: &Status) -> Problem {
             tonic::Code::InvalidArgument => Code::Usage,
             _ => Code::Internal,
         };
-        return Problem::new(code, status.message());
+        return Error::new(code, status.message());
     };
     let code = u16::try_from(message.code).ok().and_then(Code::from_number);
-    Problem {
+    Error {
         code: code.unwrap_or(Code::Internal),
         message: message.message,
         place: message.place,
@@ -104,20 +104,20 @@ mod tests {
     #[test]
     fn a_problem_survives_the_wire() {
         for code in Code::ALL {
-            let problem = Problem::new(code, "no run \"etl-20\"")
+            let error = Error::new(code, "no run \"etl-20\"")
                 .at("etl-20")
-                .because("looked in .dagmar")
-                .try_this("dagmar ls");
-            assert_eq!(from_status(&to_status(&problem)), problem);
+                .with_detail("looked in .dagmar")
+                .with_help("dagmar ls");
+            assert_eq!(from_status(&to_status(&error)), error);
         }
     }
 
     #[test]
     fn a_status_of_somebody_else_is_a_problem_too() {
-        let problem = from_status(&Status::unavailable("gone"));
-        assert_eq!(problem, Problem::new(Code::Unreachable, "gone"));
+        let error = from_status(&Status::unavailable("gone"));
+        assert_eq!(error, Error::new(Code::Unreachable, "gone"));
         // The words of the library when a server dies during a call.
-        let problem = from_status(&Status::unknown("transport error"));
-        assert_eq!(problem.code, Code::Unreachable);
+        let error = from_status(&Status::unknown("transport error"));
+        assert_eq!(error.code, Code::Unreachable);
     }
 }

@@ -71,7 +71,7 @@ impl RunSummary {
 /// The order is depth first: a composite's node, then each of its frames followed by the nodes in
 /// it. Readers need to remember only the path to the current entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StoryEntry {
+pub enum RunLogEntry {
     Node(NodeRecord),
     Frame(FrameRecord),
     /// Several equal frames of one composite that has no composites inside.
@@ -127,14 +127,14 @@ impl Alike {
 
 /// Calls `visit` with every frame and node of an entry, folded ones included.
 pub fn spread<E>(
-    entry: StoryEntry,
-    visit: &mut dyn FnMut(StoryEntry) -> Result<(), E>,
+    entry: RunLogEntry,
+    visit: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
 ) -> Result<(), E> {
-    let StoryEntry::Alike(alike) = entry else { return visit(entry) };
+    let RunLogEntry::Alike(alike) = entry else { return visit(entry) };
     for (frame, nodes) in alike.spread() {
-        visit(StoryEntry::Frame(frame))?;
+        visit(RunLogEntry::Frame(frame))?;
         for node in nodes {
-            visit(StoryEntry::Node(node))?;
+            visit(RunLogEntry::Node(node))?;
         }
     }
     Ok(())
@@ -150,45 +150,45 @@ pub struct Folder {
 
 impl Folder {
     /// Takes the next entry, and appends to `out` what can no longer be folded.
-    pub fn push(&mut self, entry: StoryEntry, out: &mut Vec<StoryEntry>) {
+    pub fn push(&mut self, entry: RunLogEntry, out: &mut Vec<RunLogEntry>) {
         match entry {
-            StoryEntry::Frame(frame) => {
+            RunLogEntry::Frame(frame) => {
                 self.close_frame(out);
                 self.frame = Some((frame, Vec::new()));
             }
-            StoryEntry::Node(node) => match &mut self.frame {
+            RunLogEntry::Node(node) => match &mut self.frame {
                 Some((frame, nodes)) if is_in(&node, frame) && node.frames == 0 => nodes.push(node),
                 Some((frame, _)) if is_in(&node, frame) => {
                     self.spill(out);
-                    out.push(StoryEntry::Node(node));
+                    out.push(RunLogEntry::Node(node));
                 }
                 _ => {
                     self.finish(out);
-                    out.push(StoryEntry::Node(node));
+                    out.push(RunLogEntry::Node(node));
                 }
             },
-            StoryEntry::Alike(alike) => {
+            RunLogEntry::Alike(alike) => {
                 self.close_frame(out);
                 self.append(alike, out);
             }
         }
     }
 
-    pub fn finish(&mut self, out: &mut Vec<StoryEntry>) {
+    pub fn finish(&mut self, out: &mut Vec<RunLogEntry>) {
         self.close_frame(out);
         out.extend(self.alike.take().map(unfold_single).into_iter().flatten());
     }
 
     /// Gives up folding the open frame, because it holds a composite.
-    fn spill(&mut self, out: &mut Vec<StoryEntry>) {
+    fn spill(&mut self, out: &mut Vec<RunLogEntry>) {
         out.extend(self.alike.take().map(unfold_single).into_iter().flatten());
         if let Some((frame, nodes)) = self.frame.take() {
-            out.push(StoryEntry::Frame(frame));
-            out.extend(nodes.into_iter().map(StoryEntry::Node));
+            out.push(RunLogEntry::Frame(frame));
+            out.extend(nodes.into_iter().map(RunLogEntry::Node));
         }
     }
 
-    fn close_frame(&mut self, out: &mut Vec<StoryEntry>) {
+    fn close_frame(&mut self, out: &mut Vec<RunLogEntry>) {
         let Some((frame, mut nodes)) = self.frame.take() else { return };
         if let Some(alike) = &mut self.alike
             && is_next(alike, &frame, &mut nodes)
@@ -205,7 +205,7 @@ impl Folder {
         }
     }
 
-    fn append(&mut self, next: Alike, out: &mut Vec<StoryEntry>) {
+    fn append(&mut self, next: Alike, out: &mut Vec<RunLogEntry>) {
         if let Some(alike) = &mut self.alike {
             let follows = alike.composite == next.composite
                 && alike.first.checked_add(alike.count) == Some(next.first)
@@ -239,14 +239,14 @@ fn is_next(alike: &Alike, frame: &FrameRecord, nodes: &mut [NodeRecord]) -> bool
 }
 
 /// Turns a folded entry of one frame back into that frame.
-fn unfold_single(alike: Alike) -> Vec<StoryEntry> {
+fn unfold_single(alike: Alike) -> Vec<RunLogEntry> {
     if alike.count != 1 {
-        return vec![StoryEntry::Alike(alike)];
+        return vec![RunLogEntry::Alike(alike)];
     }
     let mut entries = Vec::with_capacity(1 + alike.nodes.len());
     for (frame, nodes) in alike.spread() {
-        entries.push(StoryEntry::Frame(frame));
-        entries.extend(nodes.into_iter().map(StoryEntry::Node));
+        entries.push(RunLogEntry::Frame(frame));
+        entries.extend(nodes.into_iter().map(RunLogEntry::Node));
     }
     entries
 }

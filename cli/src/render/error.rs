@@ -1,20 +1,20 @@
 //! Problems on stderr: sentence, reason and next command for people, JSON for programs.
 
-use dagmar_common::problem::{Code, Problem};
+use dagmar_common::error::{Code, Error};
 
 use super::Screen;
 use super::text::escaped;
 use crate::wiring::{Finding, Findings};
 
 /// Renders `error[E0702]: no run "etl-20" here`, then the reasons, then the next command.
-pub fn lines(problem: &Problem, screen: &Screen) -> Vec<String> {
-    let head = screen.red(&format!("error[{}]", problem.code));
-    let mut lines = vec![format!("{head}: {}", escaped(&problem.message))];
-    if !problem.place.is_empty() {
-        lines.push(format!("  --> {}", escaped(&problem.place)));
+pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
+    let head = screen.red(&format!("error[{}]", error.code));
+    let mut lines = vec![format!("{head}: {}", escaped(&error.message))];
+    if !error.place.is_empty() {
+        lines.push(format!("  --> {}", escaped(&error.place)));
     }
-    lines.extend(problem.details.iter().map(|detail| format!("  {}", escaped(detail))));
-    lines.extend(problem.help.iter().map(|help| format!("  try: {}", escaped(help))));
+    lines.extend(error.details.iter().map(|detail| format!("  {}", escaped(detail))));
+    lines.extend(error.help.iter().map(|help| format!("  try: {}", escaped(help))));
     lines
 }
 
@@ -48,17 +48,17 @@ pub fn json_of_findings(findings: &[Finding]) -> Vec<serde_json::Value> {
 mod tests {
     use super::*;
 
-    fn problem() -> Problem {
-        Problem::new(Code::NotFound, "no run \"etl\u{1b}[2J\" here")
+    fn error() -> Error {
+        Error::new(Code::NotFound, "no run \"etl\u{1b}[2J\" here")
             .at("here")
-            .because("did you mean etl-2042?")
-            .try_this("dagmar ls --all")
+            .with_detail("did you mean etl-2042?")
+            .with_help("dagmar ls --all")
     }
 
     #[test]
     fn a_problem_is_message_reasons_and_help() {
         assert_eq!(
-            lines(&problem(), &Screen::plain()).join("\n"),
+            lines(&error(), &Screen::plain()).join("\n"),
             "error[E0702]: no run \"etl\\u{1b}[2J\" here\n  --> here\n  did you mean etl-2042?\n  \
              try: dagmar ls --all"
         );
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn json_has_the_same_fields() {
-        let json = problem().to_json();
+        let json = error().to_json();
         assert_eq!((&json["code"], &json["reason"]), (&"E0702".into(), &"NOT_FOUND".into()));
         assert_eq!(json["help"][0], "dagmar ls --all");
     }

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 
 /// A request that could not be fulfilled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct Error {
     pub code: Code,
     /// One sentence that names the object of the problem.
     pub message: String,
@@ -137,9 +137,9 @@ impl fmt::Display for Code {
     }
 }
 
-impl Problem {
+impl Error {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Problem {
+        Error {
             code,
             message: message.into(),
             place: String::new(),
@@ -149,22 +149,23 @@ impl Problem {
     }
 
     /// The problem of a system call that failed on `path` during `what`.
-    pub fn storage(what: &str, path: &std::path::Path, error: &std::io::Error) -> Self {
-        let said = system_says(error);
-        let problem =
-            Problem::new(Code::Storage, format!("cannot {what} {}: {said}", path.display()));
-        match help_of_system(error.kind()) {
-            Some(help) => problem.try_this(help),
-            None => problem,
+    pub fn storage(what: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
+        let said = describe_io_error(cause);
+        let error = Error::new(Code::Storage, format!("cannot {what} {}: {said}", path.display()));
+        match help_of_system(cause.kind()) {
+            Some(help) => error.with_help(help),
+            None => error,
         }
     }
 
     /// The refusal to follow a symbolic link inside a state directory.
     pub fn link_in_state(link: &std::path::Path) -> Self {
         let link = visible(&link.to_string_lossy());
-        Problem::new(Code::Forbidden, format!("{link} is a symbolic link"))
-            .because("Dagmar follows no links in its state: it could delete the files behind them")
-            .try_this(format!("rm {}    removes only the link", shell_word(&link)))
+        Error::new(Code::Forbidden, format!("{link} is a symbolic link"))
+            .with_detail(
+                "Dagmar follows no links in its state: it could delete the files behind them",
+            )
+            .with_help(format!("rm {}    removes only the link", shell_word(&link)))
     }
 
     /// The whole problem as plain text: sentence, place, reasons, and what to type next.
@@ -197,20 +198,20 @@ impl Problem {
     }
 
     #[must_use]
-    pub fn because(mut self, detail: impl Into<String>) -> Self {
+    pub fn with_detail(mut self, detail: impl Into<String>) -> Self {
         self.details.push(detail.into());
         self
     }
 
     #[must_use]
-    pub fn try_this(mut self, help: impl Into<String>) -> Self {
+    pub fn with_help(mut self, help: impl Into<String>) -> Self {
         self.help.push(help.into());
         self
     }
 }
 
 /// The words of the operating system, without ` (os error 2)`, which helps nobody.
-pub fn system_says(error: &std::io::Error) -> String {
+pub fn describe_io_error(error: &std::io::Error) -> String {
     let mut text = error.to_string();
     text.truncate(text.find(" (os error").unwrap_or(text.len()));
     text
@@ -228,13 +229,13 @@ fn help_of_system(kind: ErrorKind) -> Option<&'static str> {
     })
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Problem {}
+impl std::error::Error for Error {}
 
 /// Quotes text from outside for a message: shortened, with control characters made visible.
 pub fn shown(text: &str) -> String {
