@@ -17,7 +17,7 @@ SUMMARY = "Runs graphs of work, and remembers exactly what it ran"
 PYTHON = ">=3.9"
 REPOSITORY = Path(__file__).resolve().parents[2]
 # The Python side of Dagmar, which the wheel brings along.
-SDK = REPOSITORY / "sdk" / "python"
+SDK = REPOSITORY / "sdk" / "python" / "src"
 # The same files give the same wheel.
 TIME = (2026, 1, 1, 0, 0, 0)
 

@@ -3,7 +3,7 @@
     git clone https://github.com/AstraZeneca/runnable
     python tests/ancestors/examples.py runnable [PART OF A PATH …]
 
-Run it with an interpreter that has the packages of the examples, with `sdk/python` in PYTHONPATH,
+Run it with an interpreter that has the packages of the examples, with `sdk/python/src` in PYTHONPATH,
 and with the program in DAGMAR_BIN. The folder is the clone; its name is that of the ancestor.
 """
 

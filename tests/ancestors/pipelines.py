@@ -5,7 +5,7 @@
     eval "$(dagmar dev env --data cluster)"
     python tests/ancestors/pipelines.py runnable [PART OF A PATH …]
 
-Run it with an interpreter that has the packages of the examples, with `sdk/python` in PYTHONPATH,
+Run it with an interpreter that has the packages of the examples, with `sdk/python/src` in PYTHONPATH,
 and with the program in DAGMAR_BIN.
 """
 

@@ -133,7 +133,7 @@ def warm():
 
 def program():
     """A thousand functions from a Python program, beside a thousand bare forks of their parent."""
-    package = os.path.join(os.path.dirname(__file__), "../../sdk/python")
+    package = os.path.join(os.path.dirname(__file__), "../../sdk/python/src")
     known = {**os.environ, "DAGMAR_BIN": DAGMAR, "PYTHONPATH": os.path.realpath(package)}
     for name in PROGRAMS:
         rounds(name, "here", known)

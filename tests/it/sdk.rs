@@ -37,7 +37,7 @@ pub fn python(project: &TestProject, arguments: &[&str]) -> CommandOutput {
         .args(arguments)
         .current_dir(project.path(""))
         .env("DAGMAR_BIN", of_room.get_program())
-        .env("PYTHONPATH", repository().join("sdk/python"))
+        .env("PYTHONPATH", repository().join("sdk/python/src"))
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

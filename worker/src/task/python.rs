@@ -16,10 +16,10 @@ use dagmar_supervisor::packed::Packed;
 use crate::tenant;
 use crate::virtual_environment::{self, Inspected, VIRTUAL_ENV, VirtualEnvironment};
 
-/// Declares the files of `sdk/python/dagmar` with their texts.
+/// Declares the files of `sdk/python/src/dagmar` with their texts.
 macro_rules! package {
     ($($name:literal,)*) => {
-        [$(($name, include_str!(concat!("../../../sdk/python/dagmar/", $name))),)*]
+        [$(($name, include_str!(concat!("../../../sdk/python/src/dagmar/", $name))),)*]
     };
 }
 
@@ -65,7 +65,7 @@ const PACKAGE: [(&str, &str); 38] = package![
 ];
 
 /// The text of modules that have the names of Dagmar's ancestors, which scripts import.
-const STAND_IN: &str = include_str!("../../../sdk/python/dagmar/_stand_in.py");
+const STAND_IN: &str = include_str!("../../../sdk/python/src/dagmar/_stand_in.py");
 const STAND_INS: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// The Python side of a worker.
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn every_file_of_the_package_is_carried() {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/dagmar");
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/src/dagmar");
         let mut files: Vec<String> = fs::read_dir(source)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -1,6 +1,6 @@
 //! Parents of forked tasks: interpreters that have already imported what such tasks need.
 //!
-//! A parent is a process like a task, and speaks over a socket as `sdk/python/dagmar/_parent.py`
+//! A parent is a process like a task, and speaks over a socket as `sdk/python/src/dagmar/_parent.py`
 //! tells. The parent forks a task, but this supervisor lets it begin and looks after it. Only the
 //! exit status comes from the parent, and from the kernel if the parent is gone.
 

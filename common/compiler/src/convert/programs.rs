@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::edits::{Edit, apply};
 use super::{Conversion, Note};
 
-const INTERFACE: &str = include_str!("../../../../sdk/python/dagmar/__init__.py");
+const INTERFACE: &str = include_str!("../../../../sdk/python/src/dagmar/__init__.py");
 const OLD: [&str; 2] = ["magnus", "runnable"];
 /// The package with the plugins of runnable.
 const PLUGINS: &str = "extensions";
