@@ -22,9 +22,7 @@ use crate::wiring::{
     Compiled, ConfigurationSource, Engine, Finding, Findings, Opening, PipelineSource, Wiring,
 };
 
-pub use dagmar_compiler::{
-    Conversion, ExportTarget, Note, Shipped, Unsupported, convert, explain, schema, unescaped_path,
-};
+pub use dagmar_compiler::{Conversion, ExportTarget, Note, convert, explain, schema};
 
 /// The [`Wiring`] of the released program.
 pub struct House;

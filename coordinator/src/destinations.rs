@@ -9,8 +9,8 @@ use std::fmt::{self, Display};
 
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::SecretSource;
-use dagmar_tables::Database;
-use dagmar_web::WebUrl;
+use dagmar_integrations::WebUrl;
+use dagmar_integrations::sql::Database;
 use serde_json::Value as Json;
 
 /// The operator's rules. By default, runs can use no destination.
@@ -270,9 +270,9 @@ fn allowed(text: &str) -> Result<Allowed, Invalid> {
 #[derive(Debug, thiserror::Error)]
 pub enum Invalid {
     #[error(transparent)]
-    Url(#[from] dagmar_web::InvalidUrl),
+    Url(#[from] dagmar_integrations::InvalidUrl),
     #[error(transparent)]
-    Database(#[from] dagmar_tables::InvalidDatabase),
+    Database(#[from] dagmar_integrations::sql::InvalidDatabase),
     #[error("`exec:` takes a plain name, such as exec:mail for the program dagmar-mail")]
     Program,
     #[error("write NAME=URL, with a name of letters, digits, `-`, `_` and `.`")]

@@ -60,7 +60,7 @@ pub fn perform(session: &Session, arguments: &ExecuteStepArguments) -> Done {
     let mut submission = submission(session, &depot, &arguments.run, &plan)?;
     let mut graph = graph::decode(&submission.graph)
         .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
-    let step = arguments.step.as_deref().map(house::unescaped_path);
+    let step = arguments.step.as_deref().map(dagmar_export::unescaped_path);
     if let Some(path) = step.as_ref().filter(|path| graph.way_to(path).is_none()) {
         return Err(no_such_step(path).into());
     }

@@ -9,6 +9,7 @@ use dagmar_common::record::words;
 use dagmar_common::trace;
 use dagmar_common::value::Value;
 use dagmar_coordinator::files;
+use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
 use serde_json::json;
 
 use crate::arguments::OutputFormat;
@@ -16,7 +17,7 @@ use crate::compiled;
 use crate::exit::Exit;
 use crate::exported::{Depot, Plan};
 use crate::failure::Done;
-use crate::house::{self, ExportTarget, Shipped, Unsupported};
+use crate::house::{self, ExportTarget};
 use crate::local::code::{self, CodeSnapshot};
 use crate::local::git;
 use crate::render::text::escaped;
@@ -74,10 +75,10 @@ pub fn export(
         true => source.file.display().to_string(),
         false => decoded.name.clone(),
     };
-    let shipped = Shipped { name: &name, store: &store, plan };
     let schedule = compiled.schedule.as_ref();
-    let workflow = engine.write(&decoded, schedule, shipped);
-    let workflow = workflow.map_err(|unsaid| refused(source, &engine, &unsaid))?;
+    let request = ExportRequest { graph: &decoded, schedule, name: &name, store: &store, plan };
+    let workflow = exporter(&engine).export(request);
+    let workflow = workflow.map_err(|unsupported| refused(source, &engine, &unsupported))?;
     let output = output.unwrap_or(Path::new(engine.output_file()));
     files::replace(&session.project.root().join(output), workflow.as_bytes())?;
     let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
@@ -91,17 +92,18 @@ pub fn export(
         }
     }
     out.flush()?;
-    session.hint(&format!("  next   {}", engine.next(&shell_word(&name), schedule)));
+    let next = exporter(&engine).submit_command(&shell_word(&name), schedule.is_some());
+    session.hint(&format!("  next   {next}"));
     Ok(Exit::Success)
 }
 
 /// Names each step that the engine cannot have, with its place.
-fn refused(source: &PipelineSource, engine: &ExportTarget, unsaid: &[Unsupported]) -> Error {
+fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupported]) -> Error {
     let file = source.file.display().to_string();
     let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
     let message = format!("{} cannot run all steps of {}", engine.name(), shown(&file));
     let mut error = Error::new(Code::Usage, message);
-    for Unsupported { subject, why, help } in unsaid {
+    for Unsupported { subject, limitation: Limitation { why, help } } in unsupported {
         let place = text.as_ref().and_then(|text| subject.place(&file, text));
         let place = place.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
         let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(subject.name()));

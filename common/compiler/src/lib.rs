@@ -3,13 +3,11 @@
 //! No other crate knows YAML. The text becomes a tree with spans (`yaml`), then a typed pipeline
 //! (`spec`), then a graph (`compile`). Each stage reports all errors it finds and continues.
 
-mod argo;
 mod compile;
 mod condition;
 mod configuration;
 mod convert;
 mod diagnostic;
-mod export;
 mod file;
 mod moments;
 mod nesting;
@@ -19,22 +17,24 @@ mod schema;
 mod section;
 mod source;
 mod spec;
-mod step_functions;
+mod subject;
 mod suggest;
 mod yaml;
 
-pub use argo::Shipped;
 pub use condition::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, check_conditions};
-pub use configuration::{Configuration, read_configuration};
+pub use configuration::{
+    Argo, Configuration, ExportTarget, StepFunctions, kubernetes_quantity, read_configuration,
+};
 pub use convert::{Conversion, Note, convert};
 pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};
-pub use export::{ExportTarget, Subject, Unsupported, unescaped_path};
 pub use file::read_file;
 pub use moments::{latest_time, next_moment, next_time, stamp};
 pub use parameters::{Declarations, Given, Initial, initial_values};
 pub use reference::{Explained, explain};
 pub use schema::schema;
 pub use section::compile_section;
+pub use subject::Subject;
+pub use yaml::write as write_yaml;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

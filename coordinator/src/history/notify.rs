@@ -10,7 +10,7 @@ use dagmar_common::record::{
     NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, spread, words,
 };
 use dagmar_daemon::program;
-use dagmar_web::webhook;
+use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
 use super::History;

@@ -7,8 +7,8 @@ use dagmar_common::metrics;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_tables::Kind::{Real, Text, Time, Whole};
-use dagmar_tables::{Database, Row, Table, Take};
+use dagmar_integrations::sql::Kind::{Real, Text, Time, Whole};
+use dagmar_integrations::sql::{Database, Row, Table, Take};
 
 use super::History;
 use super::archive::Archive;
@@ -84,7 +84,7 @@ const TABLES: [Table; 6] = [
 pub fn end(history: &History, run: &RunId, database: &Database) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let rows = |table: &Table, take: Take<'_>| rows(&archive, table.name, take);
-    let written = dagmar_tables::replace(database, &TABLES, run.as_str(), &rows);
+    let written = dagmar_integrations::sql::replace(database, &TABLES, run.as_str(), &rows);
     written.map_err(|why| {
         Error::new(Code::Unreachable, format!("the database does not take the run: {why}"))
             .with_detail("its run log is complete all the same")

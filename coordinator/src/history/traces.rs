@@ -10,7 +10,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunLogEntry, RunStatus, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, exported, span_id, trace_id};
-use dagmar_web::webhook;
+use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
 use super::History;

@@ -6,8 +6,8 @@ use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, RunStatus, spread};
 use dagmar_common::time::WallTime;
-use dagmar_web::WebUrl;
-use dagmar_web::mlflow::{Credentials, Ended, Mlflow, Point};
+use dagmar_integrations::WebUrl;
+use dagmar_integrations::mlflow::{Credentials, Ended, Mlflow, Point};
 use serde_json::Value as Json;
 
 use super::History;

@@ -18,8 +18,11 @@ const ARROWS: [Arrow; 19] = [
     Arrow { folder: "common", may_know: &[] },
     Arrow { folder: "common/storage", may_know: &["common"] },
     Arrow { folder: "common/daemon", may_know: &[] },
-    Arrow { folder: "common/web", may_know: &[] },
-    Arrow { folder: "common/tables", may_know: &[] },
+    Arrow { folder: "common/export", may_know: &["common", "common/compiler"] },
+    Arrow {
+        folder: "common/integrations",
+        may_know: &["common", "common/daemon", "common/storage"],
+    },
     Arrow { folder: "common/diagram", may_know: &["common"] },
     Arrow { folder: "common/compiler", may_know: &["common"] },
     Arrow { folder: "sdk/rust", may_know: &[] },
@@ -38,8 +41,7 @@ const ARROWS: [Arrow; 19] = [
             "common",
             "common/storage",
             "common/daemon",
-            "common/web",
-            "common/tables",
+            "common/integrations",
             "common/diagram",
             "common/compiler",
             "proto",
@@ -54,7 +56,7 @@ const ARROWS: [Arrow; 19] = [
             "common",
             "common/storage",
             "common/daemon",
-            "common/web",
+            "common/integrations",
             "proto",
             "worker/core",
             "worker/supervisor",
@@ -66,6 +68,8 @@ const ARROWS: [Arrow; 19] = [
             "common",
             "common/storage",
             "common/daemon",
+            "common/export",
+            "common/integrations",
             "common/diagram",
             "common/compiler",
             "proto",
@@ -115,10 +119,14 @@ const OWNERS: [(&str, &[&str], &str); 9] = [
     ),
     (
         "tokio",
-        &["common/storage", "common/tables", "common/web", "proto", "coordinator", "worker", "cli"],
+        &["common/storage", "common/integrations", "proto", "coordinator", "worker", "cli"],
         "cores think, and the supervisor stays small",
     ),
-    ("object_store", &["common/storage", "common/web"], "they know buckets and web services"),
+    (
+        "object_store",
+        &["common/storage", "common/integrations"],
+        "they know buckets and web services",
+    ),
 ];
 
 /// Cores may use libraries that compute, and none that act.

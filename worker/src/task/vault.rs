@@ -11,7 +11,7 @@ use dagmar_common::data::{DataFile, Pattern, is_object};
 use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::Start;
-use dagmar_web::secrets_manager::SecretsManager;
+use dagmar_integrations::secrets_manager::SecretsManager;
 use serde_json::{Value as Json, json};
 
 use crate::tenant;

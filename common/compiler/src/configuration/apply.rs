@@ -7,9 +7,8 @@ use dagmar_common::graph::{
     TaskCommand,
 };
 
-use super::{Configuration, DO_NOTHING, Executor, Local, Patch, PatchCommand};
+use super::{Configuration, DO_NOTHING, Executor, ExportTarget, Local, Patch, PatchCommand};
 use crate::diagnostic::{Code, Finding, Report, shown};
-use crate::export::ExportTarget;
 use crate::source::Span;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};

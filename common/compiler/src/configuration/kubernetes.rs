@@ -2,7 +2,6 @@
 
 use serde_json::Value as Json;
 
-use crate::argo::resources::quantity;
 use crate::diagnostic::{Code, Finding, Report, shown};
 use crate::spec::fields::{Field, found};
 use crate::yaml::to_value;
@@ -12,6 +11,33 @@ const NUMBER_MAX: u64 = i32::MAX as u64;
 
 const TOLERATION: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
 const RESOURCES: [&str; 3] = ["requests", "limits", "claims"];
+
+/// The units of Kubernetes, with their sizes.
+const UNITS: [(&str, f64); 15] = [
+    ("n", 1e-9),
+    ("u", 1e-6),
+    ("m", 1e-3),
+    ("k", 1e3),
+    ("M", 1e6),
+    ("G", 1e9),
+    ("T", 1e12),
+    ("P", 1e15),
+    ("E", 1e18),
+    ("Ki", (1_u64 << 10) as f64),
+    ("Mi", (1_u64 << 20) as f64),
+    ("Gi", (1_u64 << 30) as f64),
+    ("Ti", (1_u64 << 40) as f64),
+    ("Pi", (1_u64 << 50) as f64),
+    ("Ei", (1_u64 << 60) as f64),
+];
+
+/// The size of an amount as Kubernetes writes it, such as `250m` or `2Gi`.
+pub fn quantity(amount: &Json) -> Option<f64> {
+    let Some(text) = amount.as_str() else { return amount.as_f64() };
+    let with_unit = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
+    let (number, size) = with_unit.unwrap_or((text, 1.0));
+    number.parse::<f64>().ok().map(|number| number * size).filter(|it| it.is_finite())
+}
 
 /// Reads an option by its name.
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {

@@ -17,10 +17,10 @@ use dagmar_common::graph::{Return, SecretSource};
 use serde_json::{Value as Json, json};
 
 use crate::diagnostic::{Diagnostics, Report};
-use crate::export::ExportTarget;
 use crate::source::Source;
 pub use argo::Argo;
 use containers::Containers;
+pub use kubernetes::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctions;
 pub(crate) use template::placeholders;
 
@@ -44,6 +44,39 @@ enum Executor {
     ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
     Mocked(BTreeMap<String, Patch>),
+}
+
+/// An engine that a configuration selects, with its settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ExportTarget {
+    Argo(Argo),
+    StepFunctions(StepFunctions),
+}
+
+impl ExportTarget {
+    /// The name of the engine for people.
+    pub fn name(&self) -> &'static str {
+        match self {
+            ExportTarget::Argo(_) => "Argo",
+            ExportTarget::StepFunctions(_) => "Step Functions",
+        }
+    }
+
+    /// The file that is written unless another is named.
+    pub fn output_file(&self) -> &str {
+        match self {
+            ExportTarget::Argo(argo) => &argo.output_file,
+            ExportTarget::StepFunctions(settings) => &settings.output_file,
+        }
+    }
+
+    /// The store that the settings name for all steps.
+    fn store(&self) -> Option<&str> {
+        match self {
+            ExportTarget::Argo(argo) => argo.store.as_deref(),
+            ExportTarget::StepFunctions(settings) => settings.store.as_deref(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,11 +6,11 @@ use dagmar_common::graph::SecretSource;
 
 use super::template::{fill, first_name};
 use super::{
-    CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Database, Executor, LOG_FOLDER, Local,
-    NoticeWay, Notifier, Patch, PatchCommand, Store, Tracker, argo, containers, step_functions,
+    CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Database, Executor, ExportTarget,
+    LOG_FOLDER, Local, NoticeWay, Notifier, Patch, PatchCommand, Store, Tracker, argo, containers,
+    step_functions,
 };
 use crate::diagnostic::{Code, Finding, Report, shown};
-use crate::export::ExportTarget;
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, returns, secrets};

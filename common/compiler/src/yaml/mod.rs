@@ -6,7 +6,7 @@ mod write;
 
 pub(crate) use load::load;
 pub(crate) use scalar::{Scalar, to_value};
-pub(crate) use write::write;
+pub use write::write;
 
 use std::borrow::Cow;
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde_json::Value as Json;
 
 /// Writes a document. Short lists and mappings of scalars stand on one line.
-pub(crate) fn write(value: &Json) -> String {
+pub fn write(value: &Json) -> String {
     let mut out = String::new();
     block(value, 0, &mut out);
     out

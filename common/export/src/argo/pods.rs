@@ -127,7 +127,7 @@ impl Writer<'_> {
 
     /// The arguments of `dagmar execute-step`.
     fn words(&self, has_step: bool) -> Json {
-        let (store, plan) = (self.shipped.store, self.shipped.plan.to_string());
+        let (store, plan) = (self.request.store, self.request.plan.to_string());
         let mut args =
             vec!["--run", "{{workflow.name}}", "--store", store, "--plan", plan.as_str()];
         let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);

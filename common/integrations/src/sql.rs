@@ -2,14 +2,10 @@
 //!
 //! Values are text in both. SQLite converts them by the type of their column, and Postgres reads
 //! them with `COPY`, which is also its fastest way in.
-//!
-//! # Threads
-//!
-//! * `server.rs`: a task on the caller's thread, which drives the connection
 
 mod database;
-mod here;
-mod server;
+mod postgres;
+mod sqlite;
 
 pub use database::{Database, InvalidDatabase};
 
@@ -47,8 +43,8 @@ pub fn replace(
     rows: Rows<'_>,
 ) -> Result<(), String> {
     match database {
-        Database::Sqlite(path) => here::replace(path, tables, key, rows),
-        Database::Postgres(config) => server::replace(config, tables, key, rows),
+        Database::Sqlite(path) => sqlite::replace(path, tables, key, rows),
+        Database::Postgres(config) => postgres::replace(config, tables, key, rows),
     }
 }
 

@@ -5,7 +5,7 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use serde_json::{Value as Json, json};
 
 use super::{Writer, label};
-use crate::export::escaped;
+use crate::escaped;
 
 /// The end of a step for which another one waits, as far as Argo can see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Digest;
+use dagmar_compiler::{Configuration, Diagnostics, Subject, compile, read_configuration};
 use serde_json::Value as Json;
 
-use crate::argo::Shipped;
-use crate::configuration::{Configuration, read_configuration};
-use crate::diagnostic::Diagnostics;
-use crate::export::{Subject, Unsupported};
+use crate::{ExportRequest, Unsupported, exporter};
 
 /// The definition of the machine for a pipeline.
 fn machine(steps: &str) -> Result<String, Vec<Unsupported>> {
@@ -24,9 +22,10 @@ fn read(options: &str) -> (Configuration, Diagnostics) {
 fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {
     let (configuration, faults) = read(options);
     assert!(!faults.has_errors(), "{}", faults.render(false));
-    let graph = crate::compile("p.yaml", steps).graph.expect("the pipeline is right");
+    let graph = compile("p.yaml", steps).graph.expect("the pipeline is right");
     let engine = configuration.elsewhere().expect("it is selected");
-    engine.write(&graph, None, Shipped { name: "p", store, plan: Digest([7; 32]) })
+    let plan = Digest([7; 32]);
+    exporter(engine).export(ExportRequest { graph: &graph, schedule: None, name: "p", store, plan })
 }
 
 #[test]
@@ -39,8 +38,8 @@ steps:
   e: {type: section, from: written}
   f: {command: x}
 ";
-    let unsaid = machine(steps).expect_err("it cannot be said");
-    let mut names: Vec<&str> = unsaid.iter().map(|one| one.subject.name()).collect();
+    let unsupported = machine(steps).expect_err("it cannot be said");
+    let mut names: Vec<&str> = unsupported.iter().map(|one| one.subject.name()).collect();
     names.sort_unstable();
     assert_eq!(names, ["a", "c", "d", "e"]);
 }
@@ -77,11 +76,11 @@ fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
 #[test]
 fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
-    let unsaid = machine(text).expect_err("its value would be lost");
+    let unsupported = machine(text).expect_err("its value would be lost");
     let told =
         |one: &Unsupported| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
     let expected = Some((Subject::Parameter("größe".to_owned()), 2));
-    assert_eq!(unsaid.iter().map(told).collect::<Vec<_>>(), [expected]);
+    assert_eq!(unsupported.iter().map(told).collect::<Vec<_>>(), [expected]);
 }
 
 #[test]
@@ -97,6 +96,6 @@ fn settings_that_cannot_work_are_refused() {
     }
     let map =
         format!("steps: {{m: {{type: map, iterate_on: xs, iterate_as: x, branch: {{{one}}}}}}}");
-    let unsaid = machine_with(&map, "", "file:///shared").expect_err("it has no bucket");
-    assert_eq!(unsaid[0].subject.name(), "m");
+    let unsupported = machine_with(&map, "", "file:///shared").expect_err("it has no bucket");
+    assert_eq!(unsupported[0].subject.name(), "m");
 }

@@ -5,41 +5,60 @@
 //! step runs, and with which values.
 
 mod pods;
-pub(crate) mod resources;
+mod resources;
 mod sections;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{Graph, Parameter, ParameterKind, Task};
-use dagmar_common::ids::{Digest, SectionNo};
-use dagmar_common::schedule::Schedule;
-use dagmar_common::value::Value;
+use dagmar_common::graph::{Graph, Parameter, Task};
+use dagmar_common::ids::SectionNo;
+use dagmar_compiler::{Argo, Subject, write_yaml};
 use serde_json::{Value as Json, json};
 
-use crate::configuration::Argo;
-use crate::export::{Subject, Unsupported};
-use crate::yaml;
+use crate::{ExportRequest, Exporter, Limitation, Unsupported, as_text};
 
-/// The data of a run that its steps find in the shared store.
-#[derive(Clone, Copy, Debug)]
-pub struct Shipped<'a> {
-    /// The name of the pipeline, or of its file.
-    pub name: &'a str,
-    pub store: &'a str,
-    pub plan: Digest,
+impl Exporter for Argo {
+    fn render(&self, request: ExportRequest<'_>) -> String {
+        workflow(self, request)
+    }
+
+    fn submit_command(&self, file: &str, is_scheduled: bool) -> String {
+        format!("argo {} {file}", if is_scheduled { "cron create" } else { "submit" })
+    }
+
+    fn check_task(&self, task: &Task) -> Option<Limitation> {
+        let has = |name: &String| self.secrets.iter().any(|secret| secret.variable == *name);
+        (!task.secrets.variables().iter().all(has)).then_some(Limitation {
+            why: "needs a secret that no pod has",
+            help: "secrets_from_k8s: …    in the options of the executor, with each of its secrets",
+        })
+    }
+
+    /// All closing steps share one pod.
+    fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
+        let pod = |task: &Task| {
+            (task.surroundings.container.clone(), task.mutex.clone(), self.chosen_by(task))
+        };
+        let first = closing(graph).next().map(|(_, task)| pod(task));
+        let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
+        let limitation = Limitation {
+            why: "wants another pod than the other closing steps",
+            help: "the same `container`, `mutex` and `overrides` for all closing steps",
+        };
+        others.map(|(path, _)| Unsupported { subject: Subject::Step(path), limitation }).collect()
+    }
+
+    fn is_input(&self, parameter: &Parameter) -> bool {
+        self.has_inputs || parameter.default.is_none()
+    }
 }
 
-/// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule. The error names a step
-/// that Argo cannot order.
-pub fn workflow(
-    graph: &Graph,
-    schedule: Option<&Schedule>,
-    argo: &Argo,
-    shipped: Shipped<'_>,
-) -> String {
-    let mut writer = Writer { graph, argo, shipped, templates: Vec::new(), names: BTreeSet::new() };
+/// Writes a `Workflow`, or a `CronWorkflow` if the pipeline has a schedule.
+fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
+    let ExportRequest { graph, schedule, .. } = request;
+    let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
     // A failed step must not end the workflow before its closing steps: its end says how it went.
     let goes_on = json!({ "failed": true, "error": true });
@@ -68,7 +87,7 @@ pub fn workflow(
         spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(most).into();
     }
     spec["templates"] = writer.templates.into();
-    let name = argo.name.clone().unwrap_or_else(|| label(shipped.name));
+    let name = argo.name.clone().unwrap_or_else(|| label(request.name));
     let mut metadata = argo.metadata.clone();
     let (kind, spec) = match schedule {
         None => {
@@ -87,30 +106,7 @@ pub fn workflow(
     };
     let version = "argoproj.io/v1alpha1";
     let whole = json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec });
-    yaml::write(&whole)
-}
-
-/// Why a workflow cannot have a task, with what to do instead.
-pub fn unsaid(argo: &Argo, task: &Task) -> Option<(&'static str, &'static str)> {
-    let has = |name: &String| argo.secrets.iter().any(|secret| secret.variable == *name);
-    let help = "secrets_from_k8s: …    in the options of the executor, with each of its secrets";
-    let lacks_secret = !task.secrets.variables().iter().all(has);
-    lacks_secret.then_some(("needs a secret that no pod has", help))
-}
-
-/// The closing steps that want another pod than the first one. All of them share one.
-pub fn unsaid_closing(argo: &Argo, graph: &Graph) -> Vec<Unsupported> {
-    let pod = |task: &Task| {
-        (task.surroundings.container.clone(), task.mutex.clone(), argo.chosen_by(task))
-    };
-    let first = closing(graph).next().map(|(_, task)| pod(task));
-    let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
-    let unsaid = |(path, _): (String, _)| Unsupported {
-        subject: Subject::Step(path),
-        why: "wants another pod than the other closing steps",
-        help: "the same `container`, `mutex` and `overrides` for all closing steps",
-    };
-    others.map(unsaid).collect()
+    write_yaml(&whole)
 }
 
 /// The tasks that can run when the workflow has ended, with their paths. After a stop, these are
@@ -122,7 +118,7 @@ fn closing(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
 struct Writer<'a> {
     graph: &'a Graph,
     argo: &'a Argo,
-    shipped: Shipped<'a>,
+    request: ExportRequest<'a>,
     templates: Vec<Json>,
     /// Names of templates that come from steps. Those of all others have no number.
     names: BTreeSet<String>,
@@ -139,8 +135,7 @@ impl Writer<'_> {
 
     /// The parameters that a user can give when the workflow is submitted.
     fn inputs(&self) -> impl Iterator<Item = &Parameter> {
-        let are_inputs = self.argo.has_inputs;
-        self.graph.parameters.iter().filter(move |it| are_inputs || it.default.is_none())
+        self.graph.parameters.iter().filter(|parameter| self.argo.is_input(parameter))
     }
 
     fn arguments(&self) -> Vec<Json> {
@@ -156,18 +151,6 @@ impl Writer<'_> {
         };
         self.inputs().map(one).collect()
     }
-}
-
-/// The shortest text that is read as this value again.
-pub(crate) fn as_text(kind: ParameterKind, value: &Value) -> String {
-    let bare = value.bare();
-    let is_same =
-        kind == ParameterKind::Text && !bare.starts_with('"') || Value::from_loose(&bare) == *value;
-    if bare.contains("{{") {
-        // Argo would replace what stands between such braces.
-        return value.spelled().replace("{{", "{\\u007b");
-    }
-    if is_same { bare } else { value.spelled().to_owned() }
 }
 
 /// A name that Kubernetes accepts: small letters, digits and dashes.

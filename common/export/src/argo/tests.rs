@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
+use dagmar_compiler::{compile_file, read_configuration};
 use serde_json::{Value as Json, json};
 
-use super::Shipped;
-use crate::configuration::read_configuration;
-use crate::export::Unsupported;
+use crate::{ExportRequest, Unsupported, exporter};
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
@@ -21,13 +20,13 @@ fn written(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let (configuration, faults) = read_configuration(&files, &BTreeMap::new());
     assert!(!faults.has_errors(), "{}", faults.render(false));
     let configuration = Arc::new(configuration);
-    let compiled = crate::compile_file("p.yaml", steps, None, configuration.clone());
+    let compiled = compile_file("p.yaml", steps, None, configuration.clone());
     let graph = compiled.graph.expect("the pipeline is right");
     let sent = dagmar_common::graph::encode(&graph);
     assert!(dagmar_common::graph::decode(&sent).is_ok(), "its pods can read it");
-    let shipped = Shipped { name: "p.yaml", store: "s3://runs", plan: Digest([7; 32]) };
-    let argo = configuration.elsewhere().expect("it selects Argo");
-    argo.write(&graph, compiled.schedule.as_ref(), shipped)
+    let (graph, schedule, plan) = (&graph, compiled.schedule.as_ref(), Digest([7; 32]));
+    let argo = exporter(configuration.elsewhere().expect("it selects Argo"));
+    argo.export(ExportRequest { graph, schedule, name: "p.yaml", store: "s3://runs", plan })
 }
 
 /// The tasks of the first section, with what they wait for.
@@ -205,8 +204,8 @@ steps:
     branch: {steps: {a: {command: x}, destroy: {command: x, container: tf, when: always()}}}
 ";
     assert_eq!(template(&exported(steps, ""), "end")["container"]["image"], "tf");
-    let unsaid = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
-    assert_eq!(unsaid.expect_err("they want two images")[0].subject.name(), "destroy");
+    let unsupported = written(&format!("{steps}  tell: {{command: x, when: always()}}"), "");
+    assert_eq!(unsupported.expect_err("they want two images")[0].subject.name(), "destroy");
 }
 
 #[test]

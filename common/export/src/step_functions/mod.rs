@@ -13,18 +13,49 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Composite, CompositeMode, Graph, Task};
 use dagmar_common::ids::SectionNo;
+use dagmar_compiler::StepFunctions;
 use serde_json::{Map as Members, Value as Json, json};
 
-use crate::argo::{Shipped, as_text};
-use crate::configuration::StepFunctions;
+use crate::{ExportRequest, Exporter, Limitation, as_text};
 
 /// The time after the limit of a pipeline at which AWS gives up. The containers keep the limit
 /// itself, because no state runs after the timeout of a machine, not even the end of the run.
 const OVERTIME_SECONDS: u64 = 24 * 3_600;
 
+impl Exporter for StepFunctions {
+    fn render(&self, request: ExportRequest<'_>) -> String {
+        machine(self, request)
+    }
+
+    fn submit_command(&self, file: &str, _is_scheduled: bool) -> String {
+        format!("aws stepfunctions create-state-machine --definition file://{file} …")
+    }
+
+    fn check_task(&self, task: &Task) -> Option<Limitation> {
+        let mutex = task.mutex.is_some().then_some(Limitation {
+            why: "excludes other steps by a `mutex`",
+            help: "needs: …    in place of `mutex`",
+        });
+        mutex.or(task.surroundings.container.is_some().then_some(Limitation {
+            why: "names a container",
+            help: "task_definition: …    with an image that has all tools",
+        }))
+    }
+
+    fn check_composite(&self, composite: &Composite, store: &str) -> Option<Limitation> {
+        let is_fixed =
+            matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
+        (!is_fixed && !store.starts_with("s3://")).then_some(Limitation {
+            why: "needs a store in S3, where the machine reads which items or branches run",
+            help: "store: s3://BUCKET/PREFIX    in the options of the executor",
+        })
+    }
+}
+
 /// Writes the definition of a state machine, in the Amazon States Language.
-pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) -> String {
-    let mut writer = Writer { graph, settings, shipped, names: BTreeSet::new() };
+fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
+    let graph = request.graph;
+    let mut writer = Writer { graph, settings, request, names: BTreeSet::new() };
     let (defaults, given) = (writer.name("defaults"), writer.name("parameters"));
     let steps = writer.section(SectionNo(0), &Around::Run);
     let (all, end) = (writer.name("steps"), writer.name("end"));
@@ -53,32 +84,11 @@ pub fn machine(graph: &Graph, settings: &StepFunctions, shipped: Shipped<'_>) ->
         },
         &end: ended,
     });
-    let mut whole = json!({ "Comment": shipped.name, "StartAt": defaults, "States": states });
+    let mut whole = json!({ "Comment": request.name, "StartAt": defaults, "States": states });
     if let Some(limit) = graph.time_limit {
         whole["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + OVERTIME_SECONDS).into();
     }
     format!("{whole:#}\n")
-}
-
-/// Why a machine cannot have a task, with what to do instead.
-pub fn unsaid(task: &Task) -> Option<(&'static str, &'static str)> {
-    if task.mutex.is_some() {
-        return Some(("excludes other steps by a `mutex`", "needs: …    in place of `mutex`"));
-    }
-    let help = "task_definition: …    with an image that has all tools";
-    task.surroundings.container.is_some().then_some(("names a container", help))
-}
-
-/// Why a machine with this store cannot have a composite, with what to do instead.
-pub fn unsaid_composite(
-    composite: &Composite,
-    store: &str,
-) -> Option<(&'static str, &'static str)> {
-    let is_fixed =
-        matches!(composite.mode, CompositeMode::Nested { .. } | CompositeMode::Parallel { .. });
-    let why = "needs a store in S3, where the machine reads which items or branches run";
-    let help = "store: s3://BUCKET/PREFIX    in the options of the executor";
-    (!is_fixed && !store.starts_with("s3://")).then_some((why, help))
 }
 
 /// The place of a section, from which its states know the paths of their steps.
@@ -92,7 +102,7 @@ enum Around {
 struct Writer<'a> {
     graph: &'a Graph,
     settings: &'a StepFunctions,
-    shipped: Shipped<'a>,
+    request: ExportRequest<'a>,
     /// Names of states, which have to differ in the whole machine.
     names: BTreeSet<String>,
 }

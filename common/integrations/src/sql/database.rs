@@ -3,7 +3,7 @@
 use tokio_postgres::Config;
 use tokio_postgres::config::{Host, SslMode};
 
-use crate::server::reason;
+use super::postgres::reason;
 
 const POSTGRES_PORT: u16 = 5432;
 

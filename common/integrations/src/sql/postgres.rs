@@ -13,7 +13,7 @@ use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, Error, NoTls, Transaction};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use crate::{Kind, Row, Rows, Table};
+use super::{Kind, Row, Rows, Table};
 
 /// The lock under which tables are made: two programs that make one at a time disturb each other.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(7420)";

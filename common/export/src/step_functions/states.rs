@@ -6,7 +6,7 @@ use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
 use super::{Around, Writer, chain, inside};
-use crate::export::escaped;
+use crate::escaped;
 
 /// How often a lost container is started again, as on Argo. After that its step fails.
 const REPEATS_MAX: u32 = 4;
@@ -88,7 +88,7 @@ impl Writer<'_> {
     /// A state that executes the step at a path in a container, or without one, ends the run.
     /// Without a task it finds out which frames of a composite run.
     pub fn container(&self, step: Option<(String, Option<&Task>)>) -> Json {
-        let (store, plan) = (self.shipped.store, self.shipped.plan.to_string());
+        let (store, plan) = (self.request.store, self.request.plan.to_string());
         let words = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quoted);
         let mut words = words.to_vec();
         words.push("$$.Execution.Name".to_owned());

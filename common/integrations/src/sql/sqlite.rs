@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior, params_from_iter};
 
-use crate::{Kind, Rows, Table};
+use super::{Kind, Rows, Table};
 
 /// The time for which other writers are waited for.
 const WAITS: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::states::{path, quoted};
 use super::{Around, Writer, chain, inside};
-use crate::export::escaped;
+use crate::escaped;
 
 impl Writer<'_> {
     /// The machine of a composite.
@@ -127,7 +127,7 @@ impl Writer<'_> {
         if let Some(ask) = ask.as_object_mut() {
             ask.remove("End");
         }
-        let place = self.shipped.store.strip_prefix("s3://").unwrap_or(self.shipped.store);
+        let place = self.request.store.strip_prefix("s3://").unwrap_or(self.request.store);
         let place = place.split('?').next().unwrap_or_default();
         let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };

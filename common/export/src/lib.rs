@@ -1,0 +1,145 @@
+//! Exporters: they write a pipeline in the language of another engine.
+//!
+//! The other engine only orders the steps. Each step runs `dagmar execute-step` in a container,
+//! which applies the rules of the coordinator and finds the rest of the run in a shared store.
+
+mod argo;
+mod step_functions;
+
+use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind, Task};
+use dagmar_common::ids::{Digest, SectionNo};
+use dagmar_common::schedule::Schedule;
+use dagmar_common::value::Value;
+use dagmar_compiler::{ExportTarget, Subject};
+
+/// A pipeline to export, and where its steps find their plan.
+#[derive(Clone, Copy, Debug)]
+pub struct ExportRequest<'a> {
+    pub graph: &'a Graph,
+    pub schedule: Option<&'a Schedule>,
+    /// The name of the pipeline, or of its file.
+    pub name: &'a str,
+    /// The URL of the shared store.
+    pub store: &'a str,
+    pub plan: Digest,
+}
+
+/// A step or a parameter that an engine cannot express.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unsupported {
+    pub subject: Subject,
+    pub limitation: Limitation,
+}
+
+/// Why something cannot be exported, and what to use instead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limitation {
+    pub why: &'static str,
+    pub help: &'static str,
+}
+
+/// The translation of pipelines for one engine.
+pub trait Exporter {
+    /// Writes the definition of a pipeline that has passed all checks.
+    fn render(&self, request: ExportRequest<'_>) -> String;
+
+    /// The command that submits the written file.
+    fn submit_command(&self, file: &str, is_scheduled: bool) -> String;
+
+    fn check_task(&self, task: &Task) -> Option<Limitation>;
+
+    fn check_composite(&self, _composite: &Composite, _store: &str) -> Option<Limitation> {
+        None
+    }
+
+    /// Checks what concerns several steps at once.
+    fn check_graph(&self, _graph: &Graph) -> Vec<Unsupported> {
+        Vec::new()
+    }
+
+    /// Whether a parameter becomes an input of the engine.
+    fn is_input(&self, _parameter: &Parameter) -> bool {
+        true
+    }
+
+    /// Writes the definition, or lists everything in the pipeline that the engine cannot express.
+    fn export(&self, request: ExportRequest<'_>) -> Result<String, Vec<Unsupported>> {
+        let graph = request.graph;
+        let mut unsupported = Vec::new();
+        let mut refuse =
+            |subject, limitation| unsupported.push(Unsupported { subject, limitation });
+        let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
+        for parameter in &graph.parameters {
+            if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
+                refuse(Subject::Parameter(parameter.name.clone()), PARAMETER_NAME);
+            }
+        }
+        for condition in graph.conditions.iter().filter(|condition| condition.approval.is_some()) {
+            refuse(Subject::Step(graph.path(condition.section, condition.node, &[])), APPROVAL);
+        }
+        for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
+            for node in section.nodes() {
+                let limitation = match section.kind(node) {
+                    NodeKind::Task(task) => self.check_task(graph.task(task)),
+                    NodeKind::Composite(it) if graph.composite(it).is_written() => Some(GENERATED),
+                    NodeKind::Composite(it) => {
+                        self.check_composite(graph.composite(it), request.store)
+                    }
+                    _ => None,
+                };
+                if let Some(limitation) = limitation {
+                    refuse(Subject::Step(graph.path(number, node, &[])), limitation);
+                }
+            }
+        }
+        unsupported.extend(self.check_graph(graph));
+        if unsupported.is_empty() { Ok(self.render(request)) } else { Err(unsupported) }
+    }
+}
+
+/// The exporter for the engine that a configuration selects.
+pub fn exporter(target: &ExportTarget) -> &dyn Exporter {
+    match target {
+        ExportTarget::Argo(argo) => argo,
+        ExportTarget::StepFunctions(settings) => settings,
+    }
+}
+
+const PARAMETER_NAME: Limitation = Limitation {
+    why: "is a parameter whose name no input can have",
+    help: "a name of the letters A to Z and a to z, digits, `_` and `-`",
+};
+const APPROVAL: Limitation = Limitation {
+    why: "waits for an approval",
+    help: "two pipelines, and start the second one after a look at the first",
+};
+const GENERATED: Limitation = Limitation {
+    why: "runs steps that another step writes",
+    help: "dagmar run    runs such pipelines, here or on a cluster",
+};
+
+/// Characters in names that an engine would interpret.
+const ESCAPES: [(char, &str); 5] =
+    [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
+
+/// The name of a step or a branch on its way through an engine. No name has a `%` of its own.
+fn escaped(name: &str) -> String {
+    ESCAPES.iter().fold(name.to_owned(), |name, (from, to)| name.replace(*from, to))
+}
+
+/// The dot path that an engine has put together from escaped names.
+pub fn unescaped_path(path: &str) -> String {
+    ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| path.replace(from, &to.to_string()))
+}
+
+/// The shortest text that is read as this value again.
+fn as_text(kind: ParameterKind, value: &Value) -> String {
+    let bare = value.bare();
+    let is_same =
+        kind == ParameterKind::Text && !bare.starts_with('"') || Value::from_loose(&bare) == *value;
+    if bare.contains("{{") {
+        // Argo would replace what stands between such braces.
+        return value.spelled().replace("{{", "{\\u007b");
+    }
+    if is_same { bare } else { value.spelled().to_owned() }
+}

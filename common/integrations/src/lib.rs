@@ -1,0 +1,14 @@
+//! Clients of the services that a pipeline or a configuration names.
+//!
+//! # Threads
+//!
+//! * `sql/postgres.rs`: a task on the caller's thread, which drives the connection
+
+mod http;
+pub mod mlflow;
+pub mod secrets_manager;
+pub mod sql;
+mod web_url;
+pub mod webhook;
+
+pub use web_url::{InvalidUrl, WebUrl};
