@@ -1,6 +1,6 @@
 //! Snapshots under `strace`: durable before they get their names, and before the log is cut.
 
-#[path = "../../../tests/it/trace.rs"]
+#[path = "../../../tests/it/support/strace.rs"]
 mod trace;
 
 use std::io::{BufRead, BufReader};

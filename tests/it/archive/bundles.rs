@@ -1,0 +1,168 @@
+//! `dagmar export` and `dagmar import`: a run in one file; `dagmar catalog`: where files come from.
+
+use std::fs::File;
+
+use rustix::process::Signal;
+
+use crate::support::project::{RunningCommand, TestProject, until};
+
+const STEPS: &str = "
+steps:
+  load: {command: 'echo a > out.txt; echo said', catalog: {put: [out.txt]}}
+  tell: {needs: [load], command: 'cat out.txt; test -e ok', catalog: {get: [out.txt]}}
+";
+
+#[test]
+fn a_run_goes_on_where_it_was_imported() {
+    let project = TestProject::with(STEPS);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let other = TestProject::with(STEPS);
+    let file = other.path("r.tar").display().to_string();
+    let exported = project.dagmar(&["export", "r", "-o", &file]);
+    assert_eq!((exported.code, exported.out), (Some(0), format!("{file}\n")), "{}", exported.err);
+    let refused = other.dagmar(&["import", "r.tar", "--on", "127.0.0.1:1"]);
+    assert_eq!(refused.code, Some(2), "{refused:?}");
+    assert!(refused.err.contains("not into 127.0.0.1:1"), "{refused:?}");
+    for times in ["once", "twice is once"] {
+        let imported = other.dagmar(&["import", "r.tar"]);
+        assert_eq!((imported.code, &*imported.out), (Some(0), "r\n"), "{times}: {}", imported.err);
+        assert_eq!(other.dagmar(&["ls", "-q"]).out, "r\n", "{times}");
+    }
+    assert_eq!(other.dagmar(&["logs", "r/load"]).out, "said\n");
+    other.write("ok", "");
+    let again = other.dagmar(&["retry", "r"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert_eq!(other.dagmar(&["logs", "r/tell:2"]).out, "a\n", "its file came along");
+
+    assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let refused = project.dagmar(&["import", &file]);
+    assert!(refused.err.contains("there is another run r here"), "{refused:?}");
+    assert!(other.dagmar(&["import", "pipeline.yaml"]).err.contains("holds no run"));
+    assert_eq!((project.live(), other.live()), (Vec::new(), Vec::new()));
+}
+
+#[test]
+fn the_lineage_of_a_file_names_its_maker_and_its_users() {
+    let project = TestProject::with(
+        "
+steps:
+  load: {command: 'echo raw > raw.csv', catalog: {put: [raw.csv]}}
+  clean:
+    needs: [load]
+    command: 'sort raw.csv > clean.csv; echo >> clean.csv'
+    catalog: {get: [raw.csv], put: [clean.csv]}
+  fit: {needs: [clean], command: 'cat clean.csv', catalog: {get: [clean.csv]}}
+",
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let told = project.dagmar(&["catalog", "lineage", "clean.csv"]).out;
+    let (head, lines) = told.split_once('\n').expect("several lines");
+    let hash = head.strip_prefix("clean.csv  ").expect("the name and the hash");
+    let (made, used) = lines.split_once('\n').expect("two more lines");
+    assert!(made.starts_with("  made by r/clean  from raw.csv "), "{told}");
+    assert_eq!(used, "  used by r/fit\n");
+    for name in ["r:clean.csv", &hash[..8]] {
+        assert_eq!(project.dagmar(&["catalog", "lineage", name]).out, told, "{name}");
+    }
+    assert_eq!(project.dagmar(&["catalog", "lineage", "pipeline.yaml"]).code, Some(7));
+}
+
+#[test]
+fn a_run_in_a_file_is_shown_without_an_import() {
+    let (project, other) = (TestProject::with(STEPS), TestProject::new());
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let file = other.path("r.tar").display().to_string();
+    assert_eq!(project.dagmar(&["export", "r", "-o", &file]).code, Some(0));
+    let shown = other.dagmar(&["open", "r.tar", "show", "@latest"]).out;
+    assert!(shown.contains("  logs   dagmar open r.tar logs r/tell"), "{shown}");
+    assert_eq!(other.dagmar(&["open", "r.tar", "logs", "r/load"]).out, "said\n");
+    let refused = other.dagmar(&["open", "r.tar", "retry", "r"]);
+    assert_eq!(refused.code, Some(2));
+    assert!(refused.err.contains("dagmar import r.tar"), "{refused:?}");
+
+    let mut command = other.command(&["open", "r.tar"]);
+    command.env("TMPDIR", other.path("")).env_remove("DISPLAY").env_remove("WAYLAND_DISPLAY");
+    command.stdout(File::create(other.path("address")).expect("the room can be written"));
+    let page = RunningCommand::start(command);
+    until("the page is there", || other.read("address").ends_with("/run/r\n").then_some(()));
+    page.signal(Signal::INT);
+    assert_eq!(page.end().code, Some(0));
+    assert_eq!(other.names(""), ["address", "r.tar"], "nothing is left behind");
+    assert!(!other.path(".dagmar").exists());
+}
+
+#[test]
+fn a_retry_without_the_files_of_the_run_names_them() {
+    let large = "printf 'words=\"%020000d\"\\n' 0 >> \"$DAGMAR_OUTPUT\"";
+    let steps = format!(
+        "
+steps:
+  count: {{command: {large:?}}}
+  load: {{command: 'echo a > out.txt', catalog: {{put: [out.txt]}}}}
+  tell: {{needs: [count, load], command: 'cat out.txt; test -e ok', catalog: {{get: [out.txt]}}}}
+"
+    );
+    let (project, other) = (TestProject::with(&steps), TestProject::with(&steps));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let (bare, full) = (other.path("bare.tar"), other.path("full.tar"));
+    let (bare, full) = (bare.display().to_string(), full.display().to_string());
+    assert_eq!(project.dagmar(&["export", "r", "-o", &bare, "--no-files"]).code, Some(0));
+    assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
+    other.write("ok", "");
+    let refused = other.dagmar(&["retry", "r"]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    for told in ["words of count", "out.txt of load", "dagmar export r", "--step count --step load"]
+    {
+        assert!(refused.err.contains(told), "{told}: {refused:?}");
+    }
+    let plan = other.dagmar(&["plan", "--use-cached", "r"]);
+    for name in ["words", "out.txt"] {
+        assert!(plan.out.contains(&format!("its result {name} is not in the catalog")), "{plan:?}");
+    }
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "copied"]).code, Some(1));
+    assert_eq!(project.dagmar(&["export", "copied", "-o", &bare, "--no-files"]).code, Some(0));
+    assert_eq!(other.dagmar(&["import", &bare]).code, Some(0));
+    let refused = other.dagmar(&["reproduce", "copied"]);
+    assert!(refused.err.contains("the files of the project of copied"), "{refused:?}");
+    assert_eq!(other.live(), Vec::<String>::new());
+    assert_eq!(other.dagmar(&["ls", "-q"]).out, "copied\nr\n", "nothing began");
+    assert_eq!(project.dagmar(&["export", "r", "-o", &full]).code, Some(0));
+    assert_eq!(other.dagmar(&["import", &full]).code, Some(0));
+    assert_eq!(other.dagmar(&["retry", "r"]).code, Some(0));
+}
+
+#[test]
+fn a_run_takes_the_files_of_its_project_along() {
+    let project =
+        TestProject::with("steps: {a: {command: 'sh job.sh; echo n=2 >> $DAGMAR_OUTPUT'}}\n");
+    project.write("job.sh", "echo said by the job; exit ${FAILS:-0}\n");
+    let failed = project.command(&["run", "--run-id", "r"]).env("FAILS", "3").output();
+    assert_eq!(failed.expect("it starts").status.code(), Some(1));
+    assert_eq!(project.dagmar(&["run", "--run-id", "good"]).code, Some(0));
+    let other = TestProject::new();
+    let take = |run: &str| {
+        let file = other.path("r.tar").display().to_string();
+        let exported = project.dagmar(&["export", run, "-o", &file]);
+        let imported = other.dagmar(&["import", "r.tar"]);
+        assert_eq!([exported.code, imported.code], [Some(0); 2], "{exported:?} {imported:?}");
+        assert_eq!(project.dagmar(&["import", &file]).code, Some(0), "it is here already");
+        exported.err
+    };
+    assert_eq!(take("r"), "");
+    let again = other.dagmar(&["retry", "r"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(again.err.contains("steps get the files that r had"), "{again:?}");
+    assert_eq!(other.dagmar(&["logs", "r/a:2"]).out, "said by the job\n");
+    assert_eq!(take("good"), "");
+    let same = other.dagmar(&["reproduce", "good"]);
+    assert_eq!(same.code, Some(0), "{same:?}");
+    assert_eq!(other.dagmar(&["rm", "good"]).code, Some(0));
+
+    project.write("job.sh", "echo another job\n");
+    let told = take("good");
+    assert!(told.contains("changed since: file job.sh"), "{told}");
+    let refused = other.dagmar(&["reproduce", "good"]);
+    assert!(refused.err.contains("file job.sh is not as good found it"), "{refused:?}");
+    assert_eq!(other.names(""), ["r.tar"], "all of it lies in the state directory");
+}

@@ -1,0 +1,6 @@
+//! Exporting, importing and removing runs.
+
+pub mod bundles;
+pub mod newer_formats;
+pub mod remove;
+pub mod send;

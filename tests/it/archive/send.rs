@@ -1,0 +1,147 @@
+//! Runs that begin on a laptop, go on on a cluster, and come back.
+
+use crate::cli::shell::typed;
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, TestProject};
+
+/// The second step needs a file, a value and a long value of the first one.
+const STEPS: &str = r#"
+parameters: {cities: [Oslo, Bergen]}
+steps:
+  load:
+    command: |
+      echo raw > out.txt
+      echo rows=7 >> "$DAGMAR_OUTPUT"
+      printf 'words="%020000d"\n' 0 >> "$DAGMAR_OUTPUT"
+    catalog: {put: [out.txt]}
+  each:
+    needs: [load]
+    type: map
+    iterate_on: cities
+    iterate_as: city
+    branch: {steps: {ask: {command: 'echo $city; test -e "$city"'}}}
+  tell:
+    needs: [each]
+    command: 'echo "$(cat out.txt) $rows ${#words}"; test -e done'
+    catalog: {get: [out.txt]}
+"#;
+
+#[test]
+fn a_run_that_failed_here_goes_on_on_a_cluster() {
+    let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
+    let on = &*cluster.address;
+    // No file of the project has what the first step wrote.
+    project.write(".gitignore", "out.txt\n");
+    project.write("Oslo", "");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("Bergen", "");
+    let sent = project.dagmar(&["send", "r", on]);
+    assert_eq!(sent.code, Some(1), "{sent:?}");
+    assert!(sent.err.contains(&format!("r  goes on on {on}: 2 steps keep their results")));
+    assert!(sent.err.contains("stays in this directory: dagmar logs r"), "{}", sent.err);
+    let logs = |step: &str| cluster.dagmar(&["logs", step]).out;
+    assert_eq!(logs("r/each"), "each[1].ask:2 | Bergen\n", "the other item keeps its result");
+    assert_eq!(logs("r/tell"), "raw 7 20000\n");
+    let shown = cluster.dagmar(&["show", "r/each[1].ask"]).out;
+    assert!(shown.contains("exit 1"), "the attempt on the laptop is told, too: {shown}");
+
+    let again = project.dagmar(&["send", "r", on]);
+    assert_eq!(again.code, Some(1));
+    assert!(again.err.contains("that is not this one"), "{again:?}");
+
+    for times in ["once", "twice is once"] {
+        let back = project.dagmar(&["fetch", "r", "--on", on]);
+        assert_eq!((back.code, &*back.out, &*back.err), (Some(0), "r\n", ""), "{times}");
+    }
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
+    assert_eq!(project.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
+    project.write("done", "");
+    let ended = project.dagmar(&["retry", "r"]);
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    assert!(ended.err.contains("3 steps keep their results"), "{ended:?}");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\nraw 7 20000\n");
+    let older = cluster.dagmar(&["show", "r"]).out;
+    assert!(older.contains("✗ r failed") || older.contains("✗ failed"), "{older}");
+}
+
+#[test]
+fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
+    let cluster = Cluster::with(STEPS);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let project = TestProject::with(STEPS);
+    let back = project.dagmar(&["fetch", "r", "--on", &cluster.address]);
+    assert_eq!((back.code, &*back.err), (Some(0), ""));
+    let file = cluster.dagmar(&["export", "r"]);
+    assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
+    let file = cluster.project.path("r.tar").display().to_string();
+    assert_eq!(project.dagmar(&["import", &file]).out, "r\n", "the same run");
+    drop(cluster);
+    assert_eq!(project.dagmar(&["logs", "r/each[0]"]).out, "each[0].ask | Oslo\n");
+    for file in ["Oslo", "Bergen", "done"] {
+        project.write(file, "");
+    }
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
+}
+
+#[test]
+fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
+    let steps =
+        "steps: {a: {command: cat a.txt}, b: {command: cat b.txt}, c: {command: cat c.txt}}";
+    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    project.write("a.txt", "old");
+    project.write("b.txt", "same");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("a.txt", "new");
+    project.write("c.txt", "there");
+    assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
+    let plan = project.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
+    for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
+        assert!(plan.contains(fate), "{plan}");
+    }
+}
+
+#[test]
+fn the_folder_that_a_step_keeps_travels_with_its_run() {
+    let steps =
+        "steps: {t: {keep: [ck/], command: 'mkdir -p ck; echo >>ck/n; wc -l <ck/n; false'}}";
+    let (project, cluster) = (TestProject::with(steps), Cluster::within(TestProject::new()));
+    project.write(".gitignore", "ck\n");
+    for (run, more) in [("copied", &["--isolated"][..]), ("in-place", &[])] {
+        let failed = project.dagmar(&[&["run", "--run-id", run], more].concat());
+        assert!(!failed.err.contains("not kept"), "{failed:?}");
+        let sent = project.dagmar(&["send", run, &cluster.address]);
+        project.dagmar(&["retry", run, "--on", &cluster.address]);
+        assert_eq!(cluster.dagmar(&["logs", &format!("{run}/t")]).out, "2\n3\n", "{sent:?}");
+    }
+}
+
+#[test]
+fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
+    let steps = "steps: {a: {command: sh w.sh a}, b: {needs: [a], command: sh w.sh b}}";
+    let mended = "echo v=two >>$DAGMAR_OUTPUT";
+    let mend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
+        project.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
+        assert_eq!(dagmar(&["run", "--run-id", "r"]).code, Some(1));
+        project.write("w.sh", mended);
+        assert_eq!(dagmar(&["retry", "r"]).code, Some(0));
+        assert_eq!(dagmar(&["run", "--run-id", "fresh"]).code, Some(0));
+        let diff = dagmar(&["diff", "r", "fresh"]);
+        assert!(diff.out.contains("file w.sh"), "{diff:?}");
+    };
+    let (laptop, cluster) = (TestProject::with(steps), Cluster::with(steps));
+    mend(&laptop, &|arguments| laptop.dagmar(arguments));
+    mend(&cluster.project, &|arguments| cluster.dagmar(arguments));
+
+    let project = TestProject::with(steps);
+    project.write("w.sh", mended);
+    assert_eq!(project.dagmar(&["fetch", "r", "--on", &cluster.address]).code, Some(0));
+    let plan = project.dagmar(&["plan", "--use-cached", "r"]);
+    assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
+    let again = project.dagmar(&["reproduce", "r"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    for (step, script) in [("r/a", "v=one"), ("r/b:1", "v=one"), ("r/b", "v=two")] {
+        let shell = typed(project.command(&["shell", step]), "cat w.sh\n");
+        assert!(shell.out.contains(script), "{step}: {shell:?}");
+    }
+}

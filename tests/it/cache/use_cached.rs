@@ -1,0 +1,408 @@
+//! Results of an earlier run for a changed pipeline: `--use-cached`, `plan` and `amend`.
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+
+const STEPS: &str = "
+steps:
+  load:
+    command: 'sort raw.txt > sorted.txt; echo lines=$(wc -l < sorted.txt) >> $DAGMAR_OUTPUT'
+    catalog: {put: [sorted.txt]}
+  each:
+    type: map
+    iterate_on: cities
+    iterate_as: city
+    branch: {steps: {ask: {command: 'echo $city; [ -d \"$city\" ]'}}}
+  tell: {needs: [load], command: 'echo $lines'}
+parameters: {cities: [Oslo, Bergen]}
+";
+
+/// The steps that `plan` names, with the first word of what it says about them.
+fn plan(project: &TestProject, more: &[&str]) -> String {
+    let said = project.dagmar(&[&["plan", "--use-cached", "r1"][..], more].concat());
+    assert_eq!(said.code, Some(0), "{}", said.err);
+    let lines = said.out.lines().map(|line| {
+        let (step, fate) = line.split_once("  ").expect("a step and its fate");
+        format!("{step}: {}", fate.trim())
+    });
+    lines.collect::<Vec<_>>().join("; ")
+}
+
+#[test]
+fn only_what_has_changed_runs_again() {
+    let project = TestProject::with(STEPS);
+    project.write("raw.txt", "b\na\n");
+    std::fs::create_dir(project.path("Oslo")).expect("it is new");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
+    std::fs::create_dir(project.path("Bergen")).expect("it is new");
+    let same = "load: keeps its result; each[*].ask: keeps 1 result, runs 1 time: it failed; \
+                tell: keeps its result";
+    assert_eq!(plan(&project, &[]), same);
+
+    project.remove("sorted.txt");
+    let second = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
+    assert_eq!(second.code, Some(0), "{}", second.err);
+    assert!(second.err.contains("r2  takes 3 results of r1"), "{}", second.err);
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
+    assert_eq!(project.dagmar(&["logs", "r2"]).out, "each[1].ask | Bergen\n");
+    let why = project.dagmar(&["why", "--cache", "r2/load"]).out;
+    assert_eq!(why, "r2/load  took the result of r1/load\n");
+    assert_eq!(project.record("r2").expect("a run log")["original_run_id"], "r1");
+    assert_eq!(project.record("r2").expect("a run log")["use_cached"], true);
+
+    project.write("pipeline.yaml", &STEPS.replace("echo $lines", "echo there are $lines"));
+    assert!(plan(&project, &[]).ends_with("tell: runs: command"));
+    let third = project.dagmar(&["run", "--run-id", "r3", "--use-cached", "r2"]);
+    assert_eq!(third.code, Some(0), "{}", third.err);
+    assert_eq!(project.dagmar(&["logs", "r3"]).out, "tell | there are 2\n");
+
+    project.remove("sorted.txt");
+    let detached = ["run", "--run-id", "r4", "--use-cached", "r3", "--detach"];
+    let fourth = project.dagmar(&detached);
+    assert_eq!((fourth.code, &*fourth.out), (Some(0), "r4\n"), "{}", fourth.err);
+    assert!(fourth.err.contains("r4  takes 4 results of r3"), "{}", fourth.err);
+    assert_eq!(project.dagmar(&["wait", "r4"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r4"]).out, "");
+    assert_eq!(project.read("sorted.txt"), "a\nb\n", "its file is there again");
+
+    project.write("raw.txt", "c\n");
+    let said = plan(&project, &["-p", "cities=[\"Oslo\"]"]);
+    assert!(said.starts_with("load: runs: parameter cities, file raw.txt; "), "{said}");
+    assert!(said.contains("tell: runs: command, parameter cities"), "{said}");
+}
+
+#[test]
+fn a_file_that_was_edited_during_the_run_counts_as_changed() {
+    let project = TestProject::with(
+        "
+steps:
+  one: {command: 'cat script > out; touch began; until [ -e go ]; do sleep 0.01; done'}
+",
+    );
+    project.write("script", "as it was");
+    let run = project.start(&["run", "--run-id", "r1"]);
+    crate::support::project::until("the step has read the script", || {
+        project.path("began").exists().then_some(())
+    });
+    crate::support::project::until("the files are noted", || {
+        project.path(".dagmar/live/r1/sources").exists().then_some(())
+    });
+    project.write("script", "as it is now");
+    project.write("go", "");
+    assert_eq!(run.end().code, Some(0));
+    let said = plan(&project, &[]);
+    assert!(said.contains("file script, which was written while that run went on"), "{said}");
+}
+
+/// Each step reads something that no word of its command names alone.
+const READERS: &str = "
+parameters: {files: [a.csv], n: 1}
+secrets: {type: dotenv}
+steps:
+  map:
+    type: map
+    iterate_on: files
+    iterate_as: file
+    branch: {steps: {one: {command: 'cat \"$file\"'}}}
+  glob: {command: 'cat *.csv'}
+  braces: {command: 'bash -c \"cat {a,a}.csv\"'}
+  composed: {command: 'part=a; cat $part.csv'}
+  script: {command: sh ./main.sh}
+  python: {command: python3 main.py}
+  variable: {env: {F: a.csv}, command: 'cat $F'}
+  absolute: {command: 'cat $PWD/a.csv'}
+  make: {command: 'make -s'}
+  secret: {command: 'echo ${#TOKEN}', secrets: [TOKEN]}
+  inherited: {command: 'echo $STAGE'}
+  nothing: {command: 'echo $n'}
+";
+
+#[test]
+fn whatever_a_step_reads_counts() {
+    let project = TestProject::with(READERS);
+    project.write("main.sh", "#!/bin/sh\n. ./lib.sh\n");
+    project.write("main.py", "print(open('a' + '.csv').read())");
+    project.write("Makefile", "x:\n\t@cat a.csv\n");
+    project.write("lib.sh", "echo 1");
+    project.write("a.csv", "1");
+    project.write(".env", "TOKEN=aaaa");
+    let dagmar = |arguments: &[&str], stage: &str| {
+        let mut command = project.command(arguments);
+        command.env("STAGE", stage);
+        RunningCommand::start(command).end()
+    };
+    let run = dagmar(&["run", "--run-id", "r1"], "test");
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    let plan = |stage: &str| {
+        let said = dagmar(&["plan", "--use-cached", "r1"], stage).out;
+        let again = said.lines().filter(|line| !line.ends_with("keeps its result"));
+        again.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
+    };
+    assert_eq!(plan("test"), Vec::<String>::new());
+    assert_eq!(plan("prod"), ["inherited runs: variable STAGE"]);
+    project.write(".env", "TOKEN=bbbb");
+    assert_eq!(plan("test"), ["secret runs: secret TOKEN"]);
+    project.write(".env", "TOKEN=aaaa");
+    project.write("lib.sh", "echo 2");
+    assert_eq!(plan("test"), ["script runs: file lib.sh", "make runs: file lib.sh"]);
+    project.write("lib.sh", "echo 1");
+    project.write("a.csv", "2");
+    let readers =
+        ["map[*].one", "glob", "braces", "composed", "python", "variable", "absolute", "make"];
+    assert_eq!(plan("test"), readers.map(|step| format!("{step} runs: file a.csv")));
+}
+
+/// Names that a shell takes as one word only within quotes or behind backslashes, and files that
+/// lie above the directory of the step.
+const SPELLED: &str = r#"
+parameters: {name: my file.txt}
+steps:
+  quoted: {command: "echo x=$(cat 'my file.txt') >> $DAGMAR_OUTPUT"}
+  escaped: {command: 'cat my\ file.txt'}
+  parameter: {command: 'cat "$name"'}
+  words: {command: [cat, my file.txt]}
+  variable: {env: {F: my file.txt}, command: 'cat "$F"'}
+  bracket: {command: "cat 'a(1).txt'"}
+  above: {working_dir: sub, command: 'cat ../a\(1\).txt'}
+  outside: {command: 'cat OUTSIDE'}
+  last: {needs: [quoted], command: 'echo x is $x; exit 1'}
+"#;
+
+#[test]
+fn a_changed_file_is_noticed_whatever_its_name_and_place() {
+    let other = TestProject::new();
+    let outside = other.beside("out.txt");
+    let steps = SPELLED.replace("OUTSIDE", &outside);
+    let project = TestProject::with(&steps);
+    std::fs::create_dir(project.path("sub")).expect("it is new");
+    let files = [(&project, "my file.txt"), (&project, "a(1).txt"), (&other, "out.txt")];
+    files.iter().for_each(|(project, name)| project.write(name, "old"));
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(1));
+    let same = "quoted: keeps its result; escaped: keeps its result;";
+    assert!(plan(&project, &[]).starts_with(same), "{}", plan(&project, &[]));
+    files.iter().for_each(|(project, name)| project.write(name, "new"));
+    let said = plan(&project, &[]);
+    let readers = ["quoted", "escaped", "parameter", "words", "variable"];
+    let mut expected = readers.map(|step| format!("{step}: runs: file my file.txt")).to_vec();
+    expected.extend(["bracket", "above"].map(|step| format!("{step}: runs: file a(1).txt")));
+    expected.push(format!("outside: runs: file {outside}"));
+    for line in expected {
+        assert!(said.contains(&line), "{line}, not: {said}");
+    }
+    let refused = project.dagmar(&["reproduce", "r1"]);
+    assert!(refused.err.contains("is not as r1 found it"), "{refused:?}");
+
+    project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
+    let amended = project.dagmar(&["amend", "r1"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    assert_eq!(project.dagmar(&["logs", "r1/last:2"]).out, "x is new\n");
+}
+
+#[test]
+fn a_step_makes_files_again_that_a_later_one_misses() {
+    let project = TestProject::with(
+        "
+steps:
+  early: {command: 'sleep 0.1'}
+  make: {needs: [early], command: 'sleep 0.1; echo made > $(printf ge)n.txt; sleep 0.1'}
+  late: {needs: [make], command: 'sleep 0.1'}
+  read: {needs: [late], command: 'cat gen.txt'}
+",
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "r1"]).code, Some(0));
+    project.remove("gen.txt");
+    let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
+    assert_eq!(next.code, Some(0), "{next:?}");
+    assert!(next.err.contains("takes 1 result of r1"), "{next:?}");
+    assert!(next.err.contains("make  runs: file gen.txt, which it has left"), "{next:?}");
+    assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
+}
+
+#[test]
+fn only_ended_runs_have_results() {
+    let project = TestProject::with("steps: {one: {command: 'true'}}");
+    let said = project.dagmar(&["run", "--use-cached", "@latest"]);
+    assert_eq!(said.code, Some(7), "{}", said.err);
+    assert_eq!(project.live(), Vec::<String>::new());
+}
+
+const TYPO: &str = "
+parameters: {region: eu, rows: 3}
+steps:
+  load: {command: 'echo load >> ran; echo loaded=$region-$rows >> $DAGMAR_OUTPUT'}
+  tell: {needs: [load], command: 'echo tell >> ran; ehco $loaded'}
+";
+
+#[test]
+fn a_file_to_which_all_runs_append_changes_no_step() {
+    let project =
+        TestProject::with(&TYPO.replace("load >> ran;", "load >> ran; echo load >> log;"));
+    for run in ["r", "other"] {
+        assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(1));
+    }
+    project.write("pipeline.yaml", &project.read("pipeline.yaml").replace("ehco", "cat log; echo"));
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    assert!(amended.err.contains("1 step keeps its result"), "{}", amended.err);
+    assert_eq!(project.read("ran"), "load\ntell\nload\ntell\ntell\n");
+}
+
+#[test]
+fn a_result_is_compared_with_the_files_that_made_it() {
+    let project = TestProject::with(
+        "
+steps:
+  a: {command: 'echo x=$(cat s.txt) >> $DAGMAR_OUTPUT'}
+  b: {needs: [a], command: sh f.sh}
+",
+    );
+    project.write("s.txt", "1");
+    project.write("f.sh", "false");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "--isolated"]).code, Some(1));
+    project.write("s.txt", "2");
+    project.write("f.sh", "true");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    // The retry has kept a result that was made of the first file.
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    assert!(amended.err.contains("a  runs: file s.txt"), "{}", amended.err);
+    assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], 2);
+}
+
+#[test]
+fn a_mistake_in_the_pipeline_costs_one_step() {
+    let project = TestProject::with(TYPO);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
+    project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
+    let refused = project.dagmar(&["retry", "r"]);
+    assert!(refused.err.contains("dagmar amend r"), "{}", refused.err);
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    assert!(amended.err.contains("r  goes on: 1 step keeps its result"), "{}", amended.err);
+    assert!(amended.err.contains("tell  runs: command"), "{}", amended.err);
+    assert_eq!(project.read("ran"), "load\ntell\ntell\n");
+    assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
+    let record = project.record("r").expect("a run log");
+    assert_eq!(record["steps"]["tell"]["attempts"].as_array().map(Vec::len), Some(2));
+
+    let refused = project.dagmar(&["amend", "r"]);
+    assert!(refused.err.contains("nothing has changed since"), "{}", refused.err);
+    // A default that has changed, and a value that was given at first.
+    project.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
+    assert_eq!(project.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
+    // A step that was deleted is no step of the result.
+    let alone = TYPO.replace("rows: 3", "rows: 4");
+    project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    let steps = project.record("r").expect("a run log")["steps"].clone();
+    assert!(steps["load"].is_object() && steps["tell"].is_null(), "{steps}");
+}
+
+#[test]
+fn a_value_that_was_given_stays_when_the_default_changes() {
+    let steps = "
+parameters: {n: 1}
+steps: {one: {command: 'echo n=$n; false'}}
+";
+    let project = TestProject::with(steps);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "n=1"]).code, Some(1));
+    let mended = steps.replace("n: 1", "n: 9");
+    for (attempt, steps) in [(2, mended.clone()), (3, mended.replace("false", "true"))] {
+        project.write("pipeline.yaml", &steps);
+        project.dagmar(&["amend", "r"]);
+        assert_eq!(project.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
+    }
+}
+
+#[test]
+fn an_amended_run_repeats_nothing_that_must_not_run_twice() {
+    let steps = "
+steps:
+  order: {command: 'echo 1'}
+  pay: {needs: [order], command: 'echo paid >> paid', idempotent: false}
+  tell: {needs: [pay], command: 'false'}
+";
+    let project = TestProject::with(steps);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("pipeline.yaml", &steps.replace("echo 1", "echo 2"));
+    let refused = project.dagmar(&["amend", "r"]);
+    assert!(refused.err.contains("would run pay again"), "{}", refused.err);
+    project.write("pipeline.yaml", &steps.replace("false'", "true'"));
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(project.read("paid"), "paid\n");
+}
+
+#[test]
+fn copies_of_a_project_do_not_hide_a_new_secret() {
+    let project = TestProject::with(
+        "
+steps:
+  ask: {secrets: [TOKEN], command: 'echo $TOKEN | wc -c'}
+  other: {command: 'echo $STAGE'}
+",
+    );
+    let run = |name: &str, [token, stage]: [&str; 2], more: &[&str]| {
+        let mut run = project.command(&[&["run", "--isolated", "--run-id", name], more].concat());
+        let run = run.env("TOKEN", token).env("STAGE", stage).output().expect("it runs");
+        String::from_utf8_lossy(&run.stderr).into_owned()
+    };
+    run("r1", ["one", "x"], &[]);
+    let same = run("r2", ["one", "x"], &["--use-cached", "r1"]);
+    assert!(same.contains("r2  takes 2 results of r1"), "{same}");
+    let changed = run("r3", ["two", "y"], &["--use-cached", "r1"]);
+    assert!(changed.contains("runs: secret TOKEN"), "{changed}");
+    assert!(changed.contains("runs: variable STAGE"), "{changed}");
+}
+
+/// The lines of a plan without the workers, whose names differ from host to host.
+fn fates(plan: &CommandOutput) -> Vec<&str> {
+    let fate = |line| str::split_once(line, "  (on ").map_or(line, |(fate, _)| fate);
+    plan.out.lines().map(fate).collect()
+}
+
+#[test]
+fn a_cluster_takes_results_too() {
+    let steps = "
+parameters: {room: }
+steps:
+  load: {command: 'sh load.sh; echo load >> $room/ran', catalog: {put: [out.txt]}}
+  tell: {needs: [load], command: 'cat out.txt; false', catalog: {get: [out.txt]}}
+";
+    let cluster = Cluster::with(steps);
+    let project = &cluster.project;
+    project.write("load.sh", "echo one > out.txt");
+    let given = format!("room={}", project.path("").display());
+    assert_eq!(cluster.dagmar(&["run", "-p", &given, "--run-id", "r"]).code, Some(1));
+    let steps = steps.replace("; false", "");
+    project.write("pipeline.yaml", &steps);
+    let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "r"]);
+    assert_eq!(fates(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
+    let amended = cluster.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{amended:?}");
+    assert!(amended.err.contains("1 step keeps its result"), "{amended:?}");
+    assert_eq!(cluster.dagmar(&["logs", "r/tell:2"]).out, "one\n");
+    let refused = cluster.dagmar(&["amend", "r"]);
+    assert!(refused.err.contains("nothing has changed since"), "{refused:?}");
+
+    project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
+    let run = ["run", "-p", &given, "--run-id", "s", "--use-cached", "r"];
+    let next = cluster.dagmar(&run);
+    assert_eq!(next.code, Some(0), "{next:?}");
+    assert!(next.err.contains("s  takes 1 result of r"), "{next:?}");
+    let detached = ["run", "-p", &given, "--run-id", "t", "--use-cached", "s", "--detach"];
+    assert_eq!(cluster.dagmar(&detached).out, "t\n");
+    assert_eq!(cluster.dagmar(&["wait", "t"]).code, Some(0));
+    assert_eq!(project.read("ran"), "load\n");
+    project.remove(&format!("c/blobs/{}", dagmar_common::ids::Digest::of(b"one\n")));
+    let again = cluster.dagmar(&["run", "-p", &given, "--use-cached", "s"]);
+    assert!(again.err.contains("runs: its result out.txt is not in the catalog"), "{again:?}");
+    assert_eq!((again.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
+    project.write("load.sh", "echo two > out.txt");
+    let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "s"]);
+    let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];
+    assert_eq!(fates(&plan), expected, "{plan:?}");
+}

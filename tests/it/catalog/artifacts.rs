@@ -1,0 +1,238 @@
+//! Files that steps hand on through the catalog, on a laptop and on a cluster.
+
+use std::fs::File;
+use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Value as Json, json};
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, TestProject, until};
+
+/// The last step sees files of both, and none that nobody put.
+pub const PIPELINE: &str = "
+parameters: {cities: [oslo, bergen]}
+steps:
+  make:
+    command: mkdir -p data; echo 1,2 > data/a.csv; echo x > data/a.log
+    catalog: {put: [data/*.csv]}
+  each:
+    needs: [make]
+    type: map
+    iterate_on: cities
+    iterate_as: city
+    max_parallel: 1
+    branch:
+      steps:
+        ask: {command: 'cat data/a.csv > $city.txt', catalog: {get: [data], put: ['*.txt']}}
+  sum:
+    needs: [each]
+    command: cat data/a.csv bergen.txt oslo.txt; env | grep -c 'file ' || true
+    catalog: {get: [data/a.csv, '*.txt']}
+";
+
+pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    let ran = dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert_eq!(dagmar(&["logs", "r/sum"]).out, "1,2\n1,2\n1,2\n0\n");
+    let shown = dagmar(&["show", "r"]).out;
+    assert!(shown.contains("data/a.csv (4 bytes)"), "{shown}");
+    let record: Json = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
+        .expect("the run log is JSON");
+    let data = |step: &str| {
+        let all = record["steps"][step]["data_catalog"].as_array().cloned().unwrap_or_default();
+        all.iter().map(|one| json!([one["stage"], one["name"]])).collect::<Vec<_>>()
+    };
+    assert_eq!(data("make"), [json!(["put", "data/a.csv"])]);
+    let got = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));
+    assert_eq!(data("sum"), got);
+    assert_eq!(record["parameters"], json!({"cities": ["oslo", "bergen"]}));
+}
+
+#[test]
+fn files_go_from_step_to_step_in_place() {
+    let project = TestProject::with(PIPELINE);
+    check_sum(&|arguments| project.dagmar(arguments));
+}
+
+#[test]
+fn files_go_from_step_to_step_on_a_cluster() {
+    let cluster = Cluster::with(PIPELINE);
+    check_sum(&|arguments| cluster.dagmar(arguments));
+    assert!(!cluster.project.path("data").exists(), "steps write into workspaces alone");
+    until("no workspace is left", || {
+        cluster.project.names("w/workspaces").is_empty().then_some(())
+    });
+}
+
+#[test]
+fn files_go_from_step_to_step_between_isolated_steps() {
+    let project = TestProject::with(PIPELINE);
+    check_sum(&|arguments| match arguments {
+        ["run", rest @ ..] => project.dagmar(&[&["run", "--isolated"], rest].concat()),
+        other => project.dagmar(other),
+    });
+    assert!(!project.path("data").exists(), "steps write into workspaces alone");
+}
+
+#[test]
+fn a_project_is_sent_while_one_of_its_files_grows() {
+    let cluster = Cluster::with("steps: {a: {command: '[ -s log ]'}}");
+    cluster.project.write("log", "begun\n");
+    let log = cluster.project.path("log");
+    let is_over = AtomicBool::new(false);
+    let ran = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut log = File::options().append(true).open(log).expect("it was written");
+            while !is_over.load(Ordering::Relaxed) {
+                log.write_all(b"more\n").expect("the disk has room");
+            }
+        });
+        let ran = cluster.dagmar(&["run"]);
+        is_over.store(true, Ordering::Relaxed);
+        ran
+    });
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+}
+
+#[test]
+fn files_that_a_step_does_not_hand_on_are_named() {
+    let steps = "
+steps:
+  make: {command: cat words > kept; cat words words > gone, catalog: {put: [kept]}}
+  look: {needs: [make], command: test ! -e gone}
+";
+    let cluster = Cluster::with(steps);
+    let project = TestProject::with(steps);
+    cluster.project.write("words", "first\n");
+    project.write("words", "first\n");
+    for ran in [
+        project.dagmar(&["run", "--run-id", "r", "--isolated"]),
+        cluster.dagmar(&["run", "--run-id", "r"]),
+    ] {
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        assert!(ran.err.contains("not kept: make wrote gone (12 bytes)\n"), "{ran:?}");
+    }
+    let shown = project.dagmar(&["show", "r"]);
+    assert!(shown.out.contains("make  kept (6 bytes)  gone (12 bytes)"), "{shown:?}");
+}
+
+#[test]
+fn an_isolated_run_is_retried_with_the_files_of_now() {
+    let project = TestProject::with("steps: {one: {command: cat words}}");
+    let ran = project.dagmar(&["run", "--run-id", "r", "--isolated"]);
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    project.write("words", "there\n");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/one:2"]).out, "there\n");
+}
+
+#[test]
+fn a_missing_file_fails_its_step_and_says_what_is_there() {
+    let steps = "
+steps:
+  make: {command: echo 1 > a, catalog: {put: [a]}}
+  use: {needs: [make], command: echo never, catalog: {get: [b]}}
+  lazy: {command: 'true', catalog: {put: [c]}}
+  pipe: {command: mkfifo d, catalog: {put: [d]}}
+";
+    let cluster = Cluster::with(steps);
+    let project = TestProject::with(steps);
+    let run = ["run", "--run-id", "r"];
+    for ran in [project.dagmar(&run), cluster.dagmar(&run)] {
+        assert_eq!(ran.code, Some(1), "{ran:?}");
+        let texts = [
+            "no earlier step has put `b`",
+            "there are: a",
+            "has not written `c`",
+            "`d` is no file",
+        ];
+        for text in texts {
+            assert!(ran.err.contains(text), "{text}: {ran:?}");
+        }
+    }
+}
+
+#[test]
+fn a_handler_sees_what_the_failed_step_wrote() {
+    let project = TestProject::with(
+        "
+start_at: work
+steps:
+  work:
+    command: echo half > report; echo value=1 >> $DAGMAR_OUTPUT; exit 3
+    retry: {max_attempts: 2}
+    catalog: {put: [report, more]}
+    on_failure: tell
+  tell: {command: 'cat report; echo ${value-unset}', catalog: {get: [report]}, next: success}
+",
+    );
+    let ran = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "half\nunset\n");
+}
+
+#[test]
+fn files_of_an_earlier_run_in_the_project_hide_no_new_ones() {
+    let project = TestProject::with(
+        "
+parameters: {day: mon, names: [x, y]}
+steps:
+  a:
+    command: mkdir -p out; echo a $day > out/a
+    catalog: {put: [out]}
+  m:
+    type: map
+    needs: [a]
+    iterate_on: names
+    iterate_as: i
+    branch:
+      steps:
+        s:
+          command: mkdir -p out; echo $i $day > out/$i
+          catalog: {put: [out]}
+  r: {needs: [m], command: cat out/a out/x out/y, catalog: {get: [out]}}
+",
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "first"]).code, Some(0));
+    for (run, more) in [("here", &[][..]), ("apart", &["--isolated"])] {
+        project.write("out/a", "a mon\n");
+        let run = [&["run", "--run-id", run, "-p", "day=tue"], more].concat();
+        assert_eq!(project.dagmar(&run).code, Some(0));
+        let read = project.dagmar(&["logs", &format!("{}/r", run[2])]).out;
+        assert_eq!(read, "a tue\nx tue\ny tue\n", "{run:?}");
+    }
+}
+
+/// A daemon without the marks of its step lives as long as `other` runs. The items let it write.
+const DAEMON: &str = r#"
+parameters: {xs: [1, 2, 3]}
+steps:
+  other: {command: 'until test -e ROOM/.looked; do sleep 0.01; done'}
+  starts:
+    command: |
+      env -i setsid sh -c 'echo >ROOM/.began; until test -e ROOM/.go; do sleep 0.01; done
+        echo >stray; echo >ROOM/.written' >/dev/null 2>&1 &
+      until test -e ROOM/.began; do sleep 0.01; done
+  each:
+    needs: [starts]
+    type: map
+    iterate_on: xs
+    iterate_as: x
+    branch:
+      steps:
+        look:
+          command: |
+            touch ROOM/.go; until test -e ROOM/.written; do sleep 0.01; done
+            test ! -e stray
+  end: {command: touch ROOM/.looked, needs: [each]}
+fail_fast: true
+"#;
+
+#[test]
+fn a_daemon_that_outlives_its_step_writes_into_no_copy_of_another() {
+    let project = TestProject::new();
+    project.write("pipeline.yaml", &DAEMON.replace("ROOM", &project.path("").to_string_lossy()));
+    let run = project.dagmar(&["run", "--isolated", "--jobs", "4"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+}

@@ -1,0 +1,5 @@
+//! Artifacts and the stores that hold them.
+
+pub mod artifacts;
+pub mod lost_blobs;
+pub mod stores;

@@ -1,0 +1,80 @@
+//! Compiled graphs in files, and runs that are watched from another terminal.
+
+use crate::support::project::{TWO_STEPS, TestProject, until};
+
+const PIPELINE: &str = "
+parameters: {name: {type: text}}
+steps:
+  greet: {command: 'echo hello $name'}
+";
+
+#[test]
+fn a_compiled_graph_runs_where_its_pipeline_is_not() {
+    let (here, there) = (TestProject::with(PIPELINE), TestProject::new());
+    let compiled = here.dagmar(&["compile", "--to", "graph", "-o", "greet.graph"]);
+    assert_eq!((compiled.code, &*compiled.out), (Some(0), "greet.graph: 1 step\n"));
+    let graph = std::fs::read(here.path("greet.graph")).expect("it is written");
+    std::fs::write(there.path("greet.graph"), &graph).expect("the room can be written");
+    let ran = there.dagmar(&["run", "greet.graph", "-p", "name=1.10", "--run-id", "r"]);
+    assert_eq!(ran.code, Some(0), "{}", ran.err);
+    assert_eq!(there.dagmar(&["logs", "r/greet"]).out, "hello 1.10\n");
+    let missing = there.dagmar(&["run", "greet.graph"]);
+    assert_eq!(missing.code, Some(2));
+    assert!(missing.err.contains("parameter name has no value"), "{}", missing.err);
+    std::fs::write(there.path("greet.graph"), &graph[..40]).expect("the room can be written");
+    let torn = there.dagmar(&["run", "greet.graph"]);
+    assert!(torn.err.contains("greet.graph is no graph that this program can run"), "{}", torn.err);
+}
+
+#[test]
+fn a_pipeline_on_stdin_is_checked_like_a_file() {
+    let project = TestProject::new();
+    project.write("p.json", r#"{"steps": {"a": {"x-written-at": "p.py:2", "comand": "ls"}}}"#);
+    project.write("p.py", "import json\n    print('a')\n");
+    let mut command = project.command(&["run", "-", "-o", "json"]);
+    let input = std::fs::File::open(project.path("p.json")).expect("it is there");
+    let refused = command.stdin(input).output().expect("the program starts");
+    let answer: serde_json::Value = serde_json::from_slice(&refused.stdout).expect("it is JSON");
+    assert_eq!((refused.status.code(), &answer["code"]), (Some(2), &"E0100".into()));
+    assert_eq!(answer["details"][0]["place"], "p.py:2:5");
+}
+
+#[test]
+fn a_run_is_watched_from_another_terminal_until_it_ends() {
+    let project = TestProject::with(TWO_STEPS);
+    let owner = project.begin("r");
+    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    let watching = project.start(&["watch", "r", "-o", "json"]);
+    project.write("go", "");
+    let watched = watching.end();
+    assert_eq!(watched.code, Some(0), "{}", watched.err);
+    let log: serde_json::Value = serde_json::from_str(&watched.out).expect("it is the run log");
+    assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
+    assert_eq!(owner.end().code, Some(0));
+    // An ended run is told at once.
+    let told = project.dagmar(&["watch", "r"]);
+    assert!(told.out.contains("r done"), "{}", told.out);
+}
+
+#[test]
+fn a_python_program_is_no_pipeline_file() {
+    let project = TestProject::new();
+    project.write("report.py", "print('hello')\n");
+    let refused = project.dagmar(&["run", "report.py"]);
+    let expected = "error[E0002]: report.py is a Python program, and this command reads YAML\n  \
+                    try: python report.py    if it runs a pipeline of its own\n";
+    assert_eq!((refused.code, refused.out.as_str()), (Some(2), ""));
+    assert!(refused.err.starts_with(expected), "{}", refused.err);
+}
+
+#[test]
+fn a_pipeline_is_checked_and_drawn_without_values_for_its_parameters() {
+    let project = TestProject::with(&PIPELINE.replace("text", "integer"));
+    assert_eq!(project.dagmar(&["lint"]).out, "pipeline.yaml: 1 step, no errors\n");
+    assert!(project.dagmar(&["graph", "pipeline.yaml"]).out.contains("greet"));
+    assert_eq!(
+        project.dagmar(&["lint", "-p", "name=Ada"]).code,
+        Some(2),
+        "a given value is checked"
+    );
+}

@@ -1,0 +1,12 @@
+//! Commands and their output.
+
+pub mod compiled_graphs;
+pub mod diagrams;
+pub mod inspection;
+pub mod live_runs;
+pub mod local_runs;
+pub mod output;
+pub mod pause;
+pub mod shell;
+pub mod single_step;
+pub mod status_messages;

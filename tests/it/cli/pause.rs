@@ -1,0 +1,134 @@
+//! `dagmar pause`: steps that run end, and no other begins before `dagmar resume`.
+
+use rustix::process::Signal;
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, TestProject, until};
+
+/// The first step ends when there is a file `go`.
+const STEPS: &str = "
+parameters: {room: .}
+steps:
+  one: {command: 'echo one >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+  two: {needs: [one], command: 'echo two >> $room/ran'}
+";
+
+/// Pauses the run during its first step, and returns when that has ended.
+fn pause(project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    until("the first step runs", || project.path("ran").exists().then_some(()));
+    let paused = dagmar(&["pause", "r"]);
+    assert_eq!(paused.code, Some(0), "{paused:?}");
+    project.write("go", "");
+    until("the first step has ended", || {
+        dagmar(&["show", "r/one"]).out.contains("✓ done").then_some(())
+    });
+    let why = dagmar(&["why", "r"]).out;
+    assert!(why.contains("the run is paused"), "{why}");
+    assert!(why.contains("r/two  it is ready, and waits for the end of the pause"), "{why}");
+    assert!(dagmar(&["ls"]).out.contains("paused"));
+    assert_eq!(project.read("ran"), "one\n");
+}
+
+#[test]
+fn a_paused_run_goes_on_when_it_is_told_to() {
+    let project = TestProject::with(STEPS);
+    let run = project.start(&["run", "--run-id", "r"]);
+    pause(&project, &|arguments| project.dagmar(arguments));
+    let resumed = project.dagmar(&["resume", "r"]);
+    assert_eq!((resumed.code, &*resumed.out), (Some(0), "r goes on\n"), "{resumed:?}");
+    assert_eq!(run.end().code, Some(0));
+    assert_eq!(project.read("ran"), "one\ntwo\n");
+    let ended = project.dagmar(&["pause", "r"]);
+    assert!(ended.err.contains("r has ended"), "{ended:?}");
+}
+
+#[test]
+fn a_run_that_was_killed_in_a_pause_is_resumed_once() {
+    let project = TestProject::with(STEPS);
+    let run = project.start(&["run", "--run-id", "r"]);
+    pause(&project, &|arguments| project.dagmar(arguments));
+    run.signal(Signal::KILL);
+    run.end();
+    assert_eq!(project.dagmar(&["resume", "r"]).code, Some(0));
+    assert_eq!(project.read("ran"), "one\ntwo\n");
+}
+
+#[test]
+fn a_paused_run_goes_on_with_a_changed_pipeline() {
+    let project = TestProject::with(STEPS);
+    let run = project.start(&["run", "--run-id", "r"]);
+    pause(&project, &|arguments| project.dagmar(arguments));
+    assert_eq!(project.dagmar(&["amend", "r", "none.yaml"]).code, Some(2));
+    assert!(!project.dagmar(&["ls"]).out.contains("cancelled"), "a refusal changes nothing");
+    project.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
+    let amended = project.dagmar(&["amend", "r"]);
+    assert_eq!(amended.code, Some(0), "{amended:?}");
+    assert_eq!(run.end().code, Some(3), "its first process tells of the cancel");
+    assert_eq!(project.read("ran"), "one\nchanged\n");
+}
+
+#[test]
+fn closing_steps_wait_for_the_end_of_the_amended_run() {
+    let steps = format!("{STEPS}  close: {{when: always(), command: 'echo close >> $room/ran'}}\n");
+    let steps = steps.replace("one: {", "one: {idempotent: false, ");
+    let changed = steps.replace("echo two", "echo changed");
+    let amend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
+        pause(project, dagmar);
+        project.write("pipeline.yaml", &steps.replace("echo one", "echo twice"));
+        let refused = dagmar(&["amend", "r"]);
+        assert!(refused.err.contains("would run one again"), "{refused:?}");
+        assert!(dagmar(&["why", "r"]).out.contains("the run is paused"), "{refused:?}");
+        project.write("pipeline.yaml", &changed);
+        let amended = dagmar(&["amend", "r"]);
+        assert_eq!(amended.code, Some(0), "{amended:?}");
+        assert!(!amended.err.contains("was cancelled"), "{amended:?}");
+        assert_eq!(project.read("ran"), "one\nchanged\nclose\n");
+    };
+    let project = TestProject::with(&steps);
+    let run = project.start(&["run", "--run-id", "r"]);
+    amend(&project, &|arguments| project.dagmar(arguments));
+    run.end();
+
+    let cluster = Cluster::with(&steps);
+    let here = format!("room={}", cluster.project.path("").display());
+    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
+    assert_eq!(begun.code, Some(0), "{begun:?}");
+    amend(&cluster.project, &|arguments| cluster.dagmar(arguments));
+}
+
+#[test]
+fn a_run_on_a_cluster_is_paused_too() {
+    let cluster = Cluster::with(STEPS);
+    let here = format!("room={}", cluster.project.path("").display());
+    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
+    assert_eq!(begun.code, Some(0), "{begun:?}");
+    pause(&cluster.project, &|arguments| cluster.dagmar(arguments));
+    assert_eq!(cluster.dagmar(&["resume", "r"]).out, "r goes on\n");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    assert_eq!(cluster.project.read("ran"), "one\ntwo\n");
+    let refused = cluster.dagmar(&["resume", "r"]);
+    assert_ne!(refused.code, Some(0), "{refused:?}");
+}
+
+#[test]
+fn a_paused_run_that_is_sent_goes_on_in_one_place() {
+    let (project, cluster) = (TestProject::with(STEPS), Cluster::within(TestProject::new()));
+    let here = format!("room={}", project.path("").display());
+    let run = project.start(&["run", "--run-id", "r", "-p", &here]);
+    pause(&project, &|arguments| project.dagmar(arguments));
+    std::fs::File::create(project.path("large")).unwrap().set_len(1 << 30).unwrap();
+    let refused = project.dagmar(&["send", "r", &cluster.address]);
+    assert!(refused.err.contains("E0155"), "{refused:?}");
+    assert!(project.dagmar(&["why", "r"]).out.contains("the run is paused"));
+    project.remove("large");
+    let sent = project.dagmar(&["send", "r", &cluster.address]);
+    assert_eq!(sent.code, Some(0), "{sent:?}");
+    run.end();
+    let place = format!("sent to {}", cluster.address);
+    assert!(project.dagmar(&["ls"]).out.contains(&place));
+    for verb in ["retry", "amend"] {
+        let refused = project.dagmar(&[verb, "r"]);
+        assert!(refused.err.contains(&place), "{refused:?}");
+    }
+    assert_eq!(project.read("ran"), "one\ntwo\n");
+}

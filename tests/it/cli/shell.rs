@@ -1,0 +1,72 @@
+//! Shells in steps of earlier runs: here, on a cluster, and from a cluster.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+
+/// The second step needs a value, a file and a script, and fails.
+const FAILS: &str = "
+parameters: {city: Oslo}
+steps:
+  make: {command: 'echo n=4 >> $DAGMAR_OUTPUT; echo made > notes.txt', catalog: {put: [notes.txt]}}
+  last: {needs: [make], env: {LEVEL: 3}, command: sh s.sh, catalog: {get: [notes.txt]}}
+";
+const SCRIPT: &str = "echo \"it is $n\"; exit 7";
+/// A look at everything that the step had, and its command.
+const LOOK: &str = "echo $city $n $LEVEL; cat notes.txt; step; echo code $?\n";
+const SEEN: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
+
+/// Types a text into the shell that a command starts.
+pub fn typed(mut command: Command, text: &str) -> CommandOutput {
+    let mut child =
+        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");
+    let mut input = child.stdin.take().expect("it is piped");
+    input.write_all(text.as_bytes()).expect("it reads");
+    drop(input);
+    RunningCommand::of(child).end()
+}
+
+#[track_caller]
+fn check(project: &TestProject, arguments: &[&str], expected: &str) {
+    let said = typed(project.command(&[&["shell"], arguments].concat()), LOOK);
+    assert_eq!(said.code, Some(0), "{said:?}");
+    // The name of the session follows.
+    assert!(said.out.starts_with(expected), "{said:?}");
+}
+
+#[test]
+fn a_shell_finds_what_a_failed_step_had_and_leaves_the_files_of_the_user() {
+    let project = TestProject::with(FAILS);
+    project.write("s.sh", SCRIPT);
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("notes.txt", "my own notes\n");
+    check(&project, &["r/last"], SEEN);
+    assert_eq!(project.read("notes.txt"), "my own notes\n");
+    check(&project, &["r/last", "--in-place"], &SEEN.replace("made", "my own notes"));
+    assert_eq!(project.read("notes.txt"), "my own notes\n");
+}
+
+#[test]
+fn a_shell_has_the_code_of_a_run_that_kept_it() {
+    let project = TestProject::with(FAILS);
+    project.write("s.sh", SCRIPT);
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    project.write("s.sh", "echo mended");
+    project.remove("pipeline.yaml");
+    check(&project, &["r/last"], SEEN);
+}
+
+#[test]
+fn a_step_that_failed_on_a_cluster_is_recreated_here() {
+    let cluster = Cluster::with(FAILS);
+    cluster.project.write("s.sh", SCRIPT);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let (elsewhere, on) = (TestProject::new(), cluster.address.as_str());
+    check(&elsewhere, &["r/last", "--on", on], SEEN);
+    let fetched = elsewhere.dagmar(&["fetch", "r", "--on", on]);
+    assert_eq!(fetched.code, Some(0), "{fetched:?}");
+    drop(cluster);
+    check(&elsewhere, &["r/last"], SEEN);
+}

@@ -1,0 +1,118 @@
+//! Clients in another language: the example, and one that knows nothing but reflection.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::TestProject;
+use crate::support::strace::skip;
+
+const PIPELINE: &str = "
+steps:
+  greet: {command: 'echo hello from a client; echo greeting=hi >> $DAGMAR_OUTPUT'}
+";
+
+/// The interpreter with the libraries that tests need, as `DAGMAR_PYTHON` names it.
+pub fn interpreter() -> String {
+    std::env::var("DAGMAR_PYTHON").unwrap_or_else(|_| "python3".to_owned())
+}
+
+pub fn python(project: &TestProject, arguments: &[&str]) -> Command {
+    let mut command = Command::new(interpreter());
+    command.args(arguments).current_dir(project.path("")).env("PYTHONPATH", project.path(""));
+    command
+}
+
+/// Whether Python has these modules; says so if not.
+pub fn has(project: &TestProject, modules: &str, package: &str) -> bool {
+    let tried = python(project, &["-c", &format!("import {modules}")]).output();
+    let has_them = tried.is_ok_and(|tried| tried.status.success());
+    if !has_them {
+        skip(&format!("libraries for Python: install {package}, or name a Python that has it"));
+    }
+    has_them
+}
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)
+}
+
+#[track_caller]
+fn said(ran: &Output) -> String {
+    assert!(ran.status.success(), "{ran:?}");
+    String::from_utf8_lossy(&ran.stdout).into_owned()
+}
+
+/// Joins the cluster over TLS, and returns the certificate's file.
+fn join(cluster: &Cluster, role: &str) -> PathBuf {
+    let made = cluster.dagmar(&["token", "create", role, "--quiet"]);
+    cluster.project.write("join", &made.out);
+    let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
+    let home = cluster.project.path("home");
+    let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
+    said(&joined.expect("the program starts"));
+    home.join(format!("dagmar/contexts/{role}.pem"))
+}
+
+#[test]
+fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
+    let cluster = Cluster::with(PIPELINE);
+    let project = &cluster.project;
+    if !has(project, "grpc, grpc_tools", "grpcio-tools") {
+        return;
+    }
+    let protos = file("proto").display().to_string();
+    let ours = ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
+    let made =
+        python(project, &[&ours[..], &["dagmar/v1/run.proto", "dagmar/v1/control.proto"]].concat())
+            .output();
+    said(&made.expect("python runs"));
+    let client = file("examples/clients/python/submit.py").display().to_string();
+    let ways = [
+        ("DAGMAR_TOKEN_FILE", project.path("c/token")),
+        ("DAGMAR_CERTIFICATE", join(&cluster, "submitter")),
+    ];
+    for (variable, path) in ways {
+        let mut ran = python(project, &[&client, "pipeline.yaml"]);
+        let ran = ran.env("DAGMAR_ADDR", &cluster.address).env(variable, path).output();
+        let output = said(&ran.expect("python runs"));
+        assert_eq!(output, "hello from a client\ngreeting = \"hi\"\n", "{variable}");
+    }
+}
+
+#[test]
+fn the_example_in_go_builds_a_graph_and_submits_it() {
+    if Command::new("go").arg("version").output().is_err() {
+        skip("the example in Go: there is no go");
+        return;
+    }
+    let cluster = Cluster::with(PIPELINE);
+    let client = file("examples/clients/go/submit.go");
+    let mut command = Command::new("go");
+    command.args(["run".as_ref(), client.as_os_str()]).current_dir(cluster.project.path(""));
+    command.env("DAGMAR_ADDR", &cluster.address);
+    command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
+    let answer = said(&command.output().expect("go runs"));
+    let answer: serde_json::Value = serde_json::from_str(&answer).expect("the answer is JSON");
+    let run = answer["runId"].as_str().expect("the run has a name");
+    assert_eq!(cluster.dagmar(&["watch", run]).code, Some(0));
+    let logs = |step| cluster.dagmar(&["logs", &format!("{run}/{step}")]).out;
+    assert_eq!(
+        ["oslo", "rome", "report"].map(logs).concat(),
+        "loaded oslo\nloaded rome\nreported\n"
+    );
+}
+
+#[test]
+fn a_client_that_knows_only_reflection_finds_and_uses_every_method() {
+    let cluster = Cluster::with(PIPELINE);
+    let project = &cluster.project;
+    if !has(project, "grpc, grpc_reflection", "grpcio-reflection") {
+        return;
+    }
+    let certificate = join(&cluster, "submitter").display().to_string();
+    let client = file("tests/it/cluster/api_clients/raw.py").display().to_string();
+    let ran = python(project, &[&client, &cluster.address, &certificate]).output();
+    let output = said(&ran.expect("python runs"));
+    assert!(output.ends_with("all is well\n"), "{output}");
+}

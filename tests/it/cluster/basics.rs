@@ -1,0 +1,354 @@
+//! A cluster of real processes on loopback: a coordinator, a worker, and clients.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+use rustix::process::Signal;
+
+use crate::pipelines::mutexes::HOLDER;
+use crate::support::project::{CommandOutput, RunningCommand, TWO_STEPS, TestProject, until};
+
+/// The second step reports to the directory `project`, and waits for a file there.
+pub const WAITS: &str = "
+steps:
+  one: {command: echo said by one}
+  two: {needs: [one], command: 'echo two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+";
+
+/// The processes run in one room: `c` is the coordinator's directory, `w` the worker's.
+pub struct Cluster {
+    pub project: TestProject,
+    pub coordinator: Option<RunningCommand>,
+    pub worker: Option<RunningCommand>,
+    pub address: String,
+    pub settings: Settings,
+}
+
+/// How the daemons are started.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The coordinator's `--store`.
+    pub store: Option<String>,
+    /// The coordinator's `--keep-runs`.
+    pub keep_runs: Option<String>,
+    /// The coordinator's `--config`.
+    pub config: Option<String>,
+    /// Environment variables of both daemons.
+    pub variables: Vec<(String, String)>,
+}
+
+impl Cluster {
+    pub fn with(pipeline: &str) -> Cluster {
+        Cluster::within(TestProject::with(pipeline))
+    }
+
+    pub fn within(project: TestProject) -> Cluster {
+        Cluster::with_settings(project, Settings::default())
+    }
+
+    pub fn with_settings(project: TestProject, settings: Settings) -> Cluster {
+        let address = "127.0.0.1:0".to_owned();
+        let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+        cluster.start_coordinator();
+        cluster.start_worker();
+        cluster
+    }
+
+    /// Starts the coordinator, after the first time on the same port.
+    pub fn start_coordinator(&mut self) {
+        let arguments = ["coordinator", "--data", "c", "--listen", &self.address];
+        let mut command = self.project.command(&arguments);
+        let store = self.settings.store.iter();
+        command.args(store.flat_map(|store| ["--store", store.as_str()]));
+        let keep_runs = self.settings.keep_runs.iter();
+        command.args(keep_runs.flat_map(|time| ["--keep-runs", time.as_str()]));
+        let config = self.settings.config.iter();
+        command.args(config.flat_map(|file| ["--config", file.as_str()]));
+        command.envs(self.settings.variables.clone());
+        self.coordinator = Some(RunningCommand::start(command));
+        self.address = until("the coordinator listens", || {
+            let address = self.project.read("c/address").trim().to_owned();
+            std::net::TcpStream::connect(&address).is_ok().then_some(address)
+        });
+    }
+
+    pub fn start_worker(&mut self) {
+        self.worker = Some(self.worker(&["--data", "w"]));
+        until("the worker has a directory", || self.project.path("w/lock").exists().then_some(()));
+    }
+
+    /// Starts another worker.
+    pub fn worker(&self, arguments: &[&str]) -> RunningCommand {
+        // Steps write into the room.
+        let user = rustix::process::geteuid().as_raw().to_string();
+        let user: &[&str] = match arguments.contains(&"--task-user") {
+            true => &[],
+            false => &["--task-user", &user],
+        };
+        let join = ["worker", "--join", &self.address];
+        let mut command = self.project.command(&[&join, user, arguments].concat());
+        command.envs(self.settings.variables.clone());
+        RunningCommand::start(command)
+    }
+
+    pub fn kill(process: &mut Option<RunningCommand>) {
+        let process = process.take().expect("it runs");
+        process.signal(Signal::KILL);
+        process.end();
+    }
+
+    pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
+        self.project.dagmar(&[arguments, &["--on", &self.address]].concat())
+    }
+}
+
+#[test]
+fn a_run_on_a_cluster_is_seen_as_on_a_laptop() {
+    let mut cluster = Cluster::with(
+        "
+parameters: {items: [1, 2, 3]}
+steps:
+  each:
+    type: map
+    iterate_on: items
+    iterate_as: item
+    branch:
+      steps:
+        square: {command: 'echo square=$((item * item)) >> $DAGMAR_OUTPUT; echo item $item'}
+  sum: {needs: [each], command: 'echo squares $square; exit 3'}
+",
+    );
+    let ran = cluster.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(ran.code, Some(1), "{ran:?}");
+    assert!(ran.out.contains("✗ r failed"), "{ran:?}");
+    assert!(ran.err.contains("squares [1, 4, 9]"), "{ran:?}");
+    assert!(cluster.dagmar(&["ls"]).out.contains("✗ failed"));
+    assert!(cluster.dagmar(&["show", "r"]).out.contains("each[1].square"));
+    // The output outlives its worker, once it has arrived: `logs` waits for that.
+    let outputs = |cluster: &Cluster| {
+        ["r/each[1].square", "r/sum"].map(|step| cluster.dagmar(&["logs", step]).out)
+    };
+    let there = ["item 2\n", "squares [1, 4, 9]\n"];
+    assert_eq!(outputs(&cluster), there);
+    Cluster::kill(&mut cluster.worker);
+    assert_eq!(outputs(&cluster), there);
+}
+
+#[test]
+fn output_that_a_worker_took_with_it_is_reported_as_missing() {
+    let mut cluster = Cluster::with("steps:\n  one: {command: 'echo said'}\n");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["logs", "r/one"]).out, "said\n");
+    Cluster::kill(&mut cluster.worker);
+    // As if the worker had died before the upload.
+    for worker in cluster.project.names("c/output") {
+        std::fs::remove_dir_all(cluster.project.path("c/output").join(worker))
+            .expect("it is there");
+    }
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    let said = cluster.dagmar(&["logs", "r/one"]);
+    assert_eq!((said.code, said.out.as_str()), (Some(5), ""), "{said:?}");
+    assert!(said.err.contains("their worker left before it had sent them"), "{said:?}");
+}
+
+#[test]
+fn a_run_goes_on_when_its_coordinator_was_killed() {
+    let mut cluster = Cluster::with(WAITS);
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
+    assert_eq!((ran.code, ran.out.as_str()), (Some(0), "r\n"), "{ran:?}");
+    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.project.write("go", "");
+    cluster.start_coordinator();
+    let followed = cluster.dagmar(&["logs", "-f", "r"]);
+    assert_eq!(followed.code, Some(0), "{followed:?}");
+    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
+    assert_eq!(cluster.project.read("ran"), "two\n", "the second step ran once");
+}
+
+#[test]
+fn a_terminal_waits_for_a_coordinator_that_was_killed() {
+    let mut cluster = Cluster::with(WAITS);
+    let project = format!("room={}", cluster.project.path("").display());
+    let on = cluster.address.clone();
+    let run = ["run", "--run-id", "r", "--logs", "-p", &project, "--on", &on];
+    let terminal = cluster.project.start(&run);
+    until("the second step runs", || (cluster.project.read("ran") == "two\n").then_some(()));
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.project.write("go", "");
+    cluster.start_coordinator();
+    let said = terminal.end();
+    assert_eq!(said.code, Some(0), "{said:?}");
+    assert_eq!(said.out.matches("said by one").count(), 1, "{said:?}");
+    assert!(said.err.contains("the coordinator is away; the run goes on"), "{said:?}");
+}
+
+#[test]
+fn the_project_travels_and_each_step_has_a_copy_of_its_own() {
+    let cluster = Cluster::with(
+        "
+steps:
+  read: {command: ./script.sh}
+  one: {needs: [read], command: 'test ! -e same; echo one > same; echo one >> data/words; cat same'}
+  two: {needs: [one], command: 'test ! -e same; echo two > same; cat same data/words'}
+",
+    );
+    let project = &cluster.project;
+    fs::create_dir(project.path("data")).expect("the room can be written");
+    project.write("data/words", "first\n");
+    project.write("script.sh", "#!/bin/sh\ncat latest\n");
+    fs::set_permissions(project.path("script.sh"), Permissions::from_mode(0o755))
+        .expect("it is ours");
+    symlink("data/words", project.path("latest")).expect("the room can be written");
+    let ran = cluster.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    // The directories of the daemons are no part of the project around them.
+    assert!(ran.err.contains("without c, w\n"), "{ran:?}");
+    let check = |step: &str, output: &str| {
+        let said = cluster.dagmar(&["logs", step]);
+        assert_eq!(said.out, output, "{said:?}");
+    };
+    check("r/read", "first\n");
+    check("r/one", "one\n");
+    check("r/two", "two\nfirst\n");
+    assert_eq!(
+        (project.read("data/words"), project.path("same").exists()),
+        ("first\n".into(), false)
+    );
+    until("no workspace is left", || project.names("w/workspaces").is_empty().then_some(()));
+    // Only the changed file is new to the coordinator, and the next run has it.
+    project.write("data/words", "second\n");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "s"]).code, Some(0));
+    check("s/read", "second\n");
+}
+
+#[test]
+fn a_mutex_excludes_steps_of_all_runs_of_a_cluster() {
+    let cluster = Cluster::with(HOLDER);
+    let told = || cluster.project.read("told");
+    let project = format!("room={}", cluster.project.path("").display());
+    for run in ["one", "two"] {
+        let ran = cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &project]);
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        until("the first step runs", || (told() == "one begins\n").then_some(()));
+    }
+    until("the second step waits", || {
+        let why = cluster.dagmar(&["why", "two/load"]);
+        why.out.contains("one/load holds it").then_some(())
+    });
+    cluster.project.write("go-two", "");
+    cluster.project.write("go-one", "");
+    let followed = cluster.dagmar(&["logs", "-f", "two"]);
+    assert_eq!(followed.code, Some(0), "{followed:?}");
+    assert_eq!(told(), "one begins\none ends\ntwo begins\ntwo ends\n");
+}
+
+#[test]
+fn a_call_without_the_token_is_refused() {
+    let cluster = Cluster::with(TWO_STEPS);
+    cluster.project.write("other", "0123456789\n");
+    let refused = cluster.dagmar(&["ls", "--token-file", "other"]);
+    assert_eq!(refused.code, Some(4), "{refused:?}");
+    assert!(refused.err.contains("the token is not that of"), "{refused:?}");
+    assert_eq!(cluster.dagmar(&["ls", "--token-file", "c/token"]).code, Some(0));
+}
+
+#[test]
+fn a_cluster_for_trying_things_can_be_hurt_and_healed() {
+    let project = TestProject::with(TWO_STEPS);
+    let dev = |arguments: &[&str]| {
+        let said = project.dagmar(&[&["dev"], arguments, &["--data", "d"]].concat());
+        assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
+        said.out
+    };
+    assert!(dev(&["--workers", "2", "--detach"]).contains("1 coordinator, 2 workers"));
+    let environment = dev(&["env"]);
+    let address = environment.lines().next().and_then(|line| line.split_once('='));
+    let (_, address) = address.expect("the first line is the address");
+    for name in ["worker-1", "leader"] {
+        dev(&["kill", name]);
+    }
+    until("the coordinator is gone", || {
+        std::net::TcpStream::connect(address).is_err().then_some(())
+    });
+    dev(&["start", "coordinator-1"]);
+    dev(&["start", "worker-1"]);
+    let listed = project.dagmar(&["ls", "--on", address, "--token-file", "d/coordinator-1/token"]);
+    assert!(listed.out.contains("ready-"), "the first run is still there: {listed:?}");
+    dev(&["stop"]);
+    project.until_nothing_runs();
+}
+
+#[test]
+fn a_worker_for_a_while_takes_no_step_too_late_and_ends_by_itself() {
+    let project = TestProject::new();
+    let go = project.path("go").display().to_string();
+    let first = format!("until [ -e {go} ]; do sleep 0.01; done");
+    project.write(
+        "pipeline.yaml",
+        &format!("steps: {{a: {{command: '{first}'}}, b: {{needs: [a], command: 'true'}}}}"),
+    );
+    let mut cluster = Cluster::within(project);
+    Cluster::kill(&mut cluster.worker);
+    let old = cluster.worker(&["--data", "old", "--name", "old", "--max-lifetime", "5s"]);
+    let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    until("the old worker offers nothing more", || {
+        let workers = cluster.dagmar(&["worker", "ls"]).out;
+        let old = workers.lines().find(|line| line.starts_with("old"))?.to_owned();
+        old.split_whitespace().any(|word| word == "1/0").then_some(())
+    });
+    cluster.project.write("go", "");
+    let ended = old.end();
+    assert_eq!(ended.code, Some(0), "{}", ended.err);
+    let young = cluster.worker(&["--data", "y", "--name", "young", "--exit-when-idle", "2s"]);
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+    let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
+    let worker = |step: &str| log["steps"][step]["attempts"][0]["worker"].clone();
+    assert_eq!((worker("a"), worker("b")), ("old".into(), "young".into()));
+    let ended = young.end();
+    assert_eq!(ended.code, Some(0), "{}", ended.err);
+}
+
+/// The first attempt sends SIGTERM to its worker and to `OTHERS`, and exits with 0 if it gets one.
+const EVICTED: &str = "
+steps:
+  train:
+    keep: [state]
+    command: |
+      test ! -e state || exec echo whole
+      trap 'touch state; exit 0' TERM
+      kill $(cut -d' ' -f4 /proc/$PPID/stat) OTHERS
+      echo whole
+";
+
+#[test]
+fn a_step_that_exits_with_0_when_its_job_is_killed_runs_again() {
+    // A scheduler signals the first process of a job, or all of them.
+    for (others, finisher) in [("", "old"), ("$PPID $$", "young")] {
+        let mut cluster = Cluster::within(TestProject::with(&EVICTED.replace("OTHERS", others)));
+        Cluster::kill(&mut cluster.worker);
+        let old = cluster.worker(&["--data", "old", "--name", "old", "--exit-when-idle", "1h"]);
+        assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+        assert_eq!(old.end().code, Some(0));
+        cluster.worker = Some(cluster.worker(&["--data", "y", "--name", "young"]));
+        assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+        assert!(cluster.dagmar(&["logs", "r/train"]).out.ends_with("whole\n"), "{others}");
+        let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+        let log: serde_json::Value = serde_json::from_str(&log).expect("it is JSON");
+        let attempts = log["steps"]["train"]["attempts"].as_array().expect("it is a list");
+        assert_eq!(attempts.last().expect("there is one")["worker"], finisher);
+    }
+}
+
+#[test]
+fn a_signal_for_the_supervisor_alone_takes_no_result() {
+    let mut cluster = Cluster::within(TestProject::with("steps: {a: {command: 'kill $PPID'}}"));
+    Cluster::kill(&mut cluster.worker);
+    cluster.worker = Some(cluster.worker(&["--data", "job", "--exit-when-idle", "1h"]));
+    let run = cluster.dagmar(&["run"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+}

@@ -1,0 +1,202 @@
+//! Mistakes around a cluster, and faults of its hosts: each is one sentence, and what to type next.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::path::Path;
+
+use dagmar_common::error::Code;
+use dagmar_proto::client::{self, Credentials, Places, Token};
+use dagmar_proto::convert::from_status;
+use dagmar_proto::v1;
+use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
+use rustix::process::Signal;
+
+use crate::cluster::basics::Cluster;
+use crate::cluster::systemd::SmallDisk;
+use crate::security::tls::told;
+use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::strace::skip;
+
+const ECHO: &str = "steps:\n  one: {command: 'echo said'}\n";
+
+/// The results of the second step need some megabytes in the log: longer values would go to the
+/// catalog, and workers keep those while there is no room.
+const LONG_OUTPUTS: &str = r#"
+parameters:
+  items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,
+    21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40,
+    41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60]
+steps:
+  one: {command: 'touch $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+  each:
+    needs: [one]
+    type: map
+    iterate_on: items
+    iterate_as: item
+    branch:
+      steps:
+        write:
+          command: |
+            for name in a b; do
+              echo "$name=$(head -c 11000 /dev/urandom | base64 -w 0)" >> $DAGMAR_OUTPUT
+            done
+"#;
+
+/// A program that answers each connection with `answer`; without one, it says nothing.
+fn stranger(answer: Option<&'static str>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    std::thread::spawn(move || {
+        let mut open = Vec::new();
+        for mut client in listener.incoming().flatten() {
+            if let Some(answer) = answer {
+                // A client that is gone needs no answer.
+                let _ = client.read(&mut [0; 64]).and_then(|_| client.write_all(answer.as_bytes()));
+            } else {
+                open.push(client);
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn an_address_without_a_coordinator_is_named() {
+    let project = TestProject::with(ECHO);
+    project.write("token", "0123456789\n");
+    let ls = |address: &str| project.dagmar(&["ls", "--on", address, "--token-file", "token"]);
+    let nobody = "no coordinator answers at 127.0.0.1:9";
+    told(|| ls("127.0.0.1:9"), nobody, "coordinator --data DIR --listen 127.0.0.1:9");
+    told(|| project.dagmar(&["ls", "--on", "127.0.0.1:9"]), nobody, "coordinator --data DIR");
+    let other = stranger(Some("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"));
+    told(|| ls(&other), &format!("the program at {other} is no coordinator"), "`serves …`");
+    let other = stranger(None);
+    told(|| ls(&other), &format!("{other} accepts connections and does not answer"), "port");
+}
+
+/// Starts a worker that has reason to complain, and waits for its sentence and its advice.
+#[track_caller]
+fn complains(project: &TestProject, arguments: &[&str], parts: [&str; 2]) {
+    let mut command = project.command(&[&["worker"], arguments].concat());
+    command.stderr(File::create(project.path("said")).expect("the room can be written"));
+    let worker = RunningCommand::start(command);
+    until(&format!("the worker says {parts:?}"), || {
+        let said = project.read("said");
+        parts.iter().all(|part| said.contains(part)).then_some(())
+    });
+    worker.signal(Signal::KILL);
+    worker.end();
+}
+
+#[test]
+fn a_worker_says_why_it_cannot_join() {
+    let cluster = Cluster::with(ECHO);
+    let (project, address) = (&cluster.project, &*cluster.address);
+    project.write("other", "0123456789\n");
+    let nobody = ["no coordinator answers at 127.0.0.1:9", "coordinator --data DIR"];
+    complains(project, &["--join", "127.0.0.1:9", "--data", "x"], nobody);
+    let token = ["--token-file", "other"];
+    let refused = ["the token is not that of the program", "--token-file FILE"];
+    complains(project, &[&["--join", address, "--data", "y"], &token[..]].concat(), refused);
+    project.write("program", "dagmar-program.viewer.1.2.grafana.0\n");
+    let of_program = ["ls", "--on", address, "--token-file", "program"];
+    told(|| project.dagmar(&of_program), "is for programs that call by HTTP", "without `--for`");
+}
+
+#[test]
+fn a_worker_of_another_version_is_told_which_one_it_needs() {
+    let cluster = Cluster::with(ECHO);
+    let places = Places::parse(&cluster.address).expect("it has an address");
+    let token = Token::read(&cluster.project.path("c/token")).expect("it has a token");
+    let hello = v1::Hello {
+        worker_id: vec![7; 16],
+        program_version: "0.0.1".to_owned(),
+        ..v1::Hello::default()
+    };
+    let hello = v1::lease_request::Message::Hello(hello);
+    let request = v1::LeaseRequest { message: Some(hello), ..v1::LeaseRequest::default() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let refused = runtime.expect("a runtime").block_on(async {
+        let connection = client::connect(&places, &Credentials::Token(token)).await;
+        let mut service = WorkerServiceClient::new(connection.expect("it answers"));
+        // The stream stays open, as that of a worker does.
+        let requests = tokio_stream::StreamExt::chain(
+            tokio_stream::once(request),
+            tokio_stream::pending::<v1::LeaseRequest>(),
+        );
+        let answers = service.lease(requests).await.expect("the stream opens");
+        answers.into_inner().message().await.expect_err("another version")
+    });
+    let error = from_status(&refused);
+    assert_eq!(error.code, Code::Newer, "{error:?}");
+    assert_eq!(error.message, "a worker of version 0.0.1 cannot work for this coordinator");
+    assert!(error.help[0].starts_with("install dagmar "), "{error:?}");
+}
+
+/// Fills a disk to the last byte.
+fn fill(directory: &Path) {
+    let mut filler = File::create(directory.join("filler")).expect("the disk takes a name");
+    for piece in [1 << 20, 1 << 12, 1] {
+        while filler.write_all(&vec![1; piece]).is_ok() {}
+    }
+}
+
+#[test]
+fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
+    let project = TestProject::with(LONG_OUTPUTS);
+    let Some(disk) = SmallDisk::on(project.path("c"), 64) else {
+        return skip("a test of full disks, since no disk can be mounted; run it as root");
+    };
+    let mut cluster = Cluster::within(project);
+    let place = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &place]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
+    fill(&cluster.project.path("c"));
+    cluster.project.write("go", "");
+    let said = cluster.coordinator.take().expect("it runs").end();
+    for part in ["No space left on device", "make room"] {
+        assert!(said.err.contains(part), "no {part:?} in {said:?}");
+    }
+    cluster.project.remove("c/filler");
+    cluster.start_coordinator();
+    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
+    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
+    drop(disk);
+}
+
+#[test]
+fn a_worker_whose_disk_is_full_says_so_and_goes_on_later() {
+    let project = TestProject::with(ECHO);
+    let Some(disk) = SmallDisk::on(project.path("w"), 64) else {
+        return skip("a test of full disks, since no disk can be mounted; run it as root");
+    };
+    let cluster = Cluster::within(project);
+    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+    fill(&cluster.project.path("w"));
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    until("`why` names the full disk", || {
+        let why = cluster.dagmar(&["why", "r"]);
+        why.out.contains("No space left").then_some(())
+    });
+    cluster.project.remove("w/filler");
+    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
+    drop(disk);
+}
+
+#[test]
+fn a_store_that_cannot_be_used_is_named_at_the_start() {
+    let project = TestProject::with(ECHO);
+    let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name, "x"));
+    let start = |store: &str, endpoint: &str| {
+        let arguments = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0", "--store", store];
+        let mut command = project.command(&arguments);
+        command.envs(keys).env("AWS_ENDPOINT_URL", endpoint);
+        RunningCommand::start(command).end()
+    };
+    let nowhere = "http://127.0.0.1:9";
+    told(|| start("s3://files", nowhere), "writing fails in s3://files", "AWS_ENDPOINT_URL");
+    told(|| start("file:///nowhere", nowhere), "there is no directory /nowhere", "mount it");
+    told(|| start("ftp://files", nowhere), "is no store that this version knows", "s3://BUCKET");
+}

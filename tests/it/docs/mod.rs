@@ -1,0 +1,4 @@
+//! The code blocks of the documentation.
+
+pub mod files;
+pub mod transcripts;

@@ -1,0 +1,81 @@
+//! The rule that each block of code on a page for users has its test.
+
+use crate::docs::files::is_compiled;
+
+use super::scenes::SCENES;
+use super::{Block, blocks, files, pages, read};
+
+/// Files that take all blocks of a language from a page, or that write the page.
+const WHOLE_PAGES: [(&str, &str, &str); 6] = [
+    ("docs/argo-tutorial.md", "console", "tests/it/export/argo/tutorial.rs"),
+    ("docs/argo-tutorial.md", "python", "tests/it/export/argo/tutorial.rs"),
+    ("docs/commands.md", "", "cli/src/arguments/page.rs"),
+    ("docs/python-reference.md", "python", "tests/it/sdk/docs.rs"),
+    ("docs/rust.md", "rust,no_run", "sdk/rust/src/lib.rs"),
+    ("docs/sdk.md", "python", "tests/it/sdk/docs.rs"),
+];
+
+/// Blocks that cannot run here as they are meant, and the words in which the page says why.
+const NOT_RUN: [(&str, &str, &[usize], &str); 5] = [
+    ("README.md", "Dagmar", &[4], "No test types this line, which would build everything again"),
+    ("docs/argo-tutorial.md", "2. Kubernetes with Argo and a bucket", &[1, 2], NO_KIND),
+    ("docs/argo-tutorial.md", "3. The way to the bucket", &[2], NO_KIND),
+    ("docs/deploy.md", "On Nomad", &[1, 2], "Tests have no registry of images"),
+    ("docs/scale.md", "Any other scheduler", &[1], "Tests have no PBS"),
+];
+const NO_KIND: &str = "no test types the second step or opens the tunnel";
+
+/// The language of drawings, which are no code.
+const DRAWING: &str = "text";
+
+#[test]
+fn each_block_has_its_test() {
+    let folders =
+        ["tests/docs", "tests/docs/plays", "tests/deploy", "tests/it", "tests/it/export/argo"];
+    let tests: String = folders.into_iter().flat_map(files).map(|it| words(&read(&it))).collect();
+    let mut lacking = Vec::new();
+    for page in pages() {
+        for block in blocks(&read(&page)) {
+            let name = format!("{page} '{}' {}", block.section, block.number);
+            if !tests.contains(&words(&name)) && !needs_no_name(&page, &block) {
+                lacking.push(name);
+            }
+        }
+    }
+    assert!(lacking.is_empty(), "no test takes these blocks; see CONTRIBUTING.md: {lacking:#?}");
+}
+
+#[test]
+fn the_lists_of_blocks_are_true() {
+    for (page, _, test) in WHOLE_PAGES {
+        assert!(read(test).contains(&format!("{page}\"")), "{test} does not read {page}");
+    }
+    for (page, section, numbers, reason) in NOT_RUN {
+        assert!(read(page).contains(reason), "{page} does not say {reason:?}");
+        assert!(numbers.iter().all(|number| !super::block(page, section, *number).is_empty()));
+    }
+}
+
+/// Code without comments and punctuation, so that a call reads the same in Rust and in a script.
+fn words(code: &str) -> String {
+    let lines = code.lines().filter(|line| !line.trim_start().starts_with(['#', '/']));
+    let words = lines.flat_map(|line| line.split([' ', ',', '"', '\'', '(', ')']));
+    words.filter(|word| !word.is_empty()).flat_map(|word| [word, " "]).collect()
+}
+
+fn needs_no_name(page: &str, block: &Block) -> bool {
+    let (place, language) = ((page, &*block.section), &*block.language);
+    let is_in_scene = SCENES.iter().any(|scene| (scene.page, scene.section) == place);
+    let is_step_of_ci = || {
+        let script = read(".ci/run").replace(" --locked", "");
+        script
+            .split_inclusive('\n')
+            .any(|it| it.starts_with("  step ") && it.ends_with(&block.text))
+    };
+    language == DRAWING
+        || is_compiled(block)
+        || (is_in_scene && ["sh", "console"].contains(&language))
+        || WHOLE_PAGES.iter().any(|row| (row.0, row.1) == (page, language))
+        || NOT_RUN.iter().any(|row| (row.0, row.1) == place && row.2.contains(&block.number))
+        || is_step_of_ci()
+}

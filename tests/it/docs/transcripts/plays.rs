@@ -1,0 +1,35 @@
+//! The plays of `tests/docs`: scripts that type blocks of pages on machines of their own.
+
+use std::process::Command;
+
+use crate::sdk::programs::repository;
+use crate::support::project::TestProject;
+use crate::support::strace::skip;
+
+use super::{compare, files, play_all};
+
+/// The exit code of the stage if this machine lacks something.
+const CANNOT: i32 = 77;
+
+#[test]
+fn pages_say_what_happens_between_machines() {
+    play_all(&files("tests/docs/plays"), |file| play(file));
+}
+
+fn play(file: &str) {
+    let project = TestProject::new();
+    let mut stage = Command::new(repository().join("tests/docs/stage"));
+    stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
+    let ended = stage.output().expect("the stage starts");
+    let log = String::from_utf8_lossy(&ended.stdout);
+    if ended.status.code() == Some(CANNOT) {
+        return skip(&format!("{file}: {}", log.trim()));
+    }
+    assert!(ended.status.success(), "{file}:\n{log}");
+    let turns = project.names("");
+    assert!(!turns.is_empty(), "{file} compares nothing");
+    for turn in turns {
+        let part = |name: &str| project.read(&format!("{turn}/{name}"));
+        compare(part("command").trim(), &part("said"), &part("expected"));
+    }
+}

@@ -1,0 +1,276 @@
+//! A small controller of workflows: it orders templates as Argo does, and really runs their
+//! commands, each pod in a directory of its own.
+
+use std::collections::BTreeMap;
+use std::process::Stdio;
+
+use serde_json::{Value as Json, json};
+
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+
+pub type Values = BTreeMap<String, String>;
+
+/// The end of a node, in Argo's words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Succeeded,
+    Failed,
+    /// The pod did not start.
+    Errored,
+    Skipped,
+    Omitted,
+}
+
+/// One workflow, and all that has run of it.
+pub struct Controller<'a> {
+    project: &'a TestProject,
+    workflow: Json,
+    run: String,
+    parameters: Values,
+    /// The last argument and the end of each pod, in order.
+    pub pods: Vec<(String, CommandOutput)>,
+    /// Pods that are killed before they begin, by their last argument.
+    pub unlucky: Vec<String>,
+    /// The Secrets of Kubernetes, as `NAME/KEY`.
+    pub secrets: Values,
+}
+
+impl<'a> Controller<'a> {
+    /// Submits the workflow in a file, with values for its parameters.
+    pub fn submit(project: &'a TestProject, file: &str, run: &str, given: &[(&str, &str)]) -> Self {
+        let workflow: Json = serde_saphyr::from_str(&project.read(file)).expect("it is YAML");
+        let mut parameters = Values::new();
+        for parameter in list(&workflow["spec"]["arguments"]["parameters"]) {
+            let value = given.iter().find(|(name, _)| parameter["name"] == *name);
+            let value =
+                value.map_or_else(|| parameter["value"].as_str(), |(_, value)| Some(*value));
+            let value = value.expect("each parameter has a value").to_owned();
+            parameters.insert(text(&parameter["name"]), value);
+        }
+        let run = run.to_owned();
+        let (pods, unlucky) = (Vec::new(), Vec::new());
+        Controller { project, workflow, run, parameters, pods, unlucky, secrets: Values::new() }
+    }
+
+    /// Runs the workflow and its exit handler, and returns the end of the workflow.
+    pub fn run(&mut self) -> Phase {
+        let spec = self.workflow["spec"].clone();
+        let (phase, _) = self.template(&text(&spec["entrypoint"]), &Values::new());
+        let (end, _) = self.template(&text(&spec["onExit"]), &Values::new());
+        if phase == Phase::Succeeded { end } else { phase }
+    }
+
+    fn template(&mut self, name: &str, inputs: &Values) -> (Phase, Values) {
+        let templates = list(&self.workflow["spec"]["templates"]);
+        let found = templates.iter().find(|template| template["name"] == name);
+        let template = found.unwrap_or_else(|| panic!("there is no template {name}")).clone();
+        let declared = list(&template["inputs"]["parameters"]);
+        assert!(declared.iter().all(|it| inputs.contains_key(&text(&it["name"]))), "{name}");
+        if template["container"].is_object() {
+            let tries = template["retryStrategy"]["limit"]
+                .as_str()
+                .map_or(0, |it| it.parse().expect("a number"));
+            for _ in 0..tries {
+                let ended = self.pod(&template, inputs);
+                let code = self.pods.last().and_then(|(_, said)| said.code);
+                if matches!(code, Some(0 | 1)) || ended.0 == Phase::Errored {
+                    return ended;
+                }
+            }
+            return self.pod(&template, inputs);
+        }
+        let phase = match template["dag"]["tasks"].as_array() {
+            Some(tasks) => self.dag(tasks, inputs),
+            None => self.steps(&list(&template["steps"]), inputs),
+        };
+        (phase, Values::new())
+    }
+
+    fn steps(&mut self, groups: &[Json], inputs: &Values) -> Phase {
+        for step in groups.iter().flat_map(list) {
+            let (phase, _) = self.task(&step, &self.scope(inputs));
+            let goes_on = step["continueOn"]["failed"] == true;
+            if phase == Phase::Failed && !goes_on {
+                return Phase::Failed;
+            }
+        }
+        Phase::Succeeded
+    }
+
+    /// Runs each task when all tasks that its `depends` names have ended.
+    fn dag(&mut self, tasks: &[Json], inputs: &Values) -> Phase {
+        let mut scope = self.scope(inputs);
+        let mut ended: BTreeMap<String, Phase> = BTreeMap::new();
+        let mut open: Vec<&Json> = tasks.iter().collect();
+        while !open.is_empty() {
+            let is_due = |task: &&Json| {
+                words(task["depends"].as_str().unwrap_or_default())
+                    .iter()
+                    .filter_map(|word| word.split_once('.'))
+                    .all(|(name, _)| ended.contains_key(name))
+            };
+            let place = open.iter().position(is_due).expect("the tasks have an order");
+            let task = open.remove(place);
+            let (name, depends) = (text(&task["name"]), task["depends"].as_str());
+            let is_wanted = depends.is_none_or(|depends| holds(depends, &ended));
+            let (phase, outputs) = match is_wanted {
+                true => self.task(task, &scope),
+                false => (Phase::Omitted, Values::new()),
+            };
+            for (output, value) in outputs {
+                scope.insert(format!("tasks.{name}.outputs.parameters.{output}"), value);
+            }
+            ended.insert(name, phase);
+        }
+        let has_failed =
+            ended.values().any(|phase| matches!(phase, Phase::Failed | Phase::Errored));
+        if has_failed { Phase::Failed } else { Phase::Succeeded }
+    }
+
+    /// Runs one task or step: once, or for each item of its list.
+    fn task(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
+        if let Some(when) = task["when"].as_str()
+            && !is_true(&filled(when, scope))
+        {
+            return (Phase::Skipped, Values::new());
+        }
+        let items = task["withParam"].as_str().map(|items| {
+            let items = filled(items, scope);
+            serde_json::from_str::<Vec<Json>>(&items).expect("`withParam` is a list")
+        });
+        let Some(items) = items else { return self.one(task, scope) };
+        let mut phase = if items.is_empty() { Phase::Skipped } else { Phase::Succeeded };
+        for item in items {
+            let mut scope = scope.clone();
+            scope.insert("item".to_owned(), item.to_string());
+            if self.one(task, &scope).0 == Phase::Failed {
+                phase = Phase::Failed;
+            }
+        }
+        (phase, Values::new())
+    }
+
+    fn one(&mut self, task: &Json, scope: &Values) -> (Phase, Values) {
+        let arguments = list(&task["arguments"]["parameters"]);
+        let inputs = arguments
+            .iter()
+            .map(|argument| (text(&argument["name"]), filled(&text(&argument["value"]), scope)));
+        self.template(&text(&task["template"]), &inputs.collect())
+    }
+
+    /// Runs the command of a container, with the program that its first container would bring.
+    fn pod(&mut self, template: &Json, inputs: &Values) -> (Phase, Values) {
+        let brings = json!(["cp", "/usr/bin/dagmar", "/dagmar/dagmar"]);
+        assert_eq!(template["initContainers"][0]["command"], brings);
+        let (container, scope) = (&template["container"], self.scope(inputs));
+        let words = list(&container["command"]).into_iter().chain(list(&container["args"]));
+        // Kubernetes makes one of two dollars.
+        let words = words.map(|word| filled(&text(&word), &scope).replace("$$", "$"));
+        let words: Vec<String> = words.collect();
+        assert_eq!(words[0], "/dagmar/dagmar");
+        let last = words.last().cloned().unwrap_or_default();
+        if self.unlucky.contains(&last) {
+            return (Phase::Errored, Values::new());
+        }
+        let directory = format!("pod-{}", self.pods.len());
+        let home = self.project.path(&directory);
+        std::fs::create_dir(&home).expect("the room can be written");
+        let words: Vec<&str> = words[1..].iter().map(String::as_str).collect();
+        let mut command = self.project.command(&words);
+        command.env_clear().current_dir(&home).stdin(Stdio::null());
+        command.env("PATH", std::env::var_os("PATH").unwrap_or_default());
+        for variable in list(&container["env"]) {
+            let secret = &variable["valueFrom"]["secretKeyRef"];
+            let value = match secret["name"].as_str() {
+                Some(name) => self.secrets[&format!("{name}/{}", text(&secret["key"]))].clone(),
+                None => {
+                    let field = text(&variable["valueFrom"]["fieldRef"]["fieldPath"]);
+                    let name = field.split('\'').nth(1).expect("the field is an annotation");
+                    filled(&text(&template["metadata"]["annotations"][name]), &scope)
+                }
+            };
+            command.env(text(&variable["name"]), value);
+        }
+        let said = RunningCommand::start(command).end();
+        let phase = if said.code == Some(0) { Phase::Succeeded } else { Phase::Failed };
+        let outputs = list(&template["outputs"]["parameters"]).into_iter().map(|output| {
+            let path = text(&output["valueFrom"]["path"]);
+            let name = path.strip_prefix("/dagmar/").expect("a file of the step");
+            (text(&output["name"]), self.project.read(&format!("{directory}/{name}")))
+        });
+        let outputs = outputs.collect();
+        self.pods.push((last, said));
+        (phase, outputs)
+    }
+
+    fn scope(&self, inputs: &Values) -> Values {
+        let mut scope = Values::from([("workflow.name".to_owned(), self.run.clone())]);
+        // Every time limit is over when the exit handler runs.
+        scope.insert("workflow.creationTimestamp".to_owned(), "2020-01-01T00:00:00Z".to_owned());
+        let named = |kind: &str, values: &Values| {
+            let one = |(name, value): (&String, &String)| {
+                (format!("{kind}.parameters.{name}"), value.clone())
+            };
+            values.iter().map(one).collect::<Values>()
+        };
+        scope.extend(named("workflow", &self.parameters));
+        scope.extend(named("inputs", inputs));
+        scope
+    }
+}
+
+fn list(json: &Json) -> Vec<Json> {
+    json.as_array().cloned().unwrap_or_default()
+}
+
+fn text(json: &Json) -> String {
+    json.as_str().unwrap_or_else(|| panic!("{json} is no text")).to_owned()
+}
+
+/// Replaces each `{{name}}` by its value.
+fn filled(text: &str, scope: &Values) -> String {
+    let (mut out, mut rest) = (String::new(), text);
+    while let Some((before, behind)) = rest.split_once("{{") {
+        let (name, after) = behind.split_once("}}").expect("the name ends");
+        out += before;
+        out += scope.get(name).unwrap_or_else(|| panic!("{name} has no value in {text}"));
+        rest = after;
+    }
+    out + rest
+}
+
+/// The words of an expression, with brackets as words of their own.
+fn words(expression: &str) -> Vec<String> {
+    let spaced = expression.replace('(', " ( ").replace(')', " ) ");
+    spaced.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Evaluates `depends`, such as `a.Succeeded && (b.Failed || b.Errored)`.
+fn holds(depends: &str, ended: &BTreeMap<String, Phase>) -> bool {
+    fn any(words: &mut std::vec::IntoIter<String>, ended: &BTreeMap<String, Phase>) -> bool {
+        let (mut all, mut one) = (true, false);
+        loop {
+            let word = words.next().expect("the expression goes on");
+            let value = match word.split_once('.') {
+                Some((name, state)) => format!("{:?}", ended[name]) == state,
+                None => any(words, ended),
+            };
+            all &= value;
+            match words.next().as_deref() {
+                Some("&&") => {}
+                Some("||") => (one, all) = (one || all, true),
+                _ => return one || all,
+            }
+        }
+    }
+    any(&mut words(depends).into_iter(), ended)
+}
+
+/// Evaluates `'a' == 'b'` and `'a' != 'b'`.
+fn is_true(condition: &str) -> bool {
+    match (condition.split_once(" == "), condition.split_once(" != ")) {
+        (Some((one, other)), _) => one == other,
+        (None, Some((one, other))) => one != other,
+        _ => panic!("{condition} is no condition"),
+    }
+}

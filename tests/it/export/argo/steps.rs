@@ -1,0 +1,102 @@
+//! Single processes of exported runs, in an order that the test chooses.
+
+use super::{export, project};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+
+/// Executes a step of the run `r` of the exported workflow, or without words, ends the run.
+fn execute(project: &TestProject, words: &[&str]) -> CommandOutput {
+    let workflow = project.read("workflow.yaml");
+    let is_hash = |word: &&str| word.len() == 64;
+    let plan = workflow.split(|it: char| !it.is_ascii_hexdigit()).find(is_hash);
+    let store = format!("file://{}", project.path(".store").display());
+    let run = ["execute-step", "--run", "r", "--store", &store, "--plan", plan.expect("a hash")];
+    let pod = TestProject::new();
+    RunningCommand::start(pod.command(&[&run, words].concat())).end()
+}
+
+#[test]
+fn a_run_does_not_take_the_records_of_another_plan() {
+    let project = project("steps: {a: {command: 'true'}}");
+    export(&project);
+    assert_eq!(execute(&project, &["a"]).code, Some(0));
+    let first = project.read("workflow.yaml");
+    project.write("pipeline.yaml", "steps: {a: {command: 'exit 1'}}");
+    export(&project);
+    for said in [execute(&project, &["a"]), execute(&project, &[])] {
+        assert!(said.code == Some(1) && said.err.contains("has a run r already"), "{said:?}");
+    }
+    project.write("workflow.yaml", &first);
+    assert_eq!(execute(&project, &[]).code, Some(0), "the first run goes on");
+}
+
+#[test]
+fn a_loop_that_fail_fast_stops_is_cancelled_and_keeps_its_iterations() {
+    for more in ["", ", rare: {command: 'true', when: 'params.n == 9'}"] {
+        let pipeline = "
+fail_fast: true
+parameters: {n: 0}
+steps:
+  check: {command: 'exit 1'}
+  count: {type: loop, max_iterations: 5, branch: {steps: {add: {command: echo ran}MORE}}}
+";
+        let project = project(&pipeline.replace("MORE", more));
+        export(&project);
+        let steps: [&[&str]; 4] = [&["count.0.add"], &["count.1.add"], &["check"], &[]];
+        assert_eq!(steps.map(|step| execute(&project, step).code), [0, 0, 1, 1].map(Some));
+        project.dagmar(&["fetch", "-c", "argo.yaml"]);
+        assert_eq!(project.dagmar(&["logs", "r/count.1.add"]).out, "ran\n", "{more}");
+        let record = project.record("r").expect("it is there");
+        assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{more}");
+    }
+}
+
+#[test]
+fn an_attempt_finds_the_folders_that_the_one_before_has_kept() {
+    let project = project(
+        "
+steps:
+  a:
+    command: mkdir -p ck; echo >> ck/state; test $(wc -l < ck/state) = 3
+    retry: 3
+    keep: [ck/]
+",
+    );
+    export(&project);
+    let said = execute(&project, &["a"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+}
+
+#[test]
+fn only_a_step_without_a_result_asks_for_another_container() {
+    let project = project(
+        "
+steps:
+  fails: {command: 'exit 1'}
+  stopped:
+    command: kill $(cut -d' ' -f4 /proc/$PPID/stat); sleep 60
+",
+    );
+    export(&project);
+    let codes = ["fails", "stopped"].map(|step| execute(&project, &["--repeated", step]).code);
+    assert_eq!(codes, [Some(0), Some(130)]);
+}
+
+#[test]
+fn a_value_that_is_given_at_the_export_counts_though_it_is_no_input() {
+    let project = project("parameters: {day: mon}\nsteps: {a: {command: 'test $day$all = fri1'}}");
+    let hidden = "expose_parameters_as_inputs: false, image";
+    project.write("argo.yaml", &project.read("argo.yaml").replace("image", hidden));
+    let said = project.dagmar(&["run", "-c", "argo.yaml", "-p", "day=fri", "-p", "all=1"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+    project.write("workflow.yaml", &project.read("argo-pipeline.yaml"));
+    let said = execute(&project, &["a"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+}
+
+#[test]
+fn a_step_that_the_plan_lacks_is_refused() {
+    let project = project("steps: {a: {command: 'true'}}");
+    export(&project);
+    let said = execute(&project, &["b"]);
+    assert!(said.code == Some(7) && said.err.contains("the run has no step b"), "{said:?}");
+}

@@ -1,0 +1,68 @@
+//! The tutorial for Argo, followed to the letter. The controller stands for Kubernetes and Argo,
+//! and an S3 server on this machine for the bucket.
+
+use crate::catalog::stores::Bucket;
+use crate::docs::transcripts::{block, blocks, compare, read, shell, talk, with_program};
+use crate::sdk::functions::has_python;
+
+use super::controller::{Controller, Phase, Values};
+
+const PAGE: &str = "docs/argo-tutorial.md";
+
+#[test]
+fn the_tutorial_leads_to_a_run_on_argo() {
+    let (true, Some(bucket)) = (has_python(), Bucket::open()) else { return };
+    let project = with_program();
+    let variables = bucket.variables();
+    let export: String =
+        variables.iter().map(|(name, value)| format!("export {name}='{value}'\n")).collect();
+    let secret = |key: &str, variable: &str| {
+        let found = variables.iter().find(|(name, _)| name == variable).expect("it is there");
+        (format!("bucket/{key}"), found.1.clone())
+    };
+    let secrets = Values::from([
+        secret("url", "AWS_ENDPOINT_URL"),
+        secret("user", "AWS_ACCESS_KEY_ID"),
+        secret("password", "AWS_SECRET_ACCESS_KEY"),
+    ]);
+    let text = read(PAGE).replace("bucket: my-bucket", "bucket: files");
+    let mut files = ["weather.py", "weather.yaml", "argo.yaml"].iter();
+    let mut ends = Vec::new();
+    for block in blocks(&text) {
+        if ["python", "yaml"].contains(&&*block.language) {
+            project.write(files.next().expect("the page names it"), &block.text);
+            continue;
+        }
+        if block.language == "sh" {
+            continue;
+        }
+        for turn in block.text.trim_start_matches("$ ").split("\n$ ") {
+            let (command, expected) = turn.split_once('\n').unwrap_or((turn, ""));
+            if let Some(options) = command.strip_prefix("argo submit -n argo --watch workflow.yaml")
+            {
+                let given = options.split_once('=').map(|(_, value)| value.trim_matches('\''));
+                let given: Vec<_> = given.map(|cities| ("cities", cities)).into_iter().collect();
+                // The names that the page shows.
+                let run = ["weather-x7k2p", "weather-b9w4d"][ends.len()];
+                let mut controller = Controller::submit(&project, "workflow.yaml", run, &given);
+                controller.secrets = secrets.clone();
+                ends.push(controller.run());
+                // The next workflow has pods of the same names.
+                for pod in 0..controller.pods.len() {
+                    let pod = project.path(&format!("pod-{pod}"));
+                    std::fs::remove_dir_all(pod).expect("the room can be written");
+                }
+                continue;
+            }
+            let said = shell(&project, &format!("exec 2>&1\n{export}{command}"));
+            compare(command, &said.out, expected);
+        }
+    }
+    assert_eq!(ends, [Phase::Succeeded, Phase::Failed]);
+
+    let elsewhere = with_program();
+    elsewhere.write("argo.yaml", &project.read("argo.yaml"));
+    elsewhere.write("variables", &export);
+    let past = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
+    talk(&elsewhere, &format!("$ eval . ./variables\n{past}"));
+}

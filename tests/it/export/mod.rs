@@ -1,0 +1,3 @@
+//! Converting pipelines for other engines.
+
+pub mod argo;

@@ -1,0 +1,8 @@
+//! Notifiers, trackers, databases and schedulers.
+
+pub mod deliveries;
+pub mod destinations;
+pub mod mlflow;
+pub mod notifications;
+pub mod schedules;
+pub mod sql;

@@ -1,0 +1,193 @@
+//! Notices of ended runs, which a webhook or a program of the user gets.
+
+use std::fs::{self, Permissions};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::mpsc::{Receiver, channel};
+
+use rustix::process::Signal;
+use serde_json::Value as Json;
+
+use crate::cluster::basics::{Cluster, Settings};
+use crate::support::project::{TestProject, until};
+
+const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";
+
+/// Answers requests, each with the next status and the last one for ever, and returns its URL and
+/// the bodies.
+fn webhook(statuses: &'static [&str]) -> (String, Receiver<Json>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let url = format!("http://{}/hook", listener.local_addr().expect("it is bound"));
+    let (told, bodies) = channel();
+    std::thread::spawn(move || {
+        for (place, connection) in listener.incoming().flatten().enumerate() {
+            let mut connection = BufReader::new(connection);
+            let (mut line, mut length) = (String::new(), 0);
+            while connection.read_line(&mut line).is_ok_and(|_| line != "\r\n") {
+                let field = line.to_lowercase();
+                let found = field.strip_prefix("content-length:").map(|found| found.trim().parse());
+                length = found.and_then(Result::ok).unwrap_or(length);
+                line.clear();
+            }
+            let mut body = vec![0; length];
+            connection.read_exact(&mut body).expect("the body comes");
+            let _ = told.send(serde_json::from_slice(&body).expect("it is JSON"));
+            let status = statuses.get(place).or(statuses.last()).expect("there is one");
+            let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\nok");
+            connection.get_mut().write_all(answer.as_bytes()).expect("the client waits");
+        }
+    });
+    (url, bodies)
+}
+
+#[test]
+fn a_webhook_is_told_that_a_run_has_failed() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let project = TestProject::with(FAILS);
+    project.write("hook.yaml", "notifier: {type: webhook, url_variable: HOOK, when: failure}");
+    let run = |name: &str, file: &[&str]| {
+        let arguments = [&["run", "--run-id", name, "-c", "hook.yaml"], file].concat();
+        project.command(&arguments).env("HOOK", &url).output().expect("the program starts")
+    };
+    project.write("fine.yaml", "steps: {fine: {command: 'true'}}");
+    assert!(run("well", &["fine.yaml"]).status.success());
+    assert_eq!(run("r", &[]).status.code(), Some(1));
+    let told = bodies.try_recv().expect("it was told before the command ended");
+    assert_eq!((&told["event"], &told["run"]["run_id"]), (&"run.ended".into(), &"r".into()));
+    assert_eq!((&told["run"]["status"], &told["failed"][0]), (&"FAIL".into(), &"load".into()));
+    let text = told["text"].as_str().expect("there is a text");
+    assert!(text.starts_with("r failed after ") && text.ends_with(": load"), "{text}");
+    assert!(!project.record("r").expect("it is archived").to_string().contains(&url));
+    assert!(bodies.try_recv().is_err(), "the other run has succeeded");
+}
+
+#[test]
+fn a_webhook_is_told_that_a_step_waits_for_an_approval() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
+    let settings = Settings { variables, ..Settings::default() };
+    let project = TestProject::with("steps: {sure: {type: approval, message: 'Ship it?'}}");
+    let mut cluster = Cluster::with_settings(project, settings);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    let told = bodies.recv().expect("the coordinator works");
+    assert_eq!((&told["event"], &told["step"]), (&"run.asks".into(), &"sure".into()));
+    assert_eq!(told["text"], "r asks: Ship it? (dagmar approve r/sure)");
+    // The next life of the coordinator does not ask again.
+    until("the log has the note", || {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rqa", "note asked"]).arg(cluster.project.path("c"));
+        grep.status().expect("there is a grep").success().then_some(())
+    });
+    // Written is not yet durable, but a later entry that is acknowledged proves that.
+    cluster.project.write("idle.yaml", "steps: {a: {command: echo, resources: {cpus: 999}}}");
+    assert_eq!(cluster.dagmar(&["run", "idle.yaml", "--detach"]).code, Some(0));
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    assert_eq!(cluster.dagmar(&["approve", "r"]).code, Some(0));
+    assert_eq!(bodies.recv().expect("the coordinator works")["event"], "run.ended");
+}
+
+#[test]
+fn a_collector_gets_the_trace_of_a_run() {
+    let (url, bodies) = webhook(&["200 OK", "200 OK"]);
+    let project = TestProject::with(
+        "parameters: {xs: [1, 2]}\nsteps:\n  say: {command: 'echo $TRACEPARENT'}\n  each: {type: \
+         map, iterate_on: xs, iterate_as: x, branch: {steps: {work: {command: 'test $x = 1'}}}}\n",
+    );
+    let mut command = project.command(&["run", "--run-id", "r"]);
+    command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url.trim_end_matches("/hook"));
+    command.env("OTEL_RESOURCE_ATTRIBUTES", "team=a%20b");
+    assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
+    let told = bodies.try_recv().expect("it was told before the command ended");
+    let told = &told["resourceSpans"][0];
+    let team = told["resource"]["attributes"][1].to_string();
+    assert!(team.contains("team") && team.contains("a b"), "{team}");
+    let spans = told["scopeSpans"][0]["spans"].as_array().expect("there are spans");
+    let named = |name: &str| {
+        let found = spans.iter().find(|span| span["name"] == name);
+        found.unwrap_or_else(|| panic!("no {name} in {spans:?}"))
+    };
+    let is_below =
+        |inner: &str, outer: &str| named(inner)["parentSpanId"] == named(outer)["spanId"];
+    assert!(is_below("each.1.work", "each.1") && is_below("each.1", "each"));
+    assert!(is_below("each", "pipeline.yaml") && is_below("say", "pipeline.yaml"));
+    assert_eq!(named("each.0.work")["status"]["code"], 1);
+    assert_eq!(named("each.1.work")["status"]["message"], "exit 1");
+    let say = named("say");
+    let (trace, span) = (say["traceId"].as_str(), say["spanId"].as_str());
+    let expected = format!("00-{}-{}-01\n", trace.unwrap_or(""), span.unwrap_or(""));
+    assert_eq!(project.dagmar(&["logs", "r/say"]).out, expected);
+    assert_eq!(project.dagmar(&["rm", "r"]).code, Some(0));
+    assert_eq!(command.output().expect("the program starts").status.code(), Some(1));
+    let other = bodies.try_recv().expect("the second run was told, too");
+    assert_ne!(other["resourceSpans"][0]["scopeSpans"][0]["spans"][0]["traceId"], say["traceId"]);
+}
+
+#[test]
+fn each_attempt_on_a_cluster_has_one_span_within_its_run() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let variables = vec![("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT".to_owned(), url)];
+    let project =
+        TestProject::with("steps: {a: {command: 'echo $TRACEPARENT; test $DAGMAR_ATTEMPT = 2'}}");
+    let cluster = Cluster::with_settings(project, Settings { variables, ..Settings::default() });
+    for (words, attempt) in [(&["run", "--run-id", "r"][..], "r/a:1"), (&["retry", "r"], "r/a:2")] {
+        let said = cluster.dagmar(words);
+        let spans = next_spans(&bodies);
+        assert_eq!(spans.len(), 2, "{said:?} {spans:?}");
+        let [trace, span] = ["traceId", "spanId"].map(|id| spans[0][id].as_str().unwrap_or(""));
+        assert_eq!(cluster.dagmar(&["logs", attempt]).out, format!("00-{trace}-{span}-01\n"));
+    }
+}
+
+#[test]
+fn a_lost_attempt_has_a_span_of_its_own_beside_its_repetition() {
+    let (url, bodies) = webhook(&["200 OK"]);
+    let project =
+        TestProject::with("steps: {a: {command: '[ -e mark ] || { echo x >mark; sleep 600; }'}}");
+    let owner = project.begin("r");
+    until("the step runs", || project.read("mark").pop());
+    owner.signal(Signal::KILL);
+    owner.end();
+    project.until_nothing_runs();
+    let mut resume = project.command(&["resume", "r"]);
+    resume.env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", url).output().expect("the program starts");
+    let spans = next_spans(&bodies);
+    assert_eq!(spans[0]["status"]["message"], "lost", "{spans:?}");
+    assert_ne!(spans[0]["spanId"], spans[1]["spanId"]);
+    assert_eq!(spans[0]["startTimeUnixNano"], spans[1]["startTimeUnixNano"]);
+}
+
+fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
+    let told = until("a trace comes", || bodies.try_recv().ok());
+    told["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().cloned().unwrap_or_default()
+}
+
+#[test]
+fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
+    let project = TestProject::with(FAILS);
+    let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\n";
+    project.write("dagmar-mail", program);
+    fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
+    let tracker = "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}";
+    project.write("mail.yaml", &format!("notifier: {{type: 'exec:mail'}}\n{tracker}"));
+    let path =
+        format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
+    let mut command = project.command(&["run", "--run-id", "r", "-c", "mail.yaml"]);
+    let said = command.env("PATH", path).env("ROOM", project.path("")).output();
+    assert_eq!(said.expect("the program starts").status.code(), Some(1));
+    let told: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
+    assert_eq!(told["run"]["run_id"], "r");
+}
+
+#[test]
+fn a_coordinator_tells_of_all_runs_and_tries_again() {
+    let (url, bodies) = webhook(&["503 Service Unavailable", "200 OK"]);
+    let variables = vec![("DAGMAR_NOTIFY".to_owned(), url)];
+    let settings = Settings { variables, ..Settings::default() };
+    let cluster = Cluster::with_settings(TestProject::with(FAILS), settings);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let first = bodies.recv().expect("the coordinator works");
+    let second = bodies.recv().expect("the coordinator works");
+    assert_eq!((&first, &first["run"]["run_id"]), (&second, &"r".into()));
+}

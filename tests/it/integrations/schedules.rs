@@ -1,0 +1,224 @@
+//! Pipelines that run by themselves: what systemd and cron get, and what they start.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::support::strace::skip;
+
+const NIGHTLY: &str = "
+schedule: {cron: 0 6 * * MON-FRI, time_zone: Europe/Oslo}
+parameters: {city: {type: text}}
+steps: {tell: {command: 'echo $city >> told; helper >> told'}}
+";
+
+/// Keeps the crontab of the test in a file.
+const CRONTAB: &str = r#"#!/bin/sh
+case "$1" in
+  -l) [ -e "$HOME/tab" ] || { echo "no crontab for you" >&2; exit 1; }; cat "$HOME/tab";;
+  -) cat > "$HOME/tab";;
+esac
+"#;
+
+/// A room whose programs come before those of the machine.
+fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
+    let project = TestProject::with(pipeline);
+    fs::create_dir(project.path("bin")).expect("the room can be written");
+    for (name, text) in programs {
+        let path = format!("bin/{name}");
+        project.write(&path, text);
+        let mode = fs::Permissions::from_mode(0o755);
+        fs::set_permissions(project.path(&path), mode).expect("it is ours");
+    }
+    project
+}
+
+/// Runs a command of a user whose home is the room.
+fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut command = project.command(arguments);
+    command.env("PATH", format!("{}:{path}", project.path("bin").display()));
+    command.env("HOME", project.path("")).env_remove("XDG_CONFIG_HOME");
+    RunningCommand::start(command).end()
+}
+
+#[test]
+fn cron_runs_a_pipeline_where_no_systemd_answers() {
+    let helper = ("helper", "#!/bin/sh\necho helped\n");
+    let none = ("systemctl", "#!/bin/sh\nexit 1\n");
+    let pipeline = NIGHTLY.replace(", time_zone: Europe/Oslo", "");
+    let project = project(&pipeline, &[("crontab", CRONTAB), none, helper]);
+    let missing = dagmar(&project, &["schedule", "install"]);
+    assert!(missing.code == Some(2) && missing.err.contains("city"), "{}", missing.err);
+    project.write("tab", "5 5 * * * other\n");
+    for city in ["city=Rome", "city=Oslo"] {
+        let said = dagmar(&project, &["schedule", "install", "pipeline.yaml", "-p", city]);
+        assert_eq!(said.code, Some(0), "{}", said.err);
+        assert!(said.out.contains("next on ") && said.out.contains(" 06:00 "), "{}", said.out);
+    }
+    let table = project.read("tab");
+    let [other, line] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
+    assert_eq!(other, "5 5 * * * other");
+    let command = line.strip_prefix("0 6 * * 1-5 ").expect("these are the times");
+    cron_runs(&project, command);
+    assert_eq!(project.read("told"), "Oslo\nhelped\n");
+    let ls = dagmar(&project, &["schedule", "ls"]);
+    assert!(ls.out.contains("pipeline-") && ls.out.contains("✓ done"), "{}{}", ls.out, ls.err);
+
+    let removed = dagmar(&project, &["schedule", "remove", "pipeline.yaml"]);
+    assert_eq!(removed.code, Some(0), "{}", removed.err);
+    assert_eq!(project.read("tab"), "5 5 * * * other\n");
+    assert_eq!(dagmar(&project, &["schedule", "ls"]).out, "");
+    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(7));
+}
+
+/// Runs a command as cron does: with a shell, at home, and almost without variables.
+#[track_caller]
+fn cron_runs(project: &TestProject, command: &str) {
+    let mut cron = Command::new("/bin/sh");
+    cron.args(["-c", command])
+        .env_clear()
+        .env("HOME", project.path(""))
+        .env("PATH", "/usr/bin:/bin");
+    cron.current_dir("/").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let run = RunningCommand::start(cron).end();
+    assert_eq!(run.code, Some(0), "{}", run.err);
+}
+
+#[test]
+fn with_a_time_zone_the_command_itself_decides_when_it_is_time() {
+    // This pipeline is due in every minute.
+    let pipeline = "schedule: {cron: '* * * * *', time_zone: Europe/Oslo}\n\
+                    steps: {tell: {command: 'echo ran >> told'}}\n";
+    let none = ("systemctl", "#!/bin/sh\nexit 1\n");
+    let project = project(pipeline, &[("crontab", CRONTAB), none]);
+    let said = dagmar(&project, &["schedule", "install"]);
+    assert_eq!(said.code, Some(0), "{}", said.err);
+    let table = project.read("tab");
+    let command = table.trim_end().strip_prefix("* * * * * ").expect("cron asks in each minute");
+    assert!(command.ends_with(" --if-due"), "{command}");
+    cron_runs(&project, command);
+    assert_eq!(project.read("told"), "ran\n");
+}
+
+#[test]
+fn systemd_gets_a_timer_that_it_understands() {
+    let systemctl = ("systemctl", "#!/bin/sh\necho \"$*\" >> \"$HOME/asked\"\n");
+    let project = project(NIGHTLY, &[systemctl]);
+    let said = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
+    assert_eq!(said.code, Some(0), "{}", said.err);
+    let units = project.names(".config/systemd/user");
+    let [service, timer] = &units[..] else { panic!("{units:?}") };
+    let text = project.read(&format!(".config/systemd/user/{timer}"));
+    assert!(text.contains("\nOnCalendar=Mon..Fri *-*-* 06:00:00 Europe/Oslo\n"), "{text}");
+    assert!(project.read("asked").contains(&format!("--user enable {timer}\n")));
+
+    if Command::new("systemd-analyze").arg("--version").output().is_err() {
+        skip("units of schedules: there is no systemd-analyze");
+    } else {
+        let analyze = |arguments: &[&str]| {
+            let mut command = Command::new("systemd-analyze");
+            command.args(arguments).current_dir(project.path(".config/systemd/user"));
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let said = RunningCommand::start(command).end();
+            assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
+            assert!(!said.err.contains(timer) && !said.err.contains(service), "{}", said.err);
+        };
+        let calendars = text.lines().filter_map(|line| line.strip_prefix("OnCalendar="));
+        calendars.for_each(|calendar| analyze(&["calendar", calendar]));
+        analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
+    }
+    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(project.names(".config/systemd/user"), [""; 0]);
+    assert!(project.read("asked").contains(&format!("--user disable --now {timer}\n")));
+}
+
+#[test]
+fn a_schedule_that_cannot_be_read_is_a_mistake_of_the_file() {
+    let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
+    let lint = project.dagmar(&["lint"]);
+    assert!(lint.err.contains("E0154") && lint.err.contains("`MO` is no weekday"), "{}", lint.err);
+    project.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
+    let said = dagmar(&project, &["schedule", "install"]);
+    assert!(said.code == Some(2) && said.err.contains("schedule: 0 6 * * MON-FRI"), "{}", said.err);
+}
+
+#[test]
+fn a_cluster_runs_a_pipeline_by_itself() {
+    let mut cluster = Cluster::with("schedule: '* * * * *'\nsteps: {say: {command: echo hello}}\n");
+    let added = cluster.dagmar(&["schedule", "add", "--name", "often"]);
+    assert!(added.out.starts_with("often runs by itself on the cluster, next on "), "{added:?}");
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    // At the latest in a minute.
+    let begins = std::time::Instant::now();
+    let listed = loop {
+        let listed = cluster.dagmar(&["schedule", "ls"]).out;
+        if listed.contains("✓ done") || begins.elapsed().as_secs() > 120 {
+            break listed;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    };
+    let run = listed.split_whitespace().find(|word| word.starts_with("often-2"));
+    let run = run.unwrap_or_else(|| panic!("no run: {listed}"));
+    assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
+    // The past outlives the removal of the run, a new text and the coordinator.
+    crate::support::project::until("the run is removed", || {
+        (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
+    });
+    assert!(cluster.dagmar(&["schedule", "add", "--name", "often"]).out.contains("replaces"));
+    Cluster::kill(&mut cluster.coordinator);
+    cluster.start_coordinator();
+    let later = cluster.dagmar(&["schedule", "ls"]).out;
+    let has_next_run = later.contains("often-2") && !later.contains(run);
+    assert!(later.contains("removed") || has_next_run, "{later}");
+
+    assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar rerun"));
+    assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
+    assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaces"));
+    let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    let mut add = cluster.project.command(&["schedule", "add", "--on", &cluster.address]);
+    add.current_dir(other.path(""));
+    let refused = crate::support::project::RunningCommand::start(add).end();
+    assert!(refused.err.contains("another pipeline: pipeline.yaml of "), "{refused:?}");
+    cluster
+        .project
+        .write("pipeline.yaml", "name: b\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}");
+    assert!(cluster.dagmar(&["schedule", "add"]).err.contains("runs another pipeline"));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "add", "--name", "often.eu"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often.eu"]).code, Some(7));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["schedule", "rm", "often"]).code, Some(7));
+    let wrong = cluster.project.dagmar(&["schedule", "add"]);
+    assert!(wrong.err.contains("--on"), "{wrong:?}");
+}
+
+#[test]
+fn a_schedule_belongs_to_all_clones_of_its_project_and_to_no_other() {
+    let pipeline = "name: nightly\nschedule: 0 6 * * *\nsteps: {a: {type: stub}}";
+    let (cluster, clone) = (Cluster::with(pipeline), TestProject::with(pipeline));
+    for folder in [".git/objects", ".git/refs"] {
+        std::fs::create_dir_all(clone.path(folder)).expect("the room can be written");
+    }
+    clone.write(".git/HEAD", "ref: refs/heads/main\n");
+    let check = |url: &str, words: &[&str], expected: &str| {
+        clone.write(".git/config", &format!("[remote \"origin\"]\nurl = {url}\n"));
+        let mut command = cluster.project.command(&["schedule"]);
+        command.args(words).args(["--on", &cluster.address]).current_dir(clone.path(""));
+        let said = crate::support::project::RunningCommand::start(command).end();
+        assert!(said.out.contains(expected) || said.err.contains(expected), "{said:?}");
+    };
+    let (ours, other) = ("https://example.org/o/a.git", "https://example.org/o/b.git");
+    check(ours, &["add"], "runs by itself");
+    check("git@example.org:o/a.git", &["add"], "replaces the schedule");
+    check("ssh://git@example.org:22/o/a/", &["add", "./pipeline.yaml"], "replaces the schedule");
+    check(other, &["add"], "runs another pipeline");
+    check(other, &["add", "--name", "b"], "runs by itself");
+    check(other, &["rm", "pipeline.yaml"], "b runs by itself no more");
+    check(other, &["rm", "pipeline.yaml"], "no schedule runs");
+    check(ours, &["rm", &clone.path("pipeline.yaml").to_string_lossy()], "no more");
+}

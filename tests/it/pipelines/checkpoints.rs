@@ -1,0 +1,89 @@
+//! Folders that a step keeps for its next attempt: `keep`.
+
+use rustix::process::Signal;
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{TestProject, until};
+
+/// Each attempt adds a line to a file that it keeps.
+const COUNTS: &str = "
+steps:
+  count:
+    command: 'mkdir -p ckpt; echo x >> ckpt/n; cat ckpt/n; [ $(wc -l < ckpt/n) = 3 ]'
+    keep: [ckpt/]
+    retry: 5
+";
+
+#[test]
+fn an_attempt_starts_with_what_the_one_before_has_kept() {
+    let project = TestProject::with(COUNTS);
+    let run = project.dagmar(&["run", "--isolated", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{run:?}");
+    assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
+    assert!(!project.path("ckpt").exists());
+}
+
+#[test]
+fn a_retry_starts_with_what_the_run_has_kept() {
+    let project = TestProject::with(&COUNTS.replace("    retry: 5\n", ""));
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/count:3"]).out, "x\nx\nx\n");
+    assert_eq!(project.names(".dagmar/kept"), Vec::<String>::new(), "it has succeeded");
+}
+
+#[test]
+fn a_folder_keeps_its_links_and_is_dropped_with_a_file_that_the_step_reads() {
+    let project = TestProject::with(
+        "
+steps:
+  a:
+    keep: [ck/]
+    command: |
+      [ -e ck ] || { mkdir -p ck/e1; cp data.txt ck/e1/s; ln -s e1 ck/latest; exit 1; }
+      cat ck/latest/s
+",
+    );
+    project.write("data.txt", "old\n");
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
+    project.write("data.txt", "new\n");
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(1), "the step begins anew");
+    project.write("unread.txt", "");
+    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\n");
+}
+
+#[test]
+fn a_step_goes_on_after_its_worker_was_lost_with_its_directory() {
+    let mut cluster = Cluster::with(
+        "
+parameters: {room: }
+steps:
+  train:
+    command: |
+      cat ckpt/n 2> /dev/null || true
+      mkdir -p ckpt; echo x >> ckpt/n; touch $room/began
+      until [ -e $room/go ]; do sleep 0.01; done
+    keep: [ckpt/]
+",
+    );
+    let here = format!("room={}", cluster.project.path("").display());
+    let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
+    assert_eq!(begun.code, Some(0), "{begun:?}");
+    until("its folder is stored", || {
+        (cluster.project.names("c/progress").len() == 1).then_some(())
+    });
+    let listed = cluster.dagmar(&["worker", "ls", "-o", "json"]).out;
+    let workers: serde_json::Value = serde_json::from_str(&listed).expect("stdout is JSON");
+    let other = cluster.worker(&["--data", "o", "--name", "other"]);
+    let first = workers[0]["name"].as_str().expect("a worker has a name");
+    assert_eq!(cluster.dagmar(&["worker", "remove", first]).code, Some(0));
+    Cluster::kill(&mut cluster.worker);
+    cluster.project.write("go", "");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["logs", "r/train"]).out, "x\n");
+    assert_eq!(cluster.project.names("c/progress"), Vec::<String>::new(), "it has succeeded");
+    other.signal(Signal::KILL);
+    other.end();
+}

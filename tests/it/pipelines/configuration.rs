@@ -1,0 +1,149 @@
+//! Configuration files of Magnus and runnable, and the commands that explain the language.
+
+use std::process::Command;
+
+use serde_json::Value as Json;
+
+use crate::support::project::{CommandOutput, TestProject};
+
+const PIPELINE: &str = "
+parameters: {city: Oslo}
+steps:
+  make: {command: 'echo $city > city.txt', catalog: {put: [city.txt]}}
+  read: {needs: [make], command: 'cat city.txt', catalog: {get: [city.txt]}}
+  tell: {command: echo told}
+";
+
+fn with_variables(
+    project: &TestProject,
+    variables: &[(&str, &str)],
+    arguments: &[&str],
+) -> CommandOutput {
+    let mut command = project.command(arguments);
+    command.envs(variables.iter().copied());
+    crate::support::project::RunningCommand::start(command).end()
+}
+
+#[test]
+fn logs_and_files_of_a_run_lie_where_scripts_look_for_them() {
+    let project = TestProject::with(PIPELINE);
+    project.write(
+        "prod.yaml",
+        "run_log_store: {type: file-system}\n\
+         catalog: {type: file-system, config: {catalog_location: $place/files}}\n",
+    );
+    let place = [("MAGNUS_VAR_place", "kept")];
+    let run = with_variables(&project, &place, &["run", "--run-id", "r", "-c", "prod.yaml"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.read("kept/files/r/city.txt"), "Oslo\n");
+    assert_eq!(project.read("kept/files/r/tell.execution.log"), "told\n");
+    let mut second = Command::new("grep");
+    second.args(["-r", "told", ".dagmar/catalog"]).current_dir(project.path(""));
+    let found = second.output().expect("grep starts");
+    assert_eq!(found.status.code(), Some(1), "no second copy: {found:?}");
+    let log: Json =
+        serde_json::from_str(&project.read(".run_log_store/r.json")).expect("it is JSON");
+    assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
+    assert_eq!(log["run_config"]["catalog_handler"]["catalog_location"], "kept/files");
+
+    let check = with_variables(&project, &place, &["config", "check", "prod.yaml"]);
+    let lines =
+        ["files     prod.yaml", "and a copy in kept/files/RUN/PATH", ".run_log_store/RUN.json"];
+    for line in lines {
+        assert!(check.out.contains(line), "{line}: {} {}", check.out, check.err);
+    }
+    let nowhere = project.dagmar(&["run", "-c", "prod.yaml"]);
+    assert_eq!((nowhere.code, nowhere.out.as_str()), (Some(2), ""), "{}", nowhere.err);
+    assert!(nowhere.err.contains("export DAGMAR_VAR_place="), "{}", nowhere.err);
+    assert_eq!(project.live(), [""; 0]);
+}
+
+#[test]
+fn a_section_that_a_step_writes_has_the_data_folder_of_the_configuration() {
+    let project = TestProject::with(
+        "
+steps:
+  plan:
+    command: |
+      mkdir data
+      echo 'work={\"steps\": {\"a\": {\"command\": \"echo 1 > data/a.csv\",
+        \"catalog\": {\"put\": [\"a.csv\"]}}}}' | tr -d '\\n' >> $DAGMAR_OUTPUT
+  work: {type: section, from: work, needs: [plan]}
+",
+    );
+    project.write("c.yaml", "catalog: {type: file-system, compute_data_folder: data}\n");
+    let run = project.dagmar(&["run", "--run-id", "r", "-c", "c.yaml"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.read(".catalog/r/data/a.csv"), "1\n");
+}
+
+#[test]
+fn variables_of_the_ancestors_name_the_files_and_the_run() {
+    let project = TestProject::with(PIPELINE);
+    project.write("c.yaml", "run-log-store: {type: file-system, config: {log_folder: logs}}\n");
+    project.write("p.yaml", "city: Bergen\n");
+    let variables = [
+        ("RUNNABLE_CONFIGURATION_FILE", "c.yaml"),
+        ("RUNNABLE_PARAMETERS_FILE", "p.yaml"),
+        ("RUNNABLE_RUN_ID", "nightly"),
+    ];
+    let run = with_variables(&project, &variables, &["run"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.names("logs"), ["nightly.json"]);
+    assert_eq!(project.read("city.txt"), "Bergen\n");
+    // The command line comes first.
+    let arguments = ["run", "--run-id", "mine", "-p", "city=Rome", "-c", "other.yaml"];
+    project.write("other.yaml", "run_log_store: {type: buffered}\n");
+    let run = with_variables(&project, &variables, &arguments);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.names("logs"), ["nightly.json"]);
+    assert_eq!(project.read("city.txt"), "Rome\n");
+}
+
+#[test]
+fn mocked_steps_do_nothing_and_patched_ones_something_else() {
+    let project = TestProject::with(PIPELINE);
+    let patch = "executor:\n  type: mocked\n  config:\n    patches:\n      \
+                 read: {command: 'echo read >> ran'}\n";
+    project.write("magnus-config.yaml", &format!("defaults:\n  {}", patch.replace('\n', "\n  ")));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(
+        (project.read("city.txt"), project.read("ran")),
+        (String::new(), "read\n".to_owned())
+    );
+    let record = project.record("r").expect("it is archived");
+    let is_mock = |step: &str| record["steps"][step]["mock"].clone();
+    assert_eq!((is_mock("make"), is_mock("read")), (true.into(), false.into()));
+}
+
+#[test]
+fn a_newcomer_gets_a_pipeline_that_runs_and_a_schema_for_the_editor() {
+    let project = TestProject::new();
+    let init = project.dagmar(&["init"]);
+    assert_eq!(init.code, Some(0), "{}", init.err);
+    assert!(init.out.contains("dagmar run"), "{}", init.out);
+    let text = project.read("pipeline.yaml");
+    let first = text.lines().next().unwrap_or_default();
+    let schema = first.strip_prefix("# yaml-language-server: $schema=").expect("editors read it");
+    let schema: Json = serde_json::from_str(&project.read(schema)).expect("it is JSON");
+    let printed = project.dagmar(&["schema"]);
+    assert_eq!(serde_json::from_str::<Json>(&printed.out).ok(), Some(schema));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+
+    let again = project.dagmar(&["init"]);
+    assert_eq!((again.code, again.out.as_str()), (Some(2), ""), "{}", again.err);
+    assert_eq!(project.read("pipeline.yaml"), text);
+}
+
+#[test]
+fn codes_and_keys_are_explained() {
+    let project = TestProject::new();
+    let said = project.dagmar(&["explain", "E0102"]);
+    assert!(said.out.starts_with("E0102 (") && said.out.contains("key"), "{}", said.out);
+    let said = project.dagmar(&["explain", "retry"]);
+    assert!(said.out.contains("max_attempts"), "{}", said.out);
+    let said = project.dagmar(&["explain", "nonsense"]);
+    assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{}", said.err);
+}

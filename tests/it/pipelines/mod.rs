@@ -1,0 +1,12 @@
+//! The pipeline language, from YAML to a finished run.
+
+pub mod approvals;
+pub mod checkpoints;
+pub mod configuration;
+pub mod deep_conditions;
+pub mod dialects;
+pub mod environment;
+pub mod mutexes;
+pub mod path_locks;
+pub mod unreachable_steps;
+pub mod values;

@@ -1,0 +1,180 @@
+//! Durability of real runs: nothing is promised before the disk has it, whatever is lost after.
+
+use std::fs;
+
+use crate::support::project::{TWO_STEPS, TestProject, until};
+use crate::support::strace::{Call, Disk, calls, traced};
+
+/// Writes to the log more often than the watermark has to be synced.
+const EVERY_QUARTER_SECOND: &str = "
+parameters: {items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]}
+steps:
+  each:
+    type: map
+    iterate_on: items
+    iterate_as: item
+    max_parallel: 1
+    branch:
+      steps:
+        wait: {command: sleep 0.25}
+";
+
+/// Runs a command under `strace`, and shows each of its calls with the disk before it.
+fn watch(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
+    let file = project.path("calls");
+    let Some(mut command) = traced(&project.command(arguments), &file) else { return };
+    let output = command.output().expect("strace starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let mut disk = Disk::default();
+    for call in calls(&fs::read_to_string(&file).expect("strace wrote its file")) {
+        check(&call, &disk);
+        disk.happens(&call);
+    }
+}
+
+#[test]
+fn a_start_is_recorded_before_the_supervisor_hears_of_it() {
+    let project = TestProject::with(
+        "steps:\n  one: {command: ': first'}\n  two: {command: ': second', needs: [one], \
+         idempotent: false}\n",
+    );
+    let dagmar = project.path(".dagmar").display().to_string();
+    let records = format!("{dagmar}/live/r/records");
+    let log = ["", "/live", "/live/r", "/live/r/log", "/live/r/log/log.redb"];
+    let (mut recorded, mut asked) = (0, Vec::new());
+    watch(&project, &["run", "--run-id", "r"], |call, disk| match call {
+        Call::Write { path } if *path == records => recorded += 1,
+        Call::Send { text } if text.contains(": first") => {
+            asked.push(("first", recorded));
+            let lost = disk.unsynced(&dagmar);
+            let is_lost = |path: &&str| lost.contains(&format!("{dagmar}{path}").as_str());
+            assert!(!log.iter().any(is_lost), "{lost:?}");
+        }
+        Call::Send { text } if text.contains(": second") => {
+            asked.push(("second", recorded));
+            assert_eq!(disk.unsynced(&records), [""; 0], "a step that must not run twice");
+        }
+        _ => {}
+    });
+    if let [(_, first), (_, second), ..] = asked[..] {
+        assert!(first > 0 && second > first, "started before it was recorded: {asked:?}");
+    }
+}
+
+#[test]
+fn a_run_leaves_its_live_directory_when_its_archive_is_durable() {
+    let project = TestProject::with("steps:\n  one: {command: echo said}\n");
+    let (live, archive) = (project.path(".dagmar/live/r"), project.path(".dagmar/runs"));
+    let (live, archive) = (live.display().to_string(), archive.display().to_string());
+    let mut log_is_named = false;
+    watch(&project, &["run", "--run-id", "r"], |call, disk| {
+        let Call::Rename { from, to } = call else { return };
+        if to.ends_with("/log.redb") {
+            log_is_named = true;
+            assert!(disk.has_data(from), "a log gets its name");
+        }
+        if *from == live {
+            assert!(log_is_named, "{to}");
+            assert_eq!(disk.unsynced(&archive), [""; 0], "the live directory goes away");
+        }
+    });
+}
+
+#[test]
+fn a_resumed_run_keeps_the_records_of_the_one_before() {
+    let project = TestProject::interrupted(&TWO_STEPS.replace("echo two", ": second; echo two"));
+    let live = project.path(".dagmar/live/r").display().to_string();
+    let records = format!("{live}/records");
+    let mut names = 0;
+    watch(&project, &["resume", "r"], |call, disk| match call {
+        Call::Rename { from, to } if *to == records => {
+            names += 1;
+            assert!(disk.has_data(from), "records are replaced");
+        }
+        Call::Send { text } if text.contains(": second") => {
+            assert_eq!(names, 1);
+            assert!(!disk.unsynced(&live).contains(&&*live), "the new records have their name");
+        }
+        _ => {}
+    });
+}
+
+#[test]
+fn the_watermark_is_synced_while_writes_go_on() {
+    let project = TestProject::with(EVERY_QUARTER_SECOND);
+    let mut synced = 0;
+    watch(&project, &["run", "--run-id", "r"], |call, _| {
+        if let Call::Sync { path } = call {
+            synced += u32::from(path.ends_with("/highest_durable"));
+        }
+    });
+    assert_ne!(synced, 1, "only a new log has a durable watermark");
+}
+
+/// Files that a daemon makes anew when it starts, or fetches again.
+const REPLACEABLE: [&str; 6] =
+    ["c/address", "w/python", "w/workspaces", "w/records", "w/running", "w/blobs"];
+
+#[test]
+fn files_of_daemons_are_synced_before_they_get_their_names() {
+    let project = TestProject::with("steps:\n  one: {command: echo 1 > a, catalog: {put: [a]}}\n");
+    let start = |arguments: &[&str], calls: &str| {
+        let command = traced(&project.command(arguments), &project.path(calls));
+        command.map(crate::support::project::RunningCommand::start)
+    };
+    let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
+    let Some(_coordinator) = start(&listen, "coordinator.calls") else { return };
+    let address = until("the coordinator listens", || {
+        let address = fs::read_to_string(project.path("c/address"));
+        address.ok().filter(|text| text.ends_with('\n'))
+    });
+    let address = address.trim();
+    let _worker = start(&["worker", "--data", "w", "--join", address], "worker.calls");
+    let ran = project.dagmar(&["run", "--run-id", "r", "--on", address]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    until("the run is archived", || project.path("c/runs/r/0").exists().then_some(()));
+    let mut named = Vec::new();
+    for calls_of in ["coordinator.calls", "worker.calls"] {
+        let mut disk = Disk::default();
+        for call in calls(&project.read(calls_of)) {
+            if let Call::Rename { from, to } = &call {
+                let name = to.strip_prefix(&project.path("").display().to_string()).unwrap_or(to);
+                let is_kept = !REPLACEABLE.iter().any(|one| name.starts_with(one));
+                assert!(!is_kept || disk.unsynced(from).iter().all(|path| path == from), "{name}");
+                named.push(name.to_owned());
+            }
+            disk.happens(&call);
+        }
+        let (token, worker) = (project.path("c/token"), project.path("w/worker"));
+        for kept in [token, worker, project.path("c/blobs")] {
+            assert_eq!(disk.unsynced(&kept.display().to_string()), [""; 0]);
+        }
+    }
+    for name in ["c/token", "c/runs/r/0", "w/worker"] {
+        assert!(named.iter().any(|one| one == name), "{name} is not among {named:?}");
+    }
+}
+
+/// After a crash the outputs of a step have to be read again, unless its end is recorded.
+#[test]
+fn outputs_stay_while_their_record_cannot_be_written() {
+    let project =
+        TestProject::with("steps:\n  one: {command: 'sleep 0.3; echo v=1 >> $DAGMAR_OUTPUT'}\n");
+    let live = project.path(".dagmar/live/r");
+    let (records, output) = (live.join("records"), live.join("tasks/1/outputs/1"));
+    let run = project.command(&["run", "--run-id", "r"]);
+    let Some(plain) = traced(&run, &project.path("unused")) else { return };
+    let mut command = std::process::Command::new(plain.get_program());
+    command.args(["-f", "-o"]).arg(project.path("calls"));
+    command.arg("-P").arg(&records).arg("-P").arg(&output);
+    command.args(["-e", "trace=pwrite64,unlink", "-e", "inject=pwrite64:error=ENOSPC:when=2+"]);
+    command.arg(run.get_program()).args(run.get_args());
+    command.current_dir(project.path(""));
+    command.envs(run.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let ran = command.output().expect("strace starts");
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let calls = project.read("calls");
+    assert!(calls.contains("ENOSPC"), "{calls}");
+    let removed = calls.lines().find(|line| line.contains("unlink(") && line.ends_with("= 0"));
+    assert_eq!(removed, None, "{calls}");
+}

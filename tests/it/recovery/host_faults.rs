@@ -1,0 +1,66 @@
+//! Faults of the host during a run: steps wait until they can start, and lost output is reported.
+
+use std::fs;
+
+use crate::support::project::{TestProject, until};
+
+/// Each step waits for a file of its own name.
+const WAITING: &str = "
+steps:
+  one:
+    command: |
+      echo one >> ran; until [ -e one ]; do sleep 0.01; done
+      echo said; echo a=1 >> $DAGMAR_OUTPUT
+  two: {needs: [one], command: 'echo two >> ran; until [ -e two ]; do sleep 0.01; done'}
+";
+
+/// Puts a plain file where the worker expects a directory, so that it cannot write there.
+fn block(project: &TestProject, directory: &str) {
+    fs::rename(project.path(directory), project.path("aside")).expect("the directory is there");
+    project.write(directory, "");
+}
+
+fn unblock(project: &TestProject, directory: &str) {
+    project.remove(directory);
+    fs::rename(project.path("aside"), project.path(directory)).expect("the room can be written");
+}
+
+#[test]
+fn a_step_waits_while_its_host_cannot_start_it_and_why_says_so() {
+    let project = TestProject::with(WAITING);
+    let owner = project.begin("r");
+    until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    // Only new parameters are blocked: the outputs of the first step lie beside them.
+    let tasks = ".dagmar/live/r/tasks";
+    let parameters = format!("{tasks}/{}/parameters", project.names(tasks)[0]);
+    block(&project, &parameters);
+    project.write("one", "");
+    until("`why` names the fault", || {
+        let why = project.dagmar(&["why", "r"]).out;
+        why.contains("no step can start on this host: cannot write the parameters").then_some(())
+    });
+    unblock(&project, &parameters);
+    project.write("two", "");
+    let done = owner.end();
+    assert_eq!(done.code, Some(0), "{}", done.err);
+    assert_eq!(project.read("ran"), "one\ntwo\n");
+    assert!(done.err.contains("no step can start now: cannot write"), "{}", done.err);
+    assert!(done.err.contains("steps can start again"), "{}", done.err);
+}
+
+#[test]
+fn output_that_cannot_be_written_is_reported_at_the_end() {
+    let project = TestProject::with(WAITING);
+    let owner = project.begin("r");
+    until("the first step runs", || (project.read("ran") == "one\n").then_some(()));
+    let logs = ".dagmar/live/r/logs";
+    block(&project, logs);
+    project.write("one", "");
+    until("the second step runs", || (project.read("ran") == "one\ntwo\n").then_some(()));
+    unblock(&project, logs);
+    project.write("two", "");
+    let done = owner.end();
+    assert_eq!(done.code, Some(0), "{}", done.err);
+    let warning = "warning: some output of its steps is lost: cannot write to";
+    assert!(done.err.contains(warning), "{}", done.err);
+}

@@ -1,0 +1,166 @@
+//! Owners that die between the end of a run and the end of their work: the result is always shown.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::Signal;
+
+use crate::support::project::{TWO_STEPS, TestProject, until};
+
+const PIPELINE: &str = "
+steps:
+  one: {command: 'echo one >> ran; echo value=first >> $DAGMAR_OUTPUT'}
+  two:
+    needs: [one]
+    command: |
+      until [ -e go ]; do sleep 0.01; done
+      echo two >> ran
+      echo said by two
+";
+/// Kills at each step of the end. The exact moment depends on the scheduler, so more kills test
+/// more.
+const KILLS: usize = 3;
+
+/// Asserts that the result of run `r` stays, that nothing runs again, and that leftovers go away.
+#[track_caller]
+fn check(project: &TestProject, what: &str) {
+    let has_archive = project.path(".dagmar/runs/r/0").exists();
+    let shown = project.record("r").unwrap_or_else(|| panic!("{what}: it is lost"));
+    // Before the archive exists, nobody was told the result.
+    let is_known = shown["status"] == "SUCCESS" || !has_archive;
+    assert!(is_known, "{what}: {}", shown["status"]);
+    let resumed = project.dagmar(&["resume", "r"]);
+    let has_ended = resumed.code == Some(0) || resumed.err.contains("E0302");
+    assert!(has_ended, "{what}: {resumed:?}");
+    assert_eq!(project.live(), [""; 0], "{what}");
+    assert_eq!(project.read("ran"), "one\ntwo\n", "{what}: a step ran again");
+    let record = project.record("r").unwrap_or_else(|| panic!("{what}: its end is lost"));
+    assert_eq!(record["status"], "SUCCESS", "{what}");
+    assert_eq!(record["steps"]["one"]["outputs"]["value"], "first", "{what}");
+    assert!(!has_archive || record == shown, "{what}: it is told otherwise");
+    let ls = project.dagmar(&["ls"]);
+    assert_eq!(ls.code, Some(0), "{what}: {ls:?}");
+    let lines = ls.out.lines().filter(|line| line.starts_with("r ")).count();
+    assert_eq!(lines, 1, "{what}: {ls:?}");
+    assert_eq!(project.dagmar(&["logs", "r/two"]).out, "said by two\n", "{what}");
+    project.until_nothing_runs();
+}
+
+/// Builds every intermediate state of the end from a run that could not be archived at first.
+#[test]
+fn an_interrupted_end_is_completed_from_every_step() {
+    let project = TestProject::with(PIPELINE);
+    let owner = project.begin("r");
+    let dagmar = project.path(".dagmar");
+    fs::create_dir_all(dagmar.join("runs")).expect("it can be made");
+    fs::write(dagmar.join("runs/r"), "in the way").expect("it can be written");
+    project.write("go", "");
+    let refused = owner.end();
+    assert_eq!(refused.code, Some(1), "it could not be archived: {refused:?}");
+    project.until_nothing_runs();
+    fs::remove_file(dagmar.join("runs/r")).expect("it is there");
+    let (ended, done) = (project.path("ended"), project.path("done"));
+    copy(&dagmar, &ended);
+    check(&project, "nothing was in the way any more");
+    copy(&dagmar, &done);
+
+    let live = |name: &str| copy(&ended.join("live/r"), &dagmar.join("live").join(name));
+    let archive = |part: &str, name: &str| {
+        copy(&done.join("runs/r/0").join(part), &dagmar.join("runs/r").join(name).join(part));
+    };
+    let index = |share: usize| {
+        let whole = fs::read(done.join("index")).expect("there is an index");
+        fs::write(dagmar.join("index"), &whole[..whole.len() * share / 4]).expect("it is written");
+    };
+    let states: [(&str, &dyn Fn()); 7] = [
+        ("nothing of the archive is there", &|| live("r")),
+        ("half of the archive is there", &|| {
+            live("r");
+            archive("segments", ".0.new");
+        }),
+        ("the archive is there, without its name", &|| {
+            live("r");
+            archive("", ".0.new");
+        }),
+        ("the archive is there, and the index does not know", &|| {
+            live("r");
+            archive("", "0");
+        }),
+        ("the line of the index is torn", &|| {
+            live("r");
+            archive("", "0");
+            index(2);
+        }),
+        ("the index knows, and the live directory is there", &|| {
+            live("r");
+            archive("", "0");
+            index(4);
+        }),
+        ("half of the live directory is gone", &|| {
+            live(".ended-r");
+            let log = dagmar.join("live/.ended-r/log/log.redb");
+            fs::remove_file(log).expect("it is there");
+            archive("", "0");
+            index(4);
+        }),
+    ];
+    for (what, make) in states {
+        fs::remove_dir_all(&dagmar).expect("it can be removed");
+        fs::create_dir_all(dagmar.join("live")).expect("it can be made");
+        make();
+        check(&project, what);
+    }
+}
+
+/// A condition on the directory that becomes true at one step of the end.
+type Seen = fn(&TestProject) -> bool;
+const END: [(&str, Seen); 4] = [
+    ("its archive is being written", |project| project.path(".dagmar/runs/r").exists()),
+    ("its archive is there", |project| project.path(".dagmar/runs/r/0").exists()),
+    ("the index has a line", |project| !project.read(".dagmar/index").is_empty()),
+    ("its live directory goes away", |project| !project.path(".dagmar/live/r").exists()),
+];
+
+#[test]
+fn an_owner_killed_at_any_step_of_the_end_loses_nothing() {
+    for round in 0..KILLS {
+        for (what, is_seen) in END {
+            let project = TestProject::with(PIPELINE);
+            let mut owner = project.begin("r");
+            project.write("go", "");
+            // No pause here: some steps take only as long as an fsync.
+            while !is_seen(&project) && !owner.has_ended() {}
+            owner.signal(Signal::KILL);
+            owner.end();
+            project.until_nothing_runs();
+            check(&project, &format!("round {round}, killed when {what}"));
+        }
+    }
+}
+
+/// The message must not promise a record, since that was removed with the directory.
+#[test]
+fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
+    let project = TestProject::with(TWO_STEPS);
+    let owner = project.begin("r");
+    until("the second step runs", || project.path("ran").exists().then_some(()));
+    // A file that the run makes meanwhile fails a removal.
+    until("its directory is gone", || fs::remove_dir_all(project.path(".dagmar")).ok());
+    project.write("go", "");
+    let said = owner.end();
+    assert_eq!(said.code, Some(1), "{said:?}");
+    assert!(said.err.contains("r SUCCEEDED"), "{said:?}");
+    assert!(said.err.contains("somebody removed that directory while r went on"), "{said:?}");
+    assert!(!said.err.contains("dagmar resume"), "{said:?}");
+}
+
+fn copy(from: &Path, to: &Path) {
+    if !from.is_dir() {
+        fs::copy(from, to).expect("it can be copied");
+        return;
+    }
+    fs::create_dir_all(to).expect("it can be made");
+    for entry in fs::read_dir(from).expect("it is there").flatten() {
+        copy(&entry.path(), &to.join(entry.file_name()));
+    }
+}

@@ -1,0 +1,79 @@
+//! Runs that are repeated, and compared with the first one.
+
+use crate::support::project::TestProject;
+
+const COUNTS: &str = "
+parameters: {region: eu}
+steps:
+  load: {command: 'cat rows-$region; echo rows=$(cat rows-$region) >> $DAGMAR_OUTPUT'}
+  check: {needs: [load], command: '[ $rows -gt 100 ]'}
+";
+
+#[test]
+fn a_repeated_run_has_the_same_results_until_something_changes() {
+    let project = TestProject::with(COUNTS);
+    project.write("rows-eu", "120");
+    project.write("rows-us", "80");
+    assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(0));
+    let again = project.dagmar(&["rerun", "one", "--run-id", "two"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(again.err.contains("two  repeats one"), "{again:?}");
+    let same = project.dagmar(&["diff", "one", "two"]);
+    assert_eq!((same.code, same.out.as_str()), (Some(0), "one and two have the same results\n"));
+
+    // The run has the graph that was submitted, whatever the file says now.
+    project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));
+    project.write("rows-eu", "130");
+    let again = project.dagmar(&["rerun", "one", "--run-id", "three"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(again.err.contains("pipeline.yaml has changed"), "{again:?}");
+    let told = project.dagmar(&["diff", "one", "three"]).out;
+    assert!(told.starts_with("one and three first differ in load\n"), "{told}");
+    assert!(told.contains("\nbefore any step ran\n  file rows-eu  "), "{told}");
+    assert!(told.contains("value rows  120 → 130"), "{told}");
+
+    let other = project.dagmar(&["run", "--run-id", "four", "-p", "about=x", "-p", "region=us"]);
+    assert_eq!(other.code, Some(1), "{other:?}");
+    let told = project.dagmar(&["diff", "one", "four"]);
+    assert_eq!(told.code, Some(1));
+    for part in [
+        "first differ in load",
+        "  parameter region  \"eu\" → \"us\"",
+        "  command of check  [ $rows -gt 100 ] → [ $rows -gt 200 ]",
+        "  value rows  120 → 80",
+        "\ncheck\n  state  SUCCESS → FAIL",
+    ] {
+        assert!(told.out.contains(part), "no {part:?} in {}", told.out);
+    }
+    // No step names this parameter, so it stands behind the cause.
+    let place = |text| told.out.find(text).expect("it is told");
+    assert!(place("parameter region") < place("parameter about"), "{}", told.out);
+}
+
+#[test]
+fn metrics_of_runs_stand_side_by_side() {
+    let project = TestProject::with(
+        "
+parameters: {rate: 1.0, same: x}
+steps:
+  fit: {command: 'export DAGMAR_TRACK_loss_STEP_1=9 DAGMAR_TRACK_loss_STEP_2=$rate'}
+  test: {needs: [fit], command: 'export DAGMAR_TRACK_score=$rate'}
+",
+    );
+    for (run, rate) in [("one", "0.5"), ("two", "0.25")] {
+        let given = format!("rate={rate}");
+        let run = project.dagmar(&["run", "--run-id", run, "--tag", "sweep", "-p", &given]);
+        assert_eq!(run.code, Some(0), "{run:?}");
+    }
+    let table = "\
+RUN  rate  loss         score
+one  0.5   0.5 (of 2)   0.5
+two  0.25  0.25 (of 2)  0.25
+";
+    assert_eq!(project.dagmar(&["metrics", "--tag", "sweep"]).out, table);
+    assert_eq!(project.dagmar(&["metrics", "two", "one"]).out.lines().count(), 3);
+    let drawn = project.dagmar(&["metrics", "-o", "svg"]).out;
+    assert!(drawn.contains("<title>two: 0.25 at 2</title>"), "{drawn}");
+    let refused = project.dagmar(&["metrics", "--tag", "other"]);
+    assert_eq!(refused.code, Some(7), "{refused:?}");
+}

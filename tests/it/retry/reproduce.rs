@@ -1,0 +1,123 @@
+//! `dagmar reproduce`: an old run again, with every result compared.
+
+use std::process::Command;
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{CommandOutput, TestProject};
+
+const STEPS: &str = "
+steps:
+  load:
+    command: 'sh load.sh > out.txt; echo rows=$(wc -l < out.txt) >> $DAGMAR_OUTPUT'
+    catalog: {put: [out.txt]}
+  tell:
+    needs: [load]
+    command: 'echo told=$(cat told) >> $DAGMAR_OUTPUT; echo at=$$ >> $DAGMAR_OUTPUT'
+    varies: [at]
+";
+
+#[test]
+fn a_run_is_reproduced_from_its_log_and_its_store_alone() {
+    let project = TestProject::with(STEPS);
+    project.write("load.sh", "echo a; echo b");
+    project.write("told", "yes");
+    assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(0));
+
+    let other = TestProject::new();
+    let (from, to) = (project.path(".dagmar"), other.path(""));
+    let copied = Command::new("cp").arg("-r").arg(from).arg(to).status();
+    assert!(copied.expect("cp is there").success());
+    let again = other.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    let expected = "r and s have the same results; 1 output not compared\n";
+    assert!(again.out.ends_with(expected), "{}", again.out);
+}
+
+#[test]
+fn the_first_step_with_another_result_is_named() {
+    let project = TestProject::with(STEPS);
+    project.write("load.sh", "date +%N; echo b");
+    project.write("told", "yes");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    let again = project.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(again.code, Some(1), "{again:?}");
+    assert!(again.out.contains("load  file out.txt  different: "), "{}", again.out);
+    assert!(again.out.contains("r and s first differ in load; "), "{}", again.out);
+
+    project.write("load.sh", "echo c");
+    let refused = project.dagmar(&["reproduce", "r"]);
+    assert!(refused.err.contains("load.sh is not as r found it"), "{refused:?}");
+}
+
+#[test]
+fn a_run_that_a_retry_has_mended_is_reproduced() {
+    let project = TestProject::with("steps: {a: {command: 'echo x=1 >> $DAGMAR_OUTPUT; sh f.sh'}}");
+    project.write("f.sh", "exit 1");
+    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    project.write("f.sh", "exit 0");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    let again = project.dagmar(&["reproduce", "r"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(again.err.contains("taken as it is now: file f.sh"), "{again:?}");
+}
+
+#[test]
+fn files_that_a_run_makes_itself_are_no_inputs_of_it() {
+    let project = TestProject::with(
+        "
+parameters: {day: 1}
+steps:
+  a: {command: 'echo $day > out.txt; echo left > left.txt', catalog: {put: [out.txt]}}
+  b: {needs: [a], command: 'echo got=$(cat out.txt) >> $DAGMAR_OUTPUT', catalog: {get: [out.txt]}}
+  c: {needs: [a], command: 'echo has=$(cat left.txt) >> $DAGMAR_OUTPUT'}
+",
+    );
+    assert_eq!(project.dagmar(&["run", "--run-id", "d1"]).code, Some(0));
+    assert_eq!(project.dagmar(&["run", "--run-id", "d2", "-p", "day=2"]).code, Some(0));
+    let planned = project.dagmar(&["plan", "--use-cached", "d1"]);
+    assert!(!planned.out.contains("runs"), "{planned:?}");
+    let again = project.dagmar(&["reproduce", "d1"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    project.remove("out.txt");
+    project.remove("left.txt");
+    let again = project.dagmar(&["reproduce", "d2"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+}
+
+#[test]
+fn a_run_on_a_cluster_is_reproduced_with_its_own_files() {
+    let cluster = Cluster::with(STEPS);
+    cluster.project.write("load.sh", "echo a");
+    cluster.project.write("told", "yes");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    cluster.project.write("load.sh", "echo b");
+    let again = cluster.dagmar(&["reproduce", "r", "--run-id", "s"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    assert!(again.out.contains("r and s have the same results"), "{}", again.out);
+    check_mended(&cluster.project, &[], &|arguments| cluster.dagmar(arguments));
+}
+
+#[test]
+fn items_that_a_retry_has_kept_are_reproduced_with_their_own_files() {
+    let project = TestProject::new();
+    check_mended(&project, &["--isolated"], &|arguments| project.dagmar(arguments));
+}
+
+fn check_mended(project: &TestProject, more: &[&str], dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
+    let steps = "
+parameters: {all: [1, 2, 3]}
+steps:
+  each: {type: map, iterate_on: all, iterate_as: x, branch: {steps: {s: {command: sh f.sh $x}}}}
+";
+    let old = "echo v=old >> $DAGMAR_OUTPUT; [ $1 != 3 ]";
+    project.write("pipeline.yaml", steps);
+    project.write("f.sh", old);
+    assert_eq!(dagmar(&[&["run", "--run-id", "m"], more].concat()).code, Some(1));
+    project.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
+    assert_eq!(dagmar(&["retry", "m"]).code, Some(0));
+    let again = dagmar(&["reproduce", "m", "--run-id", "n"]);
+    assert_eq!(again.code, Some(0), "{again:?}");
+    project.write("f.sh", old);
+    let plan = dagmar(&["plan", "--use-cached", "n"]);
+    assert!(plan.out.contains("runs: file f.sh"), "one item had another file: {plan:?}");
+}

@@ -1,0 +1,290 @@
+//! Secrets of steps, with the whole program: given to those that declare them, and never shown.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use crate::cluster::api_clients::{has, python};
+use crate::cluster::basics::{Cluster, Settings};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
+use crate::support::servers::Server;
+
+/// Values that must stand in no file and in no output.
+const TOKEN: &str = "canary-7f3a9c/\u{e9}+x";
+const KEY: &str = "second canary value";
+
+const PIPELINE: &str = r#"
+secrets: {type: dotenv}
+steps:
+  use:
+    secrets: [API_TOKEN, KEY]
+    command: |
+      [ ${#API_TOKEN} -gt 10 ] && [ "$KEY" = "$(sed -n 's/^KEY=//p' .env)" ]
+      echo "token $API_TOKEN"
+      printf '%s' "$KEY" | head -c 8
+      sleep 0.2
+      printf '%s' "$KEY" | tail -c +9
+      printf 'user:%s' "$API_TOKEN" | base64 >&2
+      echo "leak=$API_TOKEN" >> "$DAGMAR_OUTPUT"
+  other: {needs: [use], command: 'cat .env; echo "$leak ${KEY-unset}"'}
+  bad: {needs: [other], secrets: [KEY], command: 'echo "bad $KEY" >&2; exit 3'}
+"#;
+
+#[test]
+fn a_secret_reaches_its_step_and_nothing_else() {
+    let project = TestProject::with(PIPELINE);
+    project.write(".env", &format!("API_TOKEN={TOKEN}\nKEY={KEY}\n"));
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(1), "{}", run.err);
+    let logs = project.dagmar(&["logs", "r/use"]);
+    assert!(logs.out.starts_with("token ***\n***"), "{}", logs.out);
+    assert_eq!(project.dagmar(&["logs", "r/other"]).out, "API_TOKEN=***\nKEY=***\n*** unset\n");
+    let show = project.dagmar(&["show", "r", "-o", "json"]);
+    assert!(show.out.contains("bad ***"), "{}", show.out);
+    let forms = [TOKEN, KEY, "YW5hcnkt", "c2Vjb25k"];
+    for CommandOutput { out, err, .. } in [run, logs, show, project.dagmar(&["show", "r"])] {
+        for form in forms {
+            assert!(!out.contains(form) && !err.contains(form), "{form}: {out}{err}");
+        }
+    }
+    search(&project.path(".dagmar"), &forms);
+}
+
+/// Another file of the pipeline has another source, and the environment has a third value.
+#[test]
+fn a_section_that_a_step_writes_has_the_secrets_of_its_file() {
+    let project = TestProject::with(
+        r#"
+secrets: {type: dotenv, location: prod.env}
+steps:
+  other: {type: dag, dag_definition: other.yaml}
+  plan:
+    command: |
+      echo 'made={"steps": {"a": {"secrets": ["K"], "command": "grep \"=$K\" *.env"}}}' \
+        >> $DAGMAR_OUTPUT
+  made: {type: section, from: made, needs: [plan, other]}
+  after: {needs: [made], command: cat *.env}
+"#,
+    );
+    let other =
+        "secrets: {type: dotenv, location: o.env}\nsteps: {z: {secrets: [K], command: ls}}\n";
+    project.write("other.yaml", other);
+    project.write("o.env", "K=canary of another\n");
+    project.write("prod.env", "K=canary of production\n");
+    let mut run = project.command(&["run", "--run-id", "r"]);
+    run.env("K", "canary of this shell");
+    let run = RunningCommand::start(run).end();
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.dagmar(&["logs", "r/made.dag.a"]).out, "prod.env:K=***\n");
+    assert_eq!(project.dagmar(&["logs", "r/after"]).out, "K=***\nK=***\n");
+    search(&project.path(".dagmar"), &["canary"]);
+}
+
+/// Names stand in the run log as values do.
+#[test]
+fn a_secret_is_masked_in_names_and_in_what_shells_print() {
+    let project = TestProject::with(
+        r#"
+secrets: {type: dotenv}
+steps:
+  a:
+    secrets: [K]
+    shell: bash
+    catalog: {put: ['of-*']}
+    command: |
+      export -p | grep ' K='
+      set -x
+      : "$K"
+      set +x
+      touch "of-$K"
+      echo "name-$K=1" | tr -d " '" >> $DAGMAR_OUTPUT
+      export "DAGMAR_TRACK_${K%%\'*}=2"
+  b: {needs: [a], command: 'echo of-* && rm of-*'}
+"#,
+    );
+    project.write(".env", "K=\"canary_o'clock\"\n");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    let logs = project.dagmar(&["logs", "r/a"]);
+    assert_eq!(logs.out, "declare -x K=\"***\"\n+ : '***'\n+ set +x\n");
+    assert_eq!(project.dagmar(&["logs", "r/b"]).out, "of-***\n");
+    let show = project.dagmar(&["show", "r", "-o", "json"]);
+    assert!(show.out.contains("of-***"), "{}", show.out);
+    assert!(!show.out.contains("canary_o'"), "{}", show.out);
+    search(&project.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
+}
+
+pub fn search(folder: &Path, forms: &[&str]) {
+    for entry in fs::read_dir(folder).expect("a folder can be read").flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            search(&path, forms);
+            continue;
+        }
+        let bytes = fs::read(&path).expect("a file can be read");
+        for form in forms {
+            let is_there = bytes.windows(form.len()).any(|part| part == form.as_bytes());
+            assert!(!is_there, "{form} stands in {}", path.display());
+        }
+    }
+}
+
+#[test]
+fn a_secret_that_was_replaced_stays_masked_in_the_step_that_has_it() {
+    let settings = Settings {
+        variables: vec![("API_TOKEN".to_owned(), KEY.to_owned())],
+        ..Settings::default()
+    };
+    let waits = "
+steps:
+  a:
+    secrets: [API_TOKEN]
+    command: |
+      touch $room/began; until [ -e $room/go ]; do sleep 0.01; done
+      echo \"leak=$API_TOKEN\" >> $DAGMAR_OUTPUT
+";
+    let mut cluster = Cluster::with_settings(TestProject::with(waits), settings);
+    let start = ["--data", "v", "--name", "second", "--secret", "API_TOKEN"];
+    let mut second = Some(cluster.worker(&start));
+    let project = format!("room={}", cluster.project.path("").display());
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]).code, Some(0));
+    until("the step runs", || cluster.project.path("began").exists().then_some(()));
+    let is_ready = |cluster: &Cluster| {
+        let listed = cluster.dagmar(&["worker", "ls"]).out;
+        listed.lines().any(|line| line.contains("second") && line.contains("ready"))
+    };
+    Cluster::kill(&mut second);
+    until("the worker is missed", || (!is_ready(&cluster)).then_some(()));
+    cluster.settings.variables[0].1 = "another value".to_owned();
+    let _second = cluster.worker(&start);
+    until("the worker is back", || is_ready(&cluster).then_some(()));
+    cluster.project.write("go", "");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    let show = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+    assert!(show.contains("***") && !show.contains(KEY), "{show}");
+}
+
+#[test]
+fn steps_do_not_see_the_variables_of_their_worker() {
+    let settings = Settings {
+        variables: vec![("STORE_KEY".to_owned(), KEY.to_owned())],
+        ..Settings::default()
+    };
+    let looks = "steps: {a: {command: \"tr '\\\\0' '\\\\n' < /proc/$PPID/environ; echo seen\"}}\n";
+    let cluster = Cluster::with_settings(TestProject::with(looks), settings);
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "seen\n");
+}
+
+#[test]
+fn a_step_without_its_secret_does_not_start() {
+    let project =
+        TestProject::with("steps: {a: {secrets: [NO_SUCH_TOKEN], command: 'echo > ran'}}\n");
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(1), "{}", run.err);
+    let expected = "its secret `NO_SUCH_TOKEN` is missing: set `NO_SUCH_TOKEN` in the environment";
+    assert!(run.err.contains(expected), "{}", run.err);
+    assert!(!project.path("ran").exists());
+}
+
+/// A step that succeeds if its secret is `a canary`. The text itself must not stand in the file.
+fn wants(source: &str, secret: &str) -> String {
+    let command = format!("[ \"${secret}\" = \"a $(printf can)ary\" ] && echo \"got ${secret}\"");
+    format!("secrets: {source}\nsteps:\n  a: {{secrets: [{secret}], command: '{command}'}}\n")
+}
+
+#[track_caller]
+fn check_given(project: &TestProject, variables: &[(&str, &str)]) {
+    let mut run = project.command(&["run", "--run-id", "r"]);
+    run.envs(variables.iter().copied());
+    let run = RunningCommand::start(run).end();
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.dagmar(&["logs", "r/a"]).out, "got ***\n");
+    search(&project.path(".dagmar"), &["canary"]);
+}
+
+#[test]
+fn a_program_is_asked_for_secrets() {
+    let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
+    let project = TestProject::with(&wants(command, "KEY"));
+    project.write("of-KEY", "a canary\n");
+    check_given(&project, &[]);
+    let project = TestProject::with(&wants("{type: 'exec:test'}", "KEY"));
+    let answer = r#"echo '{"name": "KEY", "value": "a canary"}'"#;
+    project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{answer}\n"));
+    fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
+        .expect("it is ours");
+    let path =
+        format!("{}:{}", project.path("").display(), std::env::var("PATH").expect("it is set"));
+    check_given(&project, &[("PATH", &path)]);
+}
+
+#[test]
+fn aws_secrets_manager_has_secrets() {
+    let source = "{type: aws-secrets-manager, prefix: app/, region: eu-west-1}";
+    let project = TestProject::with(&wants(source, "KEY"));
+    if !has(&project, "moto, boto3, flask", "moto[server]") {
+        return;
+    }
+    let server = Server::start(|port| python(&project, &["-m", "moto.server", "-p", port]));
+    let url = format!("http://{}", server.as_ref().expect("Python was there before").address);
+    let variables = [
+        ("AWS_ENDPOINT_URL", url.as_str()),
+        ("AWS_ACCESS_KEY_ID", "tester"),
+        ("AWS_SECRET_ACCESS_KEY", "not secret"),
+    ];
+    let create = "import boto3, json, sys\n\
+                  client = boto3.client('secretsmanager', region_name='eu-west-1')\n\
+                  client.create_secret(Name='app/KEY', SecretString='a canary')\n\
+                  all = json.dumps({'KEY': 'a canary'})\n\
+                  client.create_secret(Name='all', SecretString=all)\n";
+    let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
+    assert!(created.status.success(), "{created:?}");
+    check_given(&project, &variables);
+    let one = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
+    check_given(&TestProject::with(&wants(one, "KEY")), &variables);
+    let project = TestProject::with(&wants(source, "GONE"));
+    let mut run = project.command(&["run"]);
+    let run = RunningCommand::start({
+        run.envs(variables);
+        run
+    });
+    let run = run.end();
+    assert_eq!(run.code, Some(1));
+    assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
+}
+
+const QUOTED: &str = r#"
+A="ab\"cd\nef" # comment
+KEY="-----BEGIN
+A=inside
+-----END"
+PART=canary/81x
+export SPLIT=${PART}=${UNSET:-Kp77}
+RAW='${PART}\n'
+OPEN="never closed
+"#;
+
+#[test]
+fn quoted_secrets_arrive_whole_and_leave_no_parts() {
+    let project = TestProject::with(
+        r#"
+secrets: {type: dotenv}
+steps:
+  a:
+    secrets: [A, KEY, SPLIT, RAW]
+    command: |
+      printf '%s|' "$A" "$KEY" "$SPLIT" "$RAW" > got
+      printf '%s\n' "$SPLIT" "url=db:$SPLIT" >> "$DAGMAR_OUTPUT"
+  b: {needs: [a], secrets: [OPEN], command: ls}
+"#,
+    );
+    project.write(".env", QUOTED);
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert!(run.err.contains("the value in `.env` begins with a quote"), "{}", run.err);
+    let got = "ab\"cd\nef|-----BEGIN\nA=inside\n-----END|canary/81x=Kp77|${PART}\\n|";
+    assert_eq!(project.read("got"), got);
+    let logs = project.dagmar(&["logs", "r/a"]);
+    assert!(logs.out.contains("dagmar: `url` holds a secret"), "{logs:?}");
+    search(&project.path(".dagmar"), &["canary/81x", "Kp77"]);
+}

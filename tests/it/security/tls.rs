@@ -1,0 +1,229 @@
+//! Clusters between machines: who gets in, who does not, and what each is told.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use dagmar_common::member::Role;
+use dagmar_common::time::WallTime;
+use dagmar_coordinator::authority::{Authority, Grant};
+use dagmar_proto::client::{Certificate, now};
+
+use crate::support::hosts::{FIRST, Hosts};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
+use crate::support::strace::skip;
+
+const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
+
+/// A coordinator on the first of two machines, in the directory `c` of the room.
+struct Cluster {
+    // Ends before its network.
+    project: TestProject,
+    hosts: Hosts,
+}
+
+impl Cluster {
+    /// None where no network can be made.
+    fn start() -> Option<Cluster> {
+        let Some(hosts) = Hosts::new() else {
+            skip("clusters between machines: no network namespaces; needs root and iproute2");
+            return None;
+        };
+        let cluster = Cluster { project: TestProject::with(PIPELINE), hosts };
+        cluster.start_coordinator();
+        Some(cluster)
+    }
+
+    fn start_coordinator(&self) -> RunningCommand {
+        let line = "dagmar coordinator --data c --listen 0.0.0.0:7420";
+        let coordinator = self.hosts.start(&self.project, 0, line);
+        until("the coordinator answers", || {
+            let said = self.here("dagmar ls --on 127.0.0.1 --token-file c/token");
+            (said.code == Some(0)).then_some(())
+        });
+        coordinator
+    }
+
+    /// Runs a line on the coordinator's machine.
+    fn here(&self, line: &str) -> CommandOutput {
+        self.hosts.run(&self.project, 0, line)
+    }
+
+    /// Runs a line on the other machine.
+    fn there(&self, line: &str) -> CommandOutput {
+        self.hosts.run(&self.project, 1, line)
+    }
+
+    /// The line that lets somebody with this role in.
+    fn invitation(&self, role: &str) -> String {
+        let made = self.here(&format!("dagmar token create {role} --token-file c/token"));
+        assert_eq!(made.code, Some(0), "{made:?}");
+        assert!(made.err.contains("within the next hour; it works once"), "{made:?}");
+        made.out.trim().to_owned()
+    }
+
+    /// Starts a worker on the other machine, with the directory `w`.
+    fn start_worker(&self) -> RunningCommand {
+        let line = self.invitation("worker");
+        self.hosts.start(&self.project, 1, &format!("{line} --data w"))
+    }
+}
+
+/// The sentence for people comes within five seconds.
+#[track_caller]
+pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
+    let asked = Instant::now();
+    let said = ask();
+    assert_eq!(said.code.map(|code| code != 0), Some(true), "{said:?}");
+    assert!(said.err.contains(sentence) && said.err.contains(next), "{said:?}");
+    assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+}
+
+#[test]
+fn a_worker_and_a_person_on_another_machine_join_with_one_line_each() {
+    let Some(cluster) = Cluster::start() else { return };
+    let _worker = cluster.start_worker();
+    let line = cluster.invitation("submitter");
+    assert!(line.contains(&format!("dagmar context add cluster {FIRST}:7420")), "{line}");
+    let joined = cluster.there(&line);
+    assert_eq!(joined.code, Some(0), "{joined:?}");
+    assert!(joined.out.contains("submitter"), "{joined:?}");
+    let ran = cluster.there("dagmar run --on cluster --run-id r --logs");
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert!(ran.out.contains("hello from afar"), "{ran:?}");
+    // The address is enough, too, and the certificate is found by it.
+    assert!(cluster.there(&format!("dagmar ls --on {FIRST}")).out.contains("✓ done"));
+    assert!(cluster.there("dagmar context ls").out.contains("cluster"));
+    told(|| cluster.there(&line), "the token was used before", "dagmar token create");
+}
+
+#[test]
+fn nobody_gets_in_without_a_certificate() {
+    let Some(cluster) = Cluster::start() else { return };
+    let ls = format!("dagmar ls --on {FIRST}");
+    told(
+        || cluster.there(&ls),
+        "there is no certificate for 10.77.0.1:7420",
+        "dagmar token create",
+    );
+    // The token of the coordinator's machine is of no use elsewhere.
+    let stolen = format!("{ls} --token-file c/token");
+    told(|| cluster.there(&stolen), "there is no certificate", "dagmar token create");
+    // Plain text gets a sentence, and nothing else.
+    let plain = "exec 3<>/dev/tcp/10.77.0.1/7420; echo GET / >&3; cat <&3";
+    let plain = cluster.there(&format!("bash -c '{plain}'"));
+    assert!(plain.out.contains("This port speaks TLS"), "{plain:?}");
+}
+
+/// Gives the person on the other machine a certificate as it would have been signed at `then`.
+fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
+    let path = cluster.project.path("home-1/dagmar/contexts/cluster.pem");
+    let authority = Authority::open(&cluster.project.path("c")).expect("the cluster has one");
+    let current = Certificate::read(&path).expect("the person has joined");
+    let member = current.facts.member.clone().expect("a member");
+    let request = current.signing_request().expect("the key is there");
+    let signed = authority.sign(&request, (member.role, &member.name), None, then(now()));
+    let signed = signed.expect("the authority signs");
+    let places = current.places.clone().expect("the file has it");
+    current.replace(&path, &places, [&signed, authority.text()]).expect("the file is ours");
+    path
+}
+
+#[test]
+fn a_certificate_is_renewed_in_time_and_else_refused_in_words() {
+    const DAY: i64 = 24 * 3_600 * 1_000_000;
+    let Some(cluster) = Cluster::start() else { return };
+    assert_eq!(cluster.there(&cluster.invitation("viewer")).code, Some(0));
+    let ls = || cluster.there("dagmar ls --on cluster");
+    let path = redate(&cluster, |now| WallTime(now.0 - 40 * DAY));
+    let begins = || Certificate::read(&path).expect("the file is whole").facts.from;
+    let before = begins();
+    assert_eq!(ls().code, Some(0));
+    assert!(begins().0 > before.0 + 39 * DAY, "renewed after a month");
+    redate(&cluster, |now| WallTime(now.0 - 400 * DAY));
+    told(ls, "the certificate ended at", "dagmar token create");
+    redate(&cluster, |now| WallTime(now.0 + DAY));
+    // The clock of the coordinator was ahead when it signed, or has gone back since.
+    assert_eq!(ls().code, Some(0));
+}
+
+#[test]
+fn a_removed_member_is_cut_off_and_can_come_back() {
+    let Some(cluster) = Cluster::start() else { return };
+    let join = || cluster.there(&format!("{} --as anna", cluster.invitation("submitter")));
+    assert_eq!(join().code, Some(0));
+    // Without a worker the run waits for ever.
+    let ran = cluster.there("dagmar run --on cluster --run-id r --detach");
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    let mut follower = cluster.hosts.start(&cluster.project, 1, "dagmar logs -f r --on cluster");
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(!follower.has_ended(), "{:?}", follower.end());
+    let removed = cluster.here("dagmar token revoke anna --token-file c/token");
+    assert_eq!(removed.code, Some(0), "{removed:?}");
+    let asked = Instant::now();
+    follower.end();
+    assert!(asked.elapsed() < Duration::from_secs(6), "{:?}", asked.elapsed());
+    let ls = || cluster.there("dagmar ls --on cluster");
+    told(ls, "you were removed from this cluster", "dagmar token create");
+    assert_eq!(join().code, Some(0));
+    assert_eq!(ls().code, Some(0), "{:?}", ls());
+}
+
+#[test]
+fn a_removed_worker_comes_back_with_a_new_token() {
+    let Some(cluster) = Cluster::start() else { return };
+    let viewers = cluster.invitation("viewer");
+    let token = viewers.split_whitespace().find(|word| word.starts_with("dagmar1."));
+    let token = token.expect("the line has a token").trim_matches('\'');
+    let line = format!("echo {token} | dagmar worker --join {FIRST}:7420 --data w --token-file -");
+    told(|| cluster.there(&line), "the token lets in no worker", "dagmar token create worker");
+    let worker = cluster.start_worker();
+    let ran = |run: &str| {
+        let line = format!("dagmar run --on 127.0.0.1 --token-file c/token --run-id {run}");
+        assert_eq!(cluster.here(&line).code, Some(0));
+    };
+    ran("before");
+    let workers = "dagmar worker ls -o json --on 127.0.0.1 --token-file c/token";
+    let workers: serde_json::Value =
+        serde_json::from_str(&cluster.here(workers).out).expect("it is JSON");
+    let id = workers[0]["id"].as_str().expect("there is one");
+    let remove = format!("dagmar worker remove {id} --on 127.0.0.1 --token-file c/token");
+    assert_eq!(cluster.here(&remove).code, Some(0));
+    worker.signal(rustix::process::Signal::INT);
+    worker.end();
+    let _worker = cluster.start_worker();
+    ran("after");
+}
+
+#[test]
+fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
+    let Some(cluster) = Cluster::start() else { return };
+    let line = cluster.invitation("viewer");
+    let nobody = line.replace(FIRST, "10.77.0.99");
+    told(|| cluster.there(&nobody), "no coordinator answers at 10.77.0.99:7420", "serves");
+    let wrong = line.replace(":7420", ":7421");
+    told(|| cluster.there(&wrong), "no coordinator answers at 10.77.0.1:7421", "serves");
+    let other = Authority::open(&cluster.project.path("")).expect("another cluster");
+    let until = WallTime(now().0 + 60_000_000);
+    let token = other.token(Grant { role: Role::Viewer, until, uses: 1 }).expect("a token");
+    let foreign = format!("echo {token} | dagmar context add other {FIRST} --token-file -");
+    told(|| cluster.there(&foreign), "belongs to another cluster", "dagmar token create");
+    assert_eq!(cluster.there(&line).code, Some(0), "the secret of the first token went nowhere");
+}
+
+#[test]
+fn a_flood_of_half_requests_leaves_room_for_others() {
+    let Some(cluster) = Cluster::start() else { return };
+    let flood = "python3 -c \"
+import socket, time
+flood = [socket.create_connection(('10.77.0.1', 7420)) for _ in range(600)]
+for one in flood:
+    try: one.send(b'\\x16\\x03\\x01')
+    except OSError: pass
+print('there', flush=True)
+time.sleep(60)\"";
+    let _flood = cluster.hosts.start(&cluster.project, 1, flood);
+    for _ in 0..20 {
+        let said = cluster.here("dagmar ls --on 127.0.0.1 --token-file c/token");
+        assert_eq!(said.code, Some(0), "{said:?}");
+    }
+}

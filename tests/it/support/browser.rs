@@ -1,0 +1,174 @@
+//! A headless Chromium that tests look at pages with, driven over the WebDriver protocol.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::{Value as Json, json};
+
+use crate::support::project::until;
+use crate::support::servers::Server;
+use crate::support::strace::skip;
+
+/// The name under which WebDriver hands out elements.
+const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+/// A browser that answers later hangs.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+
+/// One window of a browser.
+pub struct Browser {
+    driver: Server,
+    session: String,
+}
+
+impl Browser {
+    /// None if this machine has no Chromium; the test is then skipped.
+    pub fn open() -> Option<Browser> {
+        let driver = Server::start(|port| {
+            let mut command = Command::new("chromedriver");
+            command.arg(format!("--port={port}"));
+            command
+        });
+        let Some(driver) = driver else {
+            skip("a test of the page, since there is no chromedriver; install chromium-driver");
+            return None;
+        };
+        let mut arguments = vec![
+            "--headless",
+            "--disable-gpu",
+            "--disable-quic",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+            "--no-first-run",
+            "--window-size=1300,900",
+        ];
+        if rustix::process::geteuid().is_root() {
+            arguments.push("--no-sandbox");
+        }
+        let mut browser = Browser { driver, session: String::new() };
+        let wanted = json!({
+            "goog:chromeOptions": { "args": arguments },
+            "goog:loggingPrefs": { "browser": "ALL" },
+        });
+        let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
+        let session = browser.ask("POST", "/session", &wanted);
+        let id = session["sessionId"].as_str().unwrap_or_else(|| panic!("no session: {session}"));
+        browser.session = format!("/session/{id}");
+        Some(browser)
+    }
+
+    pub fn go(&self, address: &str) {
+        self.tell("/url", &json!({ "url": address }));
+    }
+
+    /// Goes on in a new tab.
+    pub fn open_tab(&self) {
+        let tab = self.tell("/window/new", &json!({ "type": "tab" }));
+        self.tell("/window", &json!({ "handle": tab["handle"] }));
+    }
+
+    /// The visible text of the page.
+    pub fn text(&self) -> String {
+        let script = json!({ "script": "return document.body.innerText", "args": [] });
+        self.tell("/execute/sync", &script).as_str().unwrap_or_default().to_owned()
+    }
+
+    pub fn until_text(&self, part: &str) {
+        let mut last = String::new();
+        let look = || {
+            last = self.text();
+            last.contains(part).then_some(())
+        };
+        let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| until(part, look)));
+        assert!(found.is_ok(), "the page does not say {part:?}, but:\n{last}\n{:?}", self.errors());
+    }
+
+    /// Clicks on the first element with this text, once it is there.
+    pub fn click(&self, text: &str) {
+        let path = format!("//*[text()[normalize-space()='{text}']]");
+        let find = json!({ "using": "xpath", "value": path });
+        until(text, || {
+            let element = self.tell("/element", &find)[ELEMENT].as_str()?.to_owned();
+            let clicked = self.tell(&format!("/element/{element}/click"), &json!({}));
+            // The page may have drawn the element again.
+            clicked["error"].is_null().then_some(())
+        });
+    }
+
+    /// Types a text into the field with this label, in place of what stands there.
+    pub fn fill(&self, label: &str, text: &str) {
+        let script = "const [label, text] = arguments;
+            const field = document.querySelector(`[aria-label='${label}']`);
+            field.value = text;
+            field.dispatchEvent(new Event('input', { bubbles: true }))";
+        self.tell("/execute/sync", &json!({ "script": script, "args": [label, text] }));
+    }
+
+    /// Fails if axe finds a fault that keeps people from using the page as it stands now.
+    pub fn check_access(&self) {
+        let Some(axe) = std::env::var_os("DAGMAR_AXE") else {
+            return skip(
+                "barriers on the page; npm pack axe-core, and name axe.min.js in DAGMAR_AXE",
+            );
+        };
+        let axe = std::fs::read_to_string(axe).expect("DAGMAR_AXE names a file");
+        let install = json!({ "script": format!("{axe}; window.axe = axe"), "args": [] });
+        self.tell("/execute/sync", &install);
+        let script = "const done = arguments[0];
+            axe.run().then(({violations}) => done(violations.map(({help, nodes}) =>
+              `${help}: ${nodes.map(({html}) => html).join(' ')}`)),
+              (error) => done([`${error}`]))";
+        let found = self.tell("/execute/async", &json!({ "script": script, "args": [] }));
+        assert_eq!(found, json!([]));
+    }
+
+    /// Messages of the browser about errors, such as scripts that it refuses.
+    pub fn errors(&self) -> Vec<String> {
+        let log = self.tell("/se/log", &json!({ "type": "browser" }));
+        let entries = log.as_array().cloned().unwrap_or_default();
+        let severe = entries.iter().filter(|entry| entry["level"] == "SEVERE");
+        severe.map(|entry| entry["message"].to_string()).collect()
+    }
+
+    fn tell(&self, command: &str, message: &Json) -> Json {
+        self.ask("POST", &format!("{}{command}", self.session), message)
+    }
+
+    /// Sends one command, and returns the `value` of the answer.
+    fn ask(&self, method: &str, path: &str, message: &Json) -> Json {
+        let mut stream = TcpStream::connect(&self.driver.address).expect("the driver listens");
+        stream.set_read_timeout(Some(ANSWERS_WITHIN)).expect("sockets have time limits");
+        let (body, host) = (message.to_string(), &self.driver.address);
+        let length = body.len();
+        let head = format!(
+            "{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\n\
+             content-length: {length}\r\nconnection: close\r\n\r\n"
+        );
+        stream.write_all((head + &body).as_bytes()).expect("the driver reads");
+        let mut reader = BufReader::new(stream);
+        let (mut line, mut length) = (String::new(), 0);
+        while reader.read_line(&mut line).expect("the driver answers") > 2 {
+            let field = line.to_lowercase();
+            if let Some(value) = field.strip_prefix("content-length:") {
+                length = value.trim().parse().expect("a length is a number");
+            }
+            line.clear();
+        }
+        let mut answer = vec![0; length];
+        reader.read_exact(&mut answer).expect("the answer is complete");
+        let answer: Json = serde_json::from_slice(&answer).expect("the driver answers in JSON");
+        answer["value"].clone()
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // The driver ends its browser with the session.
+        let path = std::mem::take(&mut self.session);
+        if !path.is_empty() && !std::thread::panicking() {
+            self.ask("DELETE", &path, &json!({}));
+        }
+    }
+}

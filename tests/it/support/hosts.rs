@@ -1,0 +1,73 @@
+//! Two machines for tests: network namespaces with a cable between them. Needs root and iproute2.
+
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+
+/// The address of the first machine, as the second sees it.
+pub const FIRST: &str = "10.77.0.1";
+const SECOND: &str = "10.77.0.2";
+
+/// The machines. Their files are shared; each has a home of its own in the room.
+pub struct Hosts {
+    names: [String; 2],
+}
+
+impl Hosts {
+    /// None where no network can be made.
+    pub fn new() -> Option<Hosts> {
+        static PAIRS: AtomicU32 = AtomicU32::new(0);
+        let pair = PAIRS.fetch_add(1, Ordering::Relaxed);
+        let names = ["a", "b"].map(|side| format!("dagmar-{}-{pair}{side}", std::process::id()));
+        let hosts = Hosts { names };
+        let [a, b] = &hosts.names;
+        let made = ip(&["netns", "add", a])
+            && ip(&["netns", "add", b])
+            && ip(&["-n", a, "link", "add", "eth0", "type", "veth", "peer", "eth0", "netns", b]);
+        let is_up = |name: &str, own: &str, other: &str| {
+            ip(&["-n", name, "link", "set", "lo", "up"])
+                && ip(&["-n", name, "addr", "add", &format!("{own}/24"), "dev", "eth0"])
+                && ip(&["-n", name, "link", "set", "eth0", "up"])
+                && ip(&["-n", name, "route", "add", "default", "via", other])
+        };
+        (made && is_up(a, FIRST, SECOND) && is_up(b, SECOND, FIRST)).then_some(hosts)
+    }
+
+    /// Starts a line of shell on the first or the second machine. `dagmar` in it is the program.
+    pub fn start(&self, project: &TestProject, host: usize, line: &str) -> RunningCommand {
+        let home = project.path(&format!("home-{host}"));
+        std::fs::create_dir_all(&home).expect("the room can be written");
+        let program = env!("CARGO_BIN_EXE_test-dagmar");
+        let line = format!("dagmar() {{ {program} \"$@\"; }}\n{line}");
+        let mut command = Command::new("ip");
+        command
+            .args(["netns", "exec", &self.names[host], "sh", "-c", &line])
+            .current_dir(project.path(""))
+            .env_remove("DAGMAR_LOG")
+            .env("HOME", &home)
+            .env("XDG_CONFIG_HOME", &home)
+            .env("XDG_RUNTIME_DIR", &home)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        RunningCommand::start(command)
+    }
+
+    pub fn run(&self, project: &TestProject, host: usize, line: &str) -> CommandOutput {
+        self.start(project, host, line).end()
+    }
+}
+
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        for name in &self.names {
+            ip(&["netns", "del", name]);
+        }
+    }
+}
+
+fn ip(arguments: &[&str]) -> bool {
+    let done = Command::new("ip").args(arguments).stderr(Stdio::null()).status();
+    done.is_ok_and(|status| status.success())
+}

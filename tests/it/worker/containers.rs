@@ -1,0 +1,257 @@
+//! Steps in containers, with a real engine.
+
+use std::fs::File;
+use std::process::{Child, Command, Stdio};
+
+use rustix::process::Signal;
+
+use crate::cli::shell::typed;
+use crate::support::project::{RunningCommand, TestProject, signal, until};
+use crate::support::strace::skip;
+
+/// A shell and a few programs of this machine with their libraries, as an image.
+const IMAGE: &str = r#"
+set -e
+mkdir -p root/bin root/tmp
+for program in sh cat sleep id mkdir; do
+  path=$(command -v "$program")
+  for file in $(ldd "$path" | grep -o '/[^ ]*'); do
+    mkdir -p "root$(dirname "$file")"
+    cp -L "$file" "root$file"
+  done
+  cp -L "$path" "root/bin/$program"
+done
+echo made of tools >root/image
+tar -C root -c . | docker import - tools:1
+"#;
+
+const STEPS: &str = r#"
+parameters: {city: Oslo}
+env: {LEVEL: 3}
+container: tools:1
+steps:
+  inside:
+    env: {OWN: yes}
+    resources: {cpus: 0.5, memory: 64MB}
+    command: |
+      echo "$city $LEVEL $OWN ${OUTSIDE:-none}"
+      cat /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || cat /sys/fs/cgroup/memory.max
+      echo text > made
+      export DAGMAR_PRM_second=two
+      echo n=4 > $DAGMAR_OUTPUT
+  outside: {needs: [inside], container: false, command: 'cat made; echo "$second $n $OUTSIDE"'}
+  fails: {needs: [outside], command: 'exit 3'}
+"#;
+
+/// An engine of its own, which ends with this value.
+struct Engine {
+    project: TestProject,
+    daemon: Child,
+}
+
+impl Engine {
+    /// None if this machine has no engine. It changes neither networks nor the firewall.
+    fn start() -> Option<Engine> {
+        let has = Command::new("dockerd").arg("--version").output();
+        if !rustix::process::geteuid().is_root() || has.is_err() {
+            skip("no container engine; install docker.io and run this test as root");
+            return None;
+        }
+        let project = TestProject::new();
+        let log = File::create(project.path("log")).expect("the room can be written");
+        let mut command = Command::new("dockerd");
+        for (option, place) in [("--data-root", "data"), ("--exec-root", "run"), ("-p", "pid")] {
+            command.arg(option).arg(project.path(place));
+        }
+        command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--host"]);
+        command.arg(format!("unix://{}", project.path("socket").display()));
+        let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
+        let engine = Engine { project, daemon: daemon.expect("dockerd starts") };
+        until("the engine answers", || engine.docker(&["version"]).status.success().then_some(()));
+        let made = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
+        assert!(made.status.success(), "{made:?}");
+        Some(engine)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(self.project.path(""));
+        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
+        command
+    }
+
+    fn docker(&self, arguments: &[&str]) -> std::process::Output {
+        self.command("docker").args(arguments).output().expect("docker starts")
+    }
+
+    /// The names of all containers.
+    fn containers(&self) -> String {
+        let said = self.docker(&["ps", "--all", "--format", "{{.Names}}"]);
+        String::from_utf8_lossy(&said.stdout).into_owned()
+    }
+
+    /// Starts the program with this engine.
+    fn dagmar(&self, project: &TestProject, arguments: &[&str]) -> RunningCommand {
+        let mut command = project.command(arguments);
+        command.env("DOCKER_HOST", format!("unix://{}", self.project.path("socket").display()));
+        command.env("OUTSIDE", "here");
+        RunningCommand::start(command)
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        signal(self.daemon.id(), Signal::TERM);
+        let _ = self.daemon.wait();
+    }
+}
+
+#[test]
+fn a_step_runs_in_the_container_that_it_names() {
+    let Some(engine) = Engine::start() else { return };
+    let project = TestProject::with(STEPS);
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
+    assert_eq!(run.code, Some(1), "{}", run.err);
+    let output = |step: &str| project.dagmar(&["logs", &format!("r/{step}")]).out;
+    assert_eq!(output("inside"), format!("Oslo 3 yes none\n{}\n", 64_000_000 / 4096 * 4096));
+    assert_eq!(output("outside"), "text\ntwo 4 here\n");
+    let record = project.record("r").expect("the run has a log");
+    let image = engine.docker(&["image", "inspect", "tools:1", "--format", "{{.Id}}"]);
+    let image = String::from_utf8_lossy(&image.stdout);
+    for step in ["inside", "fails"] {
+        let code = &record["steps"][step]["code_identities"][1];
+        assert_eq!(code["code_identifier"], image.trim(), "{step}");
+        assert_eq!(code["code_identifier_type"], "docker");
+    }
+    assert!(record["steps"]["outside"]["code_identities"][1].is_null());
+    assert_eq!(record["steps"]["fails"]["attempts"][0]["message"], "exit 3");
+    assert_eq!(engine.containers(), "");
+
+    // The executor of Magnus and runnable runs every task so.
+    let other = TestProject::with("steps: {a: {command: 'echo \"$GREETING\"; cat /image'}}\n");
+    let executor = "executor: {type: local-container, config: {docker_image: 'tools:1', \
+                    environment: {GREETING: hello}}}\n";
+    other.write("config.yaml", executor);
+    let run = engine.dagmar(&other, &["run", "--run-id", "o", "-c", "config.yaml"]).end();
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(other.dagmar(&["logs", "o/a"]).out, "hello\nmade of tools\n");
+
+    check_a_name_that_moves(&engine);
+
+    let missing = TestProject::with("steps: {a: {container: 'localhost:1/none', command: x}}\n");
+    let run = engine.dagmar(&missing, &["run"]).end();
+    assert!(run.err.contains("the image `localhost:1/none` cannot be pulled"), "{}", run.err);
+}
+
+fn check_a_name_that_moves(engine: &Engine) {
+    let project = TestProject::with(
+        "steps: {a: {container: app, cache: true, command: 'echo v=${V:-1} > $DAGMAR_OUTPUT'}}",
+    );
+    let sh = |text: &str| {
+        let done = engine.command("sh").args(["-c", text]).output().expect("sh starts");
+        assert!(done.status.success(), "{done:?}");
+    };
+    let dagmar = |line: &str| engine.dagmar(&project, &line.split(' ').collect::<Vec<_>>()).end();
+    sh("docker tag tools:1 app");
+    dagmar("run --run-id old");
+    dagmar("run --run-id same");
+    assert_eq!(dagmar("why --cache same/a").out, "same/a  took the result of old/a\n");
+    assert_eq!(dagmar("plan --use-cached old").out, "a  keeps its result\n");
+    sh("tar -C root -c . | docker import --change 'ENV V=2' - app");
+    assert_eq!(dagmar("plan --use-cached old").out, "a  runs: image app\n");
+    dagmar("run --run-id new");
+    assert_eq!(project.record("new").expect("the run has a log")["parameters"]["v"], 2);
+    let again = dagmar("reproduce old");
+    assert_eq!(again.code, Some(0), "{again:?}");
+    sh("docker rmi tools:1");
+    let again = dagmar("reproduce old");
+    assert!(again.code == Some(1) && again.err.contains("image of a"), "{again:?}");
+}
+
+#[test]
+fn a_container_ends_with_its_step() {
+    let Some(engine) = Engine::start() else { return };
+    let project = TestProject::with(
+        "steps: {a: {container: 'tools:1', command: 'echo $$ > began; sleep 1000 & wait'}}\n",
+    );
+    let ends: [(&str, &dyn Fn(RunningCommand)); 3] = [
+        ("cancelled", &|run| {
+            assert_eq!(project.dagmar(&["cancel", "@latest"]).code, Some(0));
+            run.end();
+        }),
+        ("its run is killed", &|run| {
+            run.signal(Signal::KILL);
+            run.end();
+        }),
+        ("its run and its supervisor are killed", &|run| {
+            let supervisors = project.processes_of("__supervisor");
+            run.signal(Signal::KILL);
+            supervisors.into_iter().for_each(|pid| signal(pid, Signal::KILL));
+            run.end();
+        }),
+    ];
+    for (how, end) in ends {
+        let run = engine.dagmar(&project, &["run"]);
+        until("the step runs", || project.path("began").exists().then_some(()));
+        assert_eq!(engine.containers().lines().count(), 1);
+        end(run);
+        until(how, || engine.containers().is_empty().then_some(()));
+        project.until_nothing_runs();
+        project.remove("began");
+    }
+}
+
+#[test]
+fn a_container_that_is_too_small_runs_again_with_more_memory() {
+    let Some(engine) = Engine::start() else { return };
+    let project = TestProject::with(
+        r#"
+steps:
+  eat:
+    container: tools:1
+    resources: {memory: 64MB}
+    command: |
+      x=12345678 i=0
+      while [ $i -lt 24 ]; do x=$x$x; i=$((i + 1)); done
+      echo ${#x}
+"#,
+    );
+    let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
+    assert_eq!(run.code, Some(0), "{run:?}");
+    let shown = project.dagmar(&["show", "r/eat"]).out;
+    assert!(shown.contains("killed: out of memory"), "{shown}");
+    assert!(shown.contains("\n2        done"), "{shown}");
+    assert_eq!(project.dagmar(&["logs", "r/eat:2"]).out, "134217728\n");
+}
+
+#[test]
+fn a_container_sees_no_other_run_and_no_secret_and_has_a_shell() {
+    let Some(engine) = Engine::start() else { return };
+    let project = TestProject::with(
+        "
+secrets: {type: dotenv}
+parameters: {city: Oslo}
+steps:
+  mine: {secrets: [KEY], command: 'true'}
+  look:
+    needs: [mine]
+    container: tools:1
+    env: {LEVEL: 3}
+    command: '[ ! -e .dagmar/runs ] && [ ! -s .env ] && cat f && exit 7'
+",
+    );
+    project.write(".env", "KEY=hidden-from-all\n");
+    project.write("f", "a file\n");
+    assert_eq!(engine.dagmar(&project, &["run", "--run-id", "r"]).end().code, Some(1));
+    assert_eq!(project.dagmar(&["logs", "r/look"]).out, "a file\n");
+    assert_eq!(project.read(".env"), "KEY=hidden-from-all\n");
+
+    for place in [&[][..], &["--in-place"]] {
+        let mut command = project.command(&[&["shell", "r/look"], place].concat());
+        command.env("DOCKER_HOST", format!("unix://{}", engine.project.path("socket").display()));
+        let said = typed(command, "echo $city $LEVEL; cat /image; step; echo code $?\n");
+        assert_eq!(said.code, Some(0), "{said:?}");
+        assert!(said.out.starts_with("Oslo 3\nmade of tools\na file\ncode 7\n"), "{said:?}");
+    }
+    assert_eq!(engine.containers(), "");
+}

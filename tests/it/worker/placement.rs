@@ -1,0 +1,166 @@
+//! Steps on a cluster of unlike workers: gpus, labels, and what nobody has.
+
+use serde_json::Value as Json;
+
+use crate::cluster::basics::{Cluster, Settings};
+use crate::support::project::{TestProject, until};
+
+const FIT: &str = r#"
+steps:
+  one:
+    command: |
+      echo "one sees $CUDA_VISIBLE_DEVICES" >> $room/seen
+      until [ -e $room/go ]; do sleep 0.01; done
+    resources: {cpus: 0.1, gpus: 1}
+  two:
+    command: |
+      echo "two sees $CUDA_VISIBLE_DEVICES" >> $room/seen
+      until [ -e $room/go ]; do sleep 0.01; done
+    resources: {cpus: 0.1, gpus: 1}
+  three: {command: 'echo three', resources: {cpus: 0.1, gpus: 1}}
+  four:
+    command: 'echo "four sees ${CUDA_VISIBLE_DEVICES-everything}" >> $room/seen'
+    requires: {zone: a}
+"#;
+
+/// `make` can only run on the second worker; its file is large enough to count.
+const HEAVY: &str = r#"
+steps:
+  make:
+    command: head -c 3000000 /dev/zero > big
+    requires: {zone: a}
+    catalog: {put: [big]}
+  use:
+    needs: [make]
+    command: 'touch $room/began; until [ -e $room/go ]; do sleep 0.01; done; wc -c < big'
+    catalog: {get: [big]}
+"#;
+
+#[test]
+fn a_step_runs_where_its_large_files_are() {
+    let cluster = Cluster::with(HEAVY);
+    let _second = cluster.worker(&["--data", "v", "--name", "second", "--label", "zone=a"]);
+    until("both workers have joined", || {
+        let plan = cluster.dagmar(&["plan"]).out;
+        (plan == "make  runs  (on second)\nuse   runs  (on any of 2 workers)\n").then_some(())
+    });
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    until("the second step runs", || cluster.project.path("began").exists().then_some(()));
+    let why = cluster.dagmar(&["why", "r/use"]);
+    assert!(why.out.contains("second had 3.0 MB of its files already"), "{why:?}");
+    cluster.project.write("go", "");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["logs", "r/use"]).out, "3000000\n");
+}
+
+#[test]
+fn each_step_finds_the_worker_that_has_what_it_needs() {
+    let mut cluster = Cluster::with(FIT);
+    Cluster::kill(&mut cluster.worker);
+    let ran = cluster.dagmar(&["run", "--run-id", "early", "--detach"]);
+    assert!(ran.err.contains("no worker"), "{ran:?}");
+    assert_eq!(cluster.dagmar(&["cancel", "early"]).code, Some(0));
+    cluster.start_worker();
+    until("the worker has joined", || {
+        cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
+    });
+    let project = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &project]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    assert!(ran.err.contains("no worker can run one now: it needs 0.1 cpus and 1 gpu"), "{ran:?}");
+    let why = cluster.dagmar(&["why", "r/four"]);
+    assert!(why.out.contains("has no label `zone`"), "{why:?}");
+    let _worker = cluster.worker(&[
+        "--data",
+        "gpus",
+        "--name",
+        "big",
+        "--label",
+        "zone=a",
+        "--resource",
+        "gpus=2",
+    ]);
+    let seen = until("three steps have begun", || {
+        let mut seen: Vec<String> =
+            cluster.project.read("seen").lines().map(str::to_owned).collect();
+        seen.sort();
+        (seen.len() == 3).then_some(seen)
+    });
+    let devices: Vec<&str> = seen[1..].iter().map(|line| &line[line.len() - 1..]).collect();
+    assert_eq!(seen[0], "four sees ", "it asked for none");
+    assert!(devices == ["0", "1"] || devices == ["1", "0"], "{seen:?}");
+    let why = cluster.dagmar(&["why", "r/three"]);
+    assert!(why.out.contains("big: has 0 gpus free"), "{why:?}");
+    let queue = cluster.dagmar(&["queue"]);
+    let row = "1      0.1 cpus and 1 gpu";
+    assert!(queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"), "{queue:?}");
+    cluster.project.write("go", "");
+    let followed = cluster.dagmar(&["logs", "-f", "r"]);
+    assert_eq!(followed.code, Some(0), "{followed:?}");
+}
+
+#[test]
+fn a_step_runs_where_its_secrets_are() {
+    let settings = Settings {
+        variables: vec![("API_TOKEN".to_owned(), "a long secret".to_owned())],
+        ..Settings::default()
+    };
+    let reads = "steps: {a: {secrets: [API_TOKEN], command: 'echo ${#API_TOKEN}'}}\n";
+    let cluster = Cluster::with_settings(TestProject::with(reads), settings);
+    until("the worker has joined", || {
+        cluster.dagmar(&["worker", "ls"]).out.contains("ready").then_some(())
+    });
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach"]);
+    assert!(ran.err.contains("it needs 1 cpu and the secret `API_TOKEN`"), "{ran:?}");
+    let why = cluster.dagmar(&["why", "r"]);
+    assert!(why.out.contains("and `--secret API_TOKEN`"), "{why:?}");
+    let _second = cluster.worker(&["--data", "v", "--name", "second", "--secret", "API_TOKEN"]);
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "13\n");
+    let show = cluster.dagmar(&["show", "r", "-o", "json"]);
+    assert!(show.out.contains("second"), "{show:?}");
+}
+
+/// The workers as `worker ls` has them, by name.
+fn workers(cluster: &Cluster) -> Vec<Json> {
+    let listed = cluster.dagmar(&["worker", "ls", "-o", "json"]);
+    assert_eq!(listed.code, Some(0), "{listed:?}");
+    let mut all: Vec<Json> = serde_json::from_str(&listed.out).expect("stdout is JSON");
+    all.sort_by_key(|worker| worker["name"].to_string());
+    all
+}
+
+#[test]
+fn a_worker_is_drained_and_removed() {
+    let cluster = Cluster::with("steps:\n  one: {command: 'true'}\n");
+    let other = cluster.worker(&["--data", "o", "--name", "a", "--resource", "licences=3"]);
+    let listed = until("both have joined", || Some(workers(&cluster)).filter(|all| all.len() == 2));
+    assert_eq!(listed[0]["resources"]["licences"], 3, "{listed:?}");
+    let table = cluster.dagmar(&["worker", "ls"]);
+    assert!(table.out.contains("licences 0/3"), "{table:?}");
+    let drained = cluster.dagmar(&["worker", "drain", "a"]);
+    assert_eq!(drained.out, "a gets no more steps, and has none\n", "{drained:?}");
+    assert_eq!(workers(&cluster)[0]["drains"], true);
+    assert_eq!(cluster.dagmar(&["worker", "drain", "a", "--undo"]).code, Some(0));
+    assert_eq!(workers(&cluster)[0]["drains"], false);
+    assert_eq!(cluster.dagmar(&["worker", "remove", "a"]).code, Some(0));
+    let ended = other.end();
+    assert!(ended.err.contains("the coordinator takes this worker no more"), "{ended:?}");
+    assert_eq!(workers(&cluster).len(), 1);
+    let unknown = cluster.dagmar(&["worker", "drain", "a"]);
+    assert!(unknown.err.contains("there is no worker"), "{unknown:?}");
+    assert_eq!(cluster.dagmar(&["run"]).code, Some(0), "the other one takes steps");
+}
+
+#[test]
+fn a_laptop_has_only_the_gpus_that_it_has() {
+    let project = TestProject::with("steps:\n  s: {command: echo, resources: {gpus: 99}}\n");
+    let run = project.begin("r");
+    until("the reason is known", || {
+        project.dagmar(&["why", "r"]).out.contains("local: has no gpus").then_some(())
+    });
+    assert_eq!(project.dagmar(&["cancel", "r"]).code, Some(0));
+    assert!(run.end().err.contains("E0217"));
+}

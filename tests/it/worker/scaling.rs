@@ -1,0 +1,156 @@
+//! `dagmar scale`: workers as jobs of a scheduler, here a program that runs them as processes.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cluster::basics::Cluster;
+use crate::support::project::{RunningCommand, TestProject, until};
+
+/// The program `dagmar-here`. Its jobs lie in the directory `jobs`.
+const HERE: &str = r#"#!/bin/sh
+case $1 in
+submit)
+  mkdir -p jobs
+  cat >"jobs/$DAGMAR_JOB"
+  echo "$DAGMAR_JOB_CPUS cpus, $DAGMAR_JOB_GPUS gpus, $DAGMAR_JOB_SECONDS s, $2" >>asked
+  (sh "jobs/$DAGMAR_JOB"; rm "jobs/$DAGMAR_JOB") >log 2>&1 &
+  ;;
+list) mkdir -p jobs; ls jobs ;;
+cancel) rm "jobs/$2"; echo "$2" >>ended ;;
+esac
+"#;
+
+const ASKS: &str = "
+steps:
+  one: {command: 'true', timeout: 10s, resources: {cpus: 3, gpus: 1}}
+  two: {command: 'true', requires: {zone: a}}
+";
+
+pub fn program(project: &TestProject, name: &str, text: &str) {
+    project.write(name, text);
+    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("it is ours");
+}
+
+/// Starts a scaler that finds the programs of the room.
+fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
+    let mut command =
+        cluster.project.command(&[&["scale", "--on", &cluster.address], more].concat());
+    let path = std::env::var("PATH").unwrap_or_default();
+    command.env("PATH", format!("{}:{path}", cluster.project.path("").display()));
+    RunningCommand::start(command)
+}
+
+/// A scheduler whose jobs never begin.
+const FULL: &str = r#"#!/bin/sh
+case $1 in submit) mkdir -p jobs; : >"jobs/$DAGMAR_JOB" ;; *) exec ./dagmar-here "$@" ;; esac
+"#;
+
+#[test]
+fn a_job_that_does_not_begin_is_given_back() {
+    let project = TestProject::with("steps: {one: {command: 'true'}}");
+    program(&project, "dagmar-here", HERE);
+    program(&project, "dagmar-full", FULL);
+    let mut cluster = Cluster::within(project);
+    Cluster::kill(&mut cluster.worker);
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    let full = ["--with", "exec:full", "--every", "100ms", "--start-within", "300ms"];
+    let scaler = scale(&cluster, &full);
+    until("the job is given back", || {
+        (cluster.project.read("ended").lines().count() == 1).then_some(())
+    });
+    scaler.signal(Signal::TERM);
+    let said = scaler.end();
+    assert!(said.err.contains("is given back, since it has not started within 0.3s"), "{said:?}");
+}
+
+#[test]
+fn workers_come_for_what_waits_and_go_when_it_is_done() {
+    let project = TestProject::with(ASKS);
+    program(&project, "dagmar-here", HERE);
+    let mut cluster = Cluster::within(project);
+    Cluster::kill(&mut cluster.worker);
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    let scale =
+        |more: &[&str]| scale(&cluster, &[&["--with", "exec:here", "--idle", "1s"], more].concat());
+    let said = scale(&["--once", "--", "--queue=long"]).end();
+    assert!(said.err.contains("for steps that need 1 cpu and zone=a"), "{said:?}");
+    assert_eq!(cluster.project.read("asked"), "3 cpus, 1 gpus, 3730 s, --queue=long\n", "{said:?}");
+    until("the first step has run", || {
+        let shown = cluster.dagmar(&["show", "r/one"]).out;
+        shown.contains("✓ done").then_some(())
+    });
+    until("its worker has gone", || cluster.project.names("jobs").is_empty().then_some(()));
+    let scaler = scale(&["--label", "zone=a", "--every", "100ms"]);
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    until("no worker is left", || {
+        (cluster.dagmar(&["worker", "ls", "-o", "json"]).out.matches("dagmar-").count() == 0)
+            .then_some(())
+    });
+    scaler.signal(Signal::TERM);
+    assert_eq!(scaler.end().code, Some(0));
+}
+
+/// A scheduler that refuses long jobs, and gives the others less time than they ask for.
+const BRIEF: &str = r#"#!/bin/sh
+[ "$1" = submit ] || exec ./dagmar-here "$@"
+[ "$DAGMAR_JOB_SECONDS" -lt 9000 ] || exit 1
+sed 's/--ends-in [0-9]*s/--ends-in 900s/' | ./dagmar-here "$@"
+"#;
+
+const LONG_AND_SHORT: &str = "
+steps:
+  one: {command: 'true', timeout: 9h}
+  two: {command: 'true', timeout: 9h, needs: []}
+  short: {command: 'true', timeout: 1h, needs: []}
+";
+
+#[test]
+fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
+    let project = TestProject::with(LONG_AND_SHORT);
+    program(&project, "dagmar-here", HERE);
+    program(&project, "dagmar-brief", BRIEF);
+    let mut cluster = Cluster::within(project);
+    Cluster::kill(&mut cluster.worker);
+    until("the worker is missed", || {
+        (!cluster.dagmar(&["worker", "ls"]).out.contains("ready")).then_some(())
+    });
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    names_of_secrets_reach_the_jobs(&cluster);
+    // The program of the worker notes its process, so that the test can end it.
+    let dagmar = cluster.project.command(&[]).get_program().to_string_lossy().into_owned();
+    program(
+        &cluster.project,
+        "noted",
+        &format!("#!/bin/sh\necho $$ >pid\nexec '{dagmar}' \"$@\"\n"),
+    );
+    let once = ["--with", "exec:brief", "--once", "--max-workers", "2", "--program", "./noted"];
+    let said = scale(&cluster, &once).end();
+    assert!(said.err.contains("a job with 1 cpu for 10h02m is refused"), "{said:?}");
+    assert_ne!(said.code, Some(0));
+    until("the scaler tells what the worker lacks", || {
+        let said = scale(&cluster, &once).end();
+        said.err.contains("cannot take its steps: the job ends in").then_some(())
+    });
+    let worker = cluster.project.read("pid").trim().parse().ok().and_then(Pid::from_raw);
+    kill_process(worker.expect("the worker has begun"), Signal::TERM).expect("the worker is ours");
+    assert_eq!(cluster.project.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
+    until("the worker has gone", || cluster.project.names("jobs").is_empty().then_some(()));
+}
+
+fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {
+    for (with, secret, expected) in [
+        ("slurm", "KEY", "USER,KEY"),
+        ("k8s", "KEY", r#""key": "KEY""#),
+        ("slurm", "KEY=hush", "without a value"),
+    ] {
+        let mut command =
+            cluster.project.command(&["scale", "--on", &cluster.address, "--dry-run"]);
+        command.args(["--with", with, "--secret", secret, "--image", "i", "--worker-token", "t"]);
+        command.env("KEY", "hush");
+        let said = RunningCommand::start(command).end();
+        let all = said.out + &said.err;
+        assert!(all.contains(expected) && !all.contains("hush"), "{all}");
+    }
+}
