@@ -3,5 +3,6 @@
 pub mod browser;
 pub mod hosts;
 pub mod project;
+pub mod repository;
 pub mod servers;
 pub mod strace;

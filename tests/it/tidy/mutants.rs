@@ -1,50 +1,39 @@
-//! The rule of mutants: each row of their tables still matches the code, and names a test.
+//! Every row of the mutant tables still matches the code and names an existing test.
 
 #[path = "../../mutants/table.rs"]
-#[expect(dead_code, reason = "the hunt needs the rest")]
+#[expect(dead_code, reason = "the mutation runner uses the rest")]
 mod table;
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use self::table::{Edit, Mutant};
-use super::Fault;
-use super::tree::Tree;
+use self::table::Edit;
+use super::assert_none;
+use super::docs::test_exists;
+use crate::support::repository;
 
-const TABLES: &str = "tests/mutants";
-
-pub fn faults(tree: &Tree) -> Vec<Fault> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutants");
-    match table::read(&folder) {
-        Ok(mutants) => row_faults(&mutants, tree),
-        Err(why) => vec![Fault::new(TABLES, 0, why)],
-    }
-}
-
-fn row_faults(mutants: &[Mutant], tree: &Tree) -> Vec<Fault> {
-    let (mut faults, mut names) = (Vec::new(), BTreeSet::new());
-    for mutant in mutants {
-        let mut fault = |says: String| {
-            faults.push(Fault::new(TABLES, 0, format!("`{}`: {says}", mutant.name)));
-        };
+#[test]
+fn every_mutant_matches_the_code() {
+    let mutants = table::read(&repository::path("tests/mutants")).unwrap();
+    let (mut violations, mut names) = (Vec::new(), BTreeSet::new());
+    for mutant in &mutants {
+        let mut report = |error: &str| violations.push(format!("mutant {}: {error}", mutant.name));
         if !names.insert(&mutant.name) {
-            fault("another mutant has this name; choose a new one".to_owned());
+            report("duplicate name");
         }
         for edit in &mutant.edits {
-            if let Err(why) = edit.place(tree.text(&edit.file)) {
-                fault(format!("{why}, and must stand once; follow the code"));
+            if let Err(error) = edit.place(repository::text(&edit.file)) {
+                report(&error);
             }
         }
-        let (file, name) = mutant.test.split_once("::").unwrap_or((&mutant.test, ""));
-        if !tree.has_function(file, name) {
-            fault(format!("the test `{}` does not exist; name the one that notices", mutant.test));
+        if !test_exists(&mutant.test) {
+            report(&format!("the test `{}` does not exist", mutant.test));
         }
     }
-    faults
+    assert_none(violations);
 }
 
 #[test]
-fn the_place_of_an_edit_is_found() {
+fn an_edit_must_match_exactly_once() {
     let edit = |right: &str| Edit {
         file: "a.rs".to_owned(),
         right: right.to_owned(),
@@ -57,27 +46,4 @@ fn the_place_of_an_edit_is_found() {
     assert_eq!(found("c();"), Ok("c();"));
     assert!(found("b").unwrap_err().contains("2 times"));
     assert!(found("d").unwrap_err().contains("0 times"));
-}
-
-#[test]
-fn rows_without_their_code_or_test_are_found() {
-    let mutant = |name: &str, right: &str, test: &str| Mutant {
-        name: name.to_owned(),
-        number: 0,
-        seed: 0,
-        rule: String::new(),
-        test: test.to_owned(),
-        edits: vec![Edit {
-            file: "common/src/lib.rs".to_owned(),
-            right: right.to_owned(),
-            wrong: String::new(),
-        }],
-    };
-    let this = "tests/it/tidy/mutants.rs::rows_without_their_code_or_test_are_found";
-    let found = |mutants: &[Mutant]| row_faults(mutants, Tree::get()).len();
-    assert_eq!(found(&[mutant("A", "pub mod envelope;", this)]), 0);
-    assert_eq!(found(&[mutant("A", "pub mod nothing;", this)]), 1);
-    assert_eq!(found(&[mutant("A", "pub mod envelope;", "tests/it/main.rs::nothing")]), 1);
-    let twice = [mutant("A", "pub mod envelope;", this), mutant("A", "pub mod envelope;", this)];
-    assert_eq!(found(&twice), 1);
 }

@@ -1,9 +1,10 @@
 //! The rule that each block of code on a page for users has its test.
 
 use crate::docs::files::is_compiled;
+use crate::support::repository;
 
 use super::scenes::SCENES;
-use super::{Block, blocks, files, pages, read};
+use super::{Block, blocks, pages, read};
 
 /// Files that take all blocks of a language from a page, or that write the page.
 const WHOLE_PAGES: [(&str, &str, &str); 6] = [
@@ -30,9 +31,10 @@ const DRAWING: &str = "text";
 
 #[test]
 fn each_block_has_its_test() {
-    let folders =
-        ["tests/docs", "tests/docs/plays", "tests/deploy", "tests/it", "tests/it/export/argo"];
-    let tests: String = folders.into_iter().flat_map(files).map(|it| words(&read(&it))).collect();
+    let folders = ["tests/docs/", "tests/deploy/", "tests/it/", "tests/system/"];
+    let tests = folders.into_iter().flat_map(repository::files);
+    let tests = tests.filter(|(path, _)| !path.ends_with("/coverage.rs"));
+    let tests: String = tests.map(|(_, text)| words(text)).collect();
     let mut lacking = Vec::new();
     for page in pages() {
         for block in blocks(&read(&page)) {

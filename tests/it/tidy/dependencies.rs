@@ -1,0 +1,126 @@
+//! Which crate may depend on which, and which crates may use a library.
+//!
+//! Crates are named by their directory, and `a/*` stands for `a` and every crate below it.
+//! Dev-dependencies are not restricted.
+
+use toml::{Table, Value};
+
+use super::assert_none;
+use super::cores::CORES;
+use crate::support::repository;
+
+/// Crates, and the crates that they may depend on. The first matching row applies.
+const LAYERS: &[(&str, &str)] = &[
+    ("common", ""),
+    ("proto", "common"),
+    ("common/api common/client", "common/* proto"),
+    ("common/*", "common/*"),
+    ("coordinator/core coordinator/replica worker/core worker/supervisor", "common"),
+    ("coordinator/member", "common coordinator/core coordinator/replica"),
+    ("coordinator/*", "common/* proto coordinator/*"),
+    ("worker", "common/* proto worker/*"),
+    ("standalone", "common/* proto coordinator/* worker/*"),
+    ("cli", "common/* proto coordinator/* worker/* standalone"),
+    ("sdk/rust", "common/* proto"),
+    ("tests/*", "common/* proto coordinator/* worker/* standalone cli sdk/rust"),
+];
+
+/// Libraries, and the only crates that may use them, so that replacing one stays a local change.
+const OWNERS: &[(&str, &str)] = &[
+    ("raft protobuf", "coordinator/replica"),
+    ("serde-saphyr", "common/compiler"),
+    ("redb", "coordinator"),
+    ("bollard", "worker"),
+    ("git2", "cli standalone common/client"),
+    ("object_store", "common/storage common/web common/integrations"),
+    (
+        "tokio tonic",
+        "proto common/api common/client common/storage common/web common/tables \
+         common/integrations coordinator coordinator/runs worker standalone cli sdk/rust",
+    ),
+];
+
+/// The libraries that the sans-I/O cores may use.
+const PURE: &str = "bincode bytes crc32c protobuf raft serde serde_json sha2 slog thiserror";
+
+fn matches(patterns: &str, name: &str) -> bool {
+    patterns.split_whitespace().any(|pattern| match pattern.strip_suffix("/*") {
+        Some(parent) => name.split('/').next() == Some(parent),
+        None => name == pattern,
+    })
+}
+
+fn manifest(path: &str) -> Table {
+    repository::text(path).parse().unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The packages in the normal and build dependencies of a manifest, for all platforms.
+fn dependencies(manifest: &Table) -> impl Iterator<Item = &str> {
+    let platforms = manifest.get("target").and_then(Value::as_table).into_iter().flatten();
+    let sections = platforms.filter_map(|(_, platform)| platform.as_table()).chain([manifest]);
+    sections
+        .flat_map(|section| ["dependencies", "build-dependencies"].map(|kind| section.get(kind)))
+        .filter_map(|table| table?.as_table())
+        .flatten()
+        .map(|(name, value)| value.get("package").and_then(Value::as_str).unwrap_or(name))
+}
+
+fn violations(member: &str, crate_manifest: &Table) -> Vec<String> {
+    let Some((_, allowed)) = LAYERS.iter().find(|(crates, _)| matches(crates, member)) else {
+        return vec![format!("{member} has no row in {}", file!())];
+    };
+    let root = manifest("Cargo.toml");
+    let directory = |name| root["workspace"]["dependencies"].get(name)?.get("path")?.as_str();
+    let violation = |name| {
+        if let Some(directory) = directory(name) {
+            return (!matches(allowed, directory))
+                .then(|| format!("{member} may not depend on {directory}, only on: {allowed}"));
+        }
+        if let Some((_, owners)) = OWNERS.iter().find(|(libraries, _)| matches(libraries, name))
+            && !matches(owners, member)
+        {
+            return Some(format!("{member} may not use {name}, which is reserved for: {owners}"));
+        }
+        (CORES.contains(&member) && !matches(PURE, name))
+            .then(|| format!("{member} is sans-I/O, and {name} is not listed as free of I/O"))
+    };
+    dependencies(crate_manifest).filter_map(violation).collect()
+}
+
+fn members() -> Vec<(String, Table)> {
+    let root = manifest("Cargo.toml");
+    let members = root["workspace"]["members"].as_array().expect("the workspace has members");
+    let members = members.iter().filter_map(Value::as_str);
+    members.map(|member| (member.to_owned(), manifest(&format!("{member}/Cargo.toml")))).collect()
+}
+
+#[test]
+fn crates_follow_the_dependency_rules() {
+    assert_none(members().iter().flat_map(|(member, manifest)| violations(member, manifest)));
+}
+
+#[test]
+fn crates_inherit_the_workspace_lints() {
+    let members = members().into_iter();
+    let missing =
+        members.filter(|(_, it)| it.get("lints").and_then(|it| it.get("workspace")).is_none());
+    assert_none(missing.map(|(member, _)| format!("{member}: add `[lints] workspace = true`")));
+}
+
+#[test]
+fn forbidden_dependencies_are_found() {
+    let check = |member, manifest: &str| violations(member, &manifest.parse().unwrap()).join("\n");
+    assert_eq!(check("coordinator/core", "dependencies.dagmar-common.workspace = true"), "");
+    assert_eq!(check("worker/core", "dev-dependencies.tokio = '1'"), "");
+    for (member, manifest, expected) in [
+        ("common", "dependencies.dagmar-cli.workspace = true", "may not depend on cli"),
+        ("worker", "dependencies.raft.workspace = true", "reserved for: coordinator/replica"),
+        ("cli", "dependencies.yaml.package = 'serde-saphyr'", "may not use serde-saphyr"),
+        ("worker/supervisor", "build-dependencies.tokio = '1'", "may not use tokio"),
+        ("coordinator/core", "target.'cfg(unix)'.dependencies.rustix = '1'", "is sans-I/O"),
+        ("attic", "", "has no row"),
+    ] {
+        let found = check(member, manifest);
+        assert!(found.contains(expected), "{member}: {found}");
+    }
+}

@@ -1,0 +1,80 @@
+//! The paths and tests that the documentation cites exist.
+
+use super::assert_none;
+use crate::support::repository;
+
+/// A code span that starts with one of these is a path in the repository.
+const DIRECTORIES: &str =
+    ".ci/ cli/ common/ coordinator/ deploy/ docs/ examples/ proto/ standalone/ tests/ worker/";
+
+fn code_spans(text: &str) -> impl Iterator<Item = &str> {
+    text.lines().flat_map(|line| line.split('`').skip(1).step_by(2))
+}
+
+/// Splits `file.rs::name` or `file.py::name`.
+fn as_test(span: &str) -> Option<(&str, &str)> {
+    span.split_once("::").filter(|(file, _)| file.ends_with(".rs") || file.ends_with(".py"))
+}
+
+pub fn test_exists(test: &str) -> bool {
+    as_test(test).is_some_and(|(file, name)| {
+        let text = repository::text(file);
+        text.contains(&format!("fn {name}(")) || text.contains(&format!("def {name}("))
+    })
+}
+
+fn is_broken(span: &str) -> bool {
+    if as_test(span).is_some() {
+        return !test_exists(span);
+    }
+    let is_path = !span.contains([' ', ':'])
+        && DIRECTORIES.split(' ').any(|directory| span.starts_with(directory));
+    let path = span.trim_end_matches('/');
+    let is_at_or_below = |file: &str| file == path || file[path.len()..].starts_with('/');
+    is_path && !repository::files(path).any(|(file, _)| is_at_or_below(file))
+}
+
+#[test]
+fn cited_paths_and_tests_exist() {
+    let pages = repository::files("").filter(|(path, _)| path.ends_with(".md"));
+    assert_none(pages.flat_map(|(page, text)| {
+        let broken = code_spans(text).filter(|span| is_broken(span));
+        broken.map(move |span| format!("{page}: `{span}` does not exist"))
+    }));
+}
+
+#[test]
+fn broken_citations_are_found() {
+    let this_test = "tests/it/tidy/docs.rs::broken_citations_are_found";
+    for span in ["tests/it", "tests/it/", "tests/it/main.rs", this_test, "Type::method"] {
+        assert!(!is_broken(span), "{span}");
+    }
+    for span in ["tests/i", "tests/it/none.rs", "tests/it/main.rs::none"] {
+        assert!(is_broken(span), "{span}");
+    }
+}
+
+/// A guarantee is a section `## C1. …` that names its tests after `Held by`.
+#[test]
+fn every_guarantee_cites_a_test() {
+    for (page, letter, count) in [("docs/contract.md", 'C', 22), ("docs/leases.md", 'L', 21)] {
+        assert_none((1..=count).filter_map(|number| {
+            let heading = format!("{letter}{number}. ");
+            let mut sections = repository::text(page).split("\n## ");
+            let section = sections.find(|it| it.starts_with(&heading)).unwrap_or_default();
+            let (_, tests) = section.split_once("\nHeld by").unwrap_or_default();
+            let cites_test = code_spans(tests).any(|span| as_test(span).is_some());
+            (!cites_test).then(|| format!("{page}: {letter}{number} is missing or cites no test"))
+        }));
+    }
+}
+
+#[test]
+fn decisions_are_numbered_and_dated() {
+    let decisions = (1..).zip(repository::files("docs/decisions/"));
+    assert_none(decisions.filter_map(|(number, (path, text))| {
+        let prefix = format!("docs/decisions/{number:04}-");
+        let is_valid = path.starts_with(&prefix) && text.contains("\nDate: 20");
+        (!is_valid).then(|| format!("{path}: expected {prefix}TITLE.md with `Date: YYYY-MM-DD`"))
+    }));
+}
