@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use crate::cluster::basics::Cluster;
-use crate::cluster::high_availability::Three;
 use crate::security::secrets::search;
+use crate::support::cluster::Cluster;
+use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, TestProject, until};
 
 /// The step hands on a file that is the same in every run, and one with the text of the run.

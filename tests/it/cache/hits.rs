@@ -1,6 +1,6 @@
 //! Steps that take the result of an earlier run: `cache: true`.
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::TestProject;
 
 const STEPS: &str = "

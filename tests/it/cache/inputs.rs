@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, TestProject, until};
 
 const SORT: &str = "sort data/raw.csv > data/clean.csv";

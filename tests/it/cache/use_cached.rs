@@ -1,6 +1,6 @@
 //! Results of an earlier run for a changed pipeline: `--use-cached`, `plan` and `amend`.
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
 const STEPS: &str = "

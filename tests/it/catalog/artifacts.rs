@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value as Json, json};
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, until};
 
 /// The last step sees files of both, and none that nobody put.

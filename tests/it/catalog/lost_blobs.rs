@@ -3,7 +3,7 @@
 use dagmar_common::ids::Digest;
 
 use crate::catalog::stores::Bucket;
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, TestProject};
 
 const PIPELINE: &str = "

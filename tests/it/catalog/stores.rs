@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::catalog::artifacts::{PIPELINE, check_sum};
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{RunningCommand, TestProject, until};
 use crate::support::servers::Server;
 use crate::support::strace::skip;

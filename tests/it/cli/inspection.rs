@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{TWO_STEPS, TestProject, until};
 
 #[test]

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::TestProject;
 use crate::support::strace::skip;
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::cluster::basics::{Cluster, Settings};
 use crate::cluster::stalled_clients::{IDLE, succeeds};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{TestProject, until};
 use crate::support::strace::skip;
 

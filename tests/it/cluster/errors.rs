@@ -12,9 +12,9 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
 use crate::cluster::systemd::SmallDisk;
 use crate::security::tls::told;
+use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
 use crate::support::strace::skip;
 

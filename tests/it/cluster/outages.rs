@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::cluster::high_availability::Three;
+use crate::support::dev_cluster::Three;
 use crate::support::project::{signal, until};
 use crate::support::strace::skip;
 

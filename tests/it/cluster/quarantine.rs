@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
 
 const PIPELINE: &str = "

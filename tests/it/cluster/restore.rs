@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::high_availability::Three;
+use crate::support::dev_cluster::Three;
 use crate::support::project::{signal, until};
 
 /// Each step leaves a mark with the name of its run. The second one waits.

@@ -16,8 +16,8 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::cluster::basics::{Cluster, Settings};
-use crate::cluster::high_availability::Three;
+use crate::support::cluster::{Cluster, Settings};
+use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, TestProject, until};
 
 /// A run without events until it is approved or cancelled.

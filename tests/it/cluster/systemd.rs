@@ -4,7 +4,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::basics::{Cluster, WAITS};
+use crate::support::cluster::{Cluster, WAITS};
 use crate::support::project::{TestProject, until};
 use crate::support::strace::skip;
 

@@ -3,9 +3,9 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::cluster::basics::Cluster;
-use crate::cluster::high_availability::Three;
 use crate::integrations::destinations::{Recorder, SUCCEEDS, configured, submit};
+use crate::support::cluster::Cluster;
+use crate::support::dev_cluster::Three;
 use crate::support::project::{TestProject, until};
 
 /// A server that accepts connections and never answers, with its address.

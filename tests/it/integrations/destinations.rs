@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value as Json, json};
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, TestProject, until};
 
 pub const SUCCEEDS: &str = "steps: {a: {command: 'true'}}";

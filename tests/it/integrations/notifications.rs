@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, channel};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{TestProject, until};
 
 const FAILS: &str = "steps: {fine: {command: 'true'}, load: {command: 'exit 3'}}";

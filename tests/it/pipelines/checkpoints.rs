@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, until};
 
 /// Each attempt adds a line to a file that it keeps.

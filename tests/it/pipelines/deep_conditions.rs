@@ -7,7 +7,7 @@ use dagmar_common::envelope::{self, Kind};
 use dagmar_common::graph::encode;
 use serde_json::json;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::TestProject;
 
 const REFUSAL: &str = "nested more than 100 levels deep";

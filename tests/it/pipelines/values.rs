@@ -1,6 +1,6 @@
 //! Values on their way through the whole program: from a person or a step to the next step.
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
 /// Steps that receive each value from another source and print it as a shell sees it.

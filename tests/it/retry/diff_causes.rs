@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{RunningCommand, TestProject};
 
 /// A pipeline that runs twice, and the change between the two runs.

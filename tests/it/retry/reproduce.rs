@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
 const STEPS: &str = "

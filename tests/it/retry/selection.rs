@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject, until};
 
 /// Each step writes its name to `ran`, says it, and succeeds if a file of that name exists.

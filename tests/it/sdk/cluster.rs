@@ -1,8 +1,8 @@
 //! Python programs whose pipelines run on a cluster.
 
-use crate::cluster::basics::Cluster;
 use crate::sdk::functions::has_python;
 use crate::sdk::programs::python;
+use crate::support::cluster::Cluster;
 use crate::support::project::TestProject;
 
 const PROGRAM: &str = r#"

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, TestProject, until};
 use crate::support::strace::skip;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TestProject};
 
 const ONE_STEP: &str = "steps:\n  a: {command: 'echo x > out', catalog: {put: [out]}}\n";

@@ -5,9 +5,9 @@ use dagmar_proto::v1::run_service_client::RunServiceClient;
 use serde_json::Value as Json;
 use tonic::Code;
 
-use crate::cluster::basics::Cluster;
-use crate::cluster::high_availability::Three;
 use crate::cluster::stalled_clients::{Grpc, IDLE, address_of, succeeds, viewer, with_token};
+use crate::support::cluster::Cluster;
+use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, RunningCommand, until};
 
 #[track_caller]

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::cluster::api_clients::{has, python};
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
 use crate::support::servers::Server;
 

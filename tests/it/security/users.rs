@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, TWO_STEPS, TestProject, until};
 use crate::support::strace::skip;
 

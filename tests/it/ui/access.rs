@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
 use crate::cluster::stalled_clients::{IDLE, post, succeeds};
 use crate::support::browser::Browser;
+use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
 use crate::ui::views::page;
 

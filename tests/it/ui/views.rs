@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::{Cluster, WAITS};
-use crate::cluster::high_availability::Three;
 use crate::support::browser::Browser;
+use crate::support::cluster::{Cluster, WAITS};
+use crate::support::dev_cluster::Three;
 use crate::support::project::{RunningCommand, TestProject, signal, until};
 
 const TALKER: &str = "

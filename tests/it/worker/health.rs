@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::Value as Json;
 
-use crate::cluster::basics::{Cluster, Settings};
 use crate::cluster::systemd::SmallDisk;
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{RunningCommand, TestProject, until};
 use crate::support::strace::skip;
 

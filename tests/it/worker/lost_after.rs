@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
 use crate::worker::health::{listed, without_workers};
 

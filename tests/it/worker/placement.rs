@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::cluster::basics::{Cluster, Settings};
+use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{TestProject, until};
 
 const FIT: &str = r#"

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, until};
 
 /// The first step leaves a mark in the directory `project` whenever it begins, and waits there for a

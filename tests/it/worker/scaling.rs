@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::basics::Cluster;
+use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
 
 /// The program `dagmar-here`. Its jobs lie in the directory `jobs`.

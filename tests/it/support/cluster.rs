@@ -1,0 +1,99 @@
+//! A cluster of real processes on loopback: one coordinator and one worker.
+
+use rustix::process::Signal;
+
+use super::project::{CommandOutput, RunningCommand, TestProject, until};
+
+/// The second step reports to the directory `project`, and waits for a file there.
+pub const WAITS: &str = "
+steps:
+  one: {command: echo said by one}
+  two: {needs: [one], command: 'echo two >> $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+";
+
+/// The processes run in one room: `c` is the coordinator's directory, `w` the worker's.
+pub struct Cluster {
+    pub project: TestProject,
+    pub coordinator: Option<RunningCommand>,
+    pub worker: Option<RunningCommand>,
+    pub address: String,
+    pub settings: Settings,
+}
+
+/// How the daemons are started.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The coordinator's `--store`.
+    pub store: Option<String>,
+    /// The coordinator's `--keep-runs`.
+    pub keep_runs: Option<String>,
+    /// The coordinator's `--config`.
+    pub config: Option<String>,
+    /// Environment variables of both daemons.
+    pub variables: Vec<(String, String)>,
+}
+
+impl Cluster {
+    pub fn with(pipeline: &str) -> Cluster {
+        Cluster::within(TestProject::with(pipeline))
+    }
+
+    pub fn within(project: TestProject) -> Cluster {
+        Cluster::with_settings(project, Settings::default())
+    }
+
+    pub fn with_settings(project: TestProject, settings: Settings) -> Cluster {
+        let address = "127.0.0.1:0".to_owned();
+        let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+        cluster.start_coordinator();
+        cluster.start_worker();
+        cluster
+    }
+
+    /// Starts the coordinator, after the first time on the same port.
+    pub fn start_coordinator(&mut self) {
+        let arguments = ["coordinator", "--data", "c", "--listen", &self.address];
+        let mut command = self.project.command(&arguments);
+        let store = self.settings.store.iter();
+        command.args(store.flat_map(|store| ["--store", store.as_str()]));
+        let keep_runs = self.settings.keep_runs.iter();
+        command.args(keep_runs.flat_map(|time| ["--keep-runs", time.as_str()]));
+        let config = self.settings.config.iter();
+        command.args(config.flat_map(|file| ["--config", file.as_str()]));
+        command.envs(self.settings.variables.clone());
+        self.coordinator = Some(RunningCommand::start(command));
+        self.address = until("the coordinator listens", || {
+            let address = self.project.read("c/address").trim().to_owned();
+            std::net::TcpStream::connect(&address).is_ok().then_some(address)
+        });
+    }
+
+    pub fn start_worker(&mut self) {
+        self.worker = Some(self.worker(&["--data", "w"]));
+        until("the worker has a directory", || self.project.path("w/lock").exists().then_some(()));
+    }
+
+    /// Starts another worker.
+    pub fn worker(&self, arguments: &[&str]) -> RunningCommand {
+        // Steps write into the room.
+        let user = rustix::process::geteuid().as_raw().to_string();
+        let user: &[&str] = match arguments.contains(&"--task-user") {
+            true => &[],
+            false => &["--task-user", &user],
+        };
+        let join = ["worker", "--join", &self.address];
+        let mut command = self.project.command(&[&join, user, arguments].concat());
+        command.envs(self.settings.variables.clone());
+        RunningCommand::start(command)
+    }
+
+    pub fn kill(process: &mut Option<RunningCommand>) {
+        let process = process.take().expect("it runs");
+        process.signal(Signal::KILL);
+        process.end();
+    }
+
+    pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
+        self.project.dagmar(&[arguments, &["--on", &self.address]].concat())
+    }
+}
