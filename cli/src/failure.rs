@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use dagmar_common::error::{Code, Error};
 
 use crate::exit::Exit;
+use crate::pipeline::Findings;
 use crate::render::{Screen, error};
-use crate::wiring::Findings;
 
 /// Result of a command: an exit code, or the reason why there is no answer.
 pub type Done = Result<Exit, Failure>;

@@ -21,23 +21,16 @@ pub mod arguments;
 mod bench;
 pub mod commands;
 mod compiled;
-mod contexts;
 mod dev;
 pub mod exit;
-mod exported;
 pub mod failure;
-pub mod house;
-pub mod local;
-pub mod names;
 mod panics;
+pub mod pipeline;
 pub mod reference;
 pub mod render;
 mod scale;
 mod schedules;
-#[cfg(test)]
-mod testing;
 mod usage;
-pub mod wiring;
 
 use std::process::ExitCode;
 
@@ -45,13 +38,12 @@ use arguments::{Arguments, ColorChoice, Command};
 use commands::Session;
 use failure::Failure;
 use render::Screen;
-use wiring::Wires;
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
-pub fn main(wires: Wires) -> ExitCode {
+pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
     // The supervisor has to start its process before any thread exists.
-    if let Some(exit) = wires.inner_program() {
+    if let Some(exit) = dagmar_worker::inner::program() {
         return exit;
     }
     commands::answer_shell();
@@ -63,12 +55,12 @@ pub fn main(wires: Wires) -> ExitCode {
     if !matches!(arguments.command, Some(Command::Coordinator(_) | Command::Worker(_))) {
         log_to_stderr();
     }
-    dagmar_proto::client::choose_cryptography();
+    dagmar_client::connection::choose_cryptography();
     let as_json = commands::speaks_json(arguments.command.as_ref());
     let is_for_program = commands::answers_with_log(arguments.command.as_ref());
     panics::tell_in_our_words(as_json);
     let color = arguments.color;
-    let done = Session::here(wires, color)
+    let done = Session::here(color)
         .map_err(Failure::from)
         .and_then(|session| commands::perform(&session, arguments));
     match done {

@@ -7,8 +7,8 @@ use dagmar_coordinator::underway::{self, Underway};
 use dagmar_daemon::panics;
 
 use crate::failure::Failure;
-use crate::local::damage;
 use crate::render::Screen;
+use dagmar_standalone::damage;
 
 /// Installs the hook. A panic that is not isolated ends the process at once, on any thread.
 /// Acknowledged data is durable, and the supervisor kills the running tasks.

@@ -160,7 +160,7 @@ pub fn bracketed(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::summary;
+    use dagmar_fixtures::summary;
 
     #[test]
     fn references_are_parsed() {

@@ -14,10 +14,10 @@ use dagmar_daemon::panics;
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
-use crate::history::notify;
 use crate::messenger::Messenger;
 use crate::notes;
 use crate::services::summary;
+use dagmar_runs::notify;
 
 /// The start of the subject of a note that all notifiers know of a run's end. The run follows.
 const ANNOUNCED: &str = "announced ";

@@ -15,11 +15,12 @@ use dagmar_coordinator_core::effect::Reply;
 
 use crate::announcer;
 use crate::handle::{Handle, Stopped};
-use crate::history::archive::{self, Extras};
-use crate::history::{History, Mirror, index};
 use crate::messenger::Messenger;
-use crate::quarantine::isolated;
+use crate::mirror::Mirror;
 use crate::services::{folded_story, summary};
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::archive::{self, Extras};
+use dagmar_runs::{History, index};
 
 /// The pause after the first failure to archive a run; it doubles with each further one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

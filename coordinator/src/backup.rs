@@ -14,10 +14,10 @@ use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_storage::SharedStore;
 use tokio::runtime::Handle as Runtime;
 
-use crate::clock;
 use crate::driver::snapshotting;
 use crate::handle::Handle;
 use crate::store::LocalSnapshots;
+use dagmar_daemon::clock;
 
 /// The directory of backups in the store.
 const BACKUPS: &str = "backups";

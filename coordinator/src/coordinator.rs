@@ -14,17 +14,19 @@ use dagmar_member::{Member, MemberConfig, SnapshotRule};
 use dagmar_replica::{ELECT_AFTER, ReplicaConfig};
 
 use crate::archiver::Archiver;
-use crate::clock;
 use crate::decider::Decider;
 use crate::disk::Disk;
 use crate::driver::{Driver, DriverError, Parts, Snapshotting};
 use crate::handle::{DriverInput, Handle};
-use crate::history::{History, Mirror};
 use crate::links::Links;
 use crate::messenger::Messenger;
+use crate::mirror::Mirror;
 use crate::opening::OpenLog;
 use crate::peers::{Network, Newcomer, Peers, Roster};
-use crate::services::{AllRuns, LiveRuns, Logs};
+use crate::services::{AllRuns, LiveRuns};
+use dagmar_daemon::clock;
+use dagmar_runs::History;
+use dagmar_runs::logs::Logs;
 
 /// The longest wait for a driver that has closed its channel to report the reason.
 const REASON_WITHIN: Duration = Duration::from_secs(1);

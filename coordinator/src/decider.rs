@@ -17,10 +17,10 @@ use dagmar_daemon::panics::isolate;
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
-use crate::history::notify;
 use crate::messenger::Messenger;
 use crate::notes;
 use crate::services::stage;
+use dagmar_runs::notify;
 
 /// The beginning of the subject of a note that people were asked. The run and the ticket follow.
 const ASKED: &str = "asked ";

@@ -10,9 +10,9 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
 use serde_json::Value as Json;
 
-use crate::destinations::{Destination, Destinations, Notifier, Origin, Refusal, Target};
-use crate::history::{History, notify, tables, traces, track};
 use crate::quarantine::Quarantine;
+use dagmar_runs::destinations::{Destination, Destinations, Notifier, Origin, Refusal, Target};
+use dagmar_runs::{History, notify, tables, traces, track};
 
 use queues::{Address, Delivery, Queues};
 

@@ -12,7 +12,8 @@ use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::time::WallTime;
 use tokio::sync::watch;
 
-use crate::{clock, files};
+use dagmar_daemon::clock;
+use dagmar_storage::files;
 
 /// Workers that were away for longer keep what they have.
 const KEPT_FOR: Duration = Duration::from_secs(400 * 24 * 3_600);
@@ -127,7 +128,7 @@ impl Notice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     #[test]
     fn notices_come_in_order_and_survive_a_restart() {

@@ -16,10 +16,10 @@ use dagmar_common::record::follow::LogText;
 use dagmar_common::time::WallTime;
 use dagmar_storage::segments::{LogError, segment_path, segments_in, whole_chunks};
 
-use crate::clock;
-use crate::files;
 use crate::notices::{Notice, Notices};
-use crate::services::{Live, Logs};
+use dagmar_daemon::clock;
+use dagmar_runs::logs::{Live, Logs};
+use dagmar_storage::files;
 
 /// The file that names a worker's removed segments.
 const REMOVED: &str = "removed";
@@ -423,7 +423,7 @@ mod tests {
     use dagmar_storage::segments::chunk::Body;
 
     use super::*;
-    use crate::history::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     const WORKER: WorkerId = WorkerId(7);
 

@@ -6,19 +6,10 @@ use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_daemon::panics::isolate;
 
 /// The effect of quarantine on a run, for people.
 pub(crate) const EFFECT: &str =
     "its conditions and sections are not evaluated, it sends no notifications and is not archived";
-
-/// Runs work that can fail, and turns its panic into a failure.
-pub(crate) fn isolated<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-    isolate(work).unwrap_or_else(|panicked| {
-        Err(Error::new(Code::Internal, panicked.to_string())
-            .with_help("report this text and `dagmar version`"))
-    })
-}
 
 /// The runs named by `--quarantine`. Cheap to clone.
 #[derive(Clone, Debug, Default)]

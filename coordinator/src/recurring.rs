@@ -25,14 +25,14 @@ use dagmar_proto::v1;
 use prost::Message as _;
 use serde_json::Value as Json;
 
-use crate::clock;
 use crate::handle::Handle;
-use crate::history::blobs;
 use crate::messenger::Messenger;
 use crate::notes;
 use crate::peers::{Leader, Roster};
-use crate::quarantine::isolated;
-use crate::services::RunService;
+use dagmar_api::RunService;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::blobs;
 
 pub use past::{Past, RECENT_MAX};
 

@@ -10,14 +10,15 @@ use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
 
-use crate::clock;
 use crate::handle::Stopped;
-use crate::history::archive::Archive;
-use crate::history::{LOOK_EVERY, blobs};
+use crate::mirror::LOOK_EVERY;
 use crate::notices::Notice;
-use crate::quarantine::isolated;
-use crate::services::RunLog;
 use crate::sweeper::Kept;
+use dagmar_api::RunLog;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::blobs;
 
 /// The time in which the archive of an ended run is written.
 const ARCHIVED_WITHIN: Duration = Duration::from_secs(10);

@@ -13,12 +13,12 @@ use dagmar_coordinator_core::effect::Applied;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, Persist, SnapshotMeta, Token};
 
-use crate::clock;
 use crate::driver::snapshotting;
 use crate::opening::{look, random};
 use crate::peers::{identity, member_of};
 use crate::replay;
 use crate::store::{LocalSnapshots, LocalStore, Owner};
+use dagmar_daemon::clock;
 
 /// The name in `paused by …`.
 const PAUSED_BY: &str = "a restore, since a step with `idempotent: false` may have run";

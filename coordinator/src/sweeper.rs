@@ -13,16 +13,18 @@ use dagmar_proto::v1;
 use dagmar_storage::STORED_AGAIN_AFTER;
 
 use crate::backup::Backups;
-use crate::clock;
 use crate::handle::Handle;
-use crate::history::archive::Archive;
-use crate::history::{History, Mirror, blobs};
+use crate::mirror::Mirror;
 use crate::notices::Notice;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
-use crate::quarantine::isolated;
 use crate::recurring;
-use crate::services::{Blobs, RunService};
+use crate::services::Blobs;
+use dagmar_api::RunService;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::{History, blobs};
 
 const SWEEP_EVERY: Duration = Duration::from_secs(3600);
 /// How often a coordinator looks for runs that another one has removed.
@@ -240,8 +242,8 @@ mod tests {
     use dagmar_common::record::{RunStatus, RunSummary};
 
     use super::*;
-    use crate::history::index;
-    use crate::history::testing::{Scratch, summary};
+    use dagmar_fixtures::{Scratch, summary};
+    use dagmar_runs::index;
 
     const WORKER: WorkerId = WorkerId(7);
     const DAY: i64 = 24 * 3_600 * 1_000_000;

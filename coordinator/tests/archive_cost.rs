@@ -13,7 +13,6 @@ use dagmar_common::lease::{Numbered, ToWorker};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{BootTime, WallTime};
 use dagmar_coordinator::handle::Handle;
-use dagmar_coordinator::history::History;
 use dagmar_coordinator::links::Links;
 use dagmar_coordinator::messenger::Messenger;
 use dagmar_coordinator::opening::OpenLog;
@@ -22,6 +21,7 @@ use dagmar_coordinator_core::command::{Command, Payload, Submit};
 use dagmar_coordinator_core::effect::Reply;
 use dagmar_coordinator_core::stored::encode_parameters;
 use dagmar_member::FromStream;
+use dagmar_runs::History;
 
 struct Counting;
 

@@ -1,11 +1,5 @@
 //! The wire protocol: generated messages and services, and their conversion to and from our types.
-//!
-//! # Threads
-//!
-//! This crate starts no thread, and one kind of task:
-//! * `client/mod.rs`: one for each coordinator that is tried for a connection
 
-pub mod client;
 pub mod convert;
 pub mod json;
 

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use dagmar_client::connection::{self, Connection, Credentials, Places, Token};
 use dagmar_common::graph::{
     EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task, TaskCommand as Line,
     encode,
@@ -13,7 +14,6 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{Incarnation, NodeNo, StreamNo, TaskNo, WorkerId};
 use dagmar_common::lease::PROTOCOL;
 use dagmar_common::time::{BootTime, Now, WallTime};
-use dagmar_proto::client::{self, Connection, Credentials, Places, Token};
 use dagmar_proto::convert::{StartDecoder, lease_request, to_worker, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     async fn connect(&self) -> Result<Connection, Fault> {
-        Ok(client::connect_to_leader(&self.places, &self.credentials).await?)
+        Ok(connection::connect_to_leader(&self.places, &self.credentials).await?)
     }
 
     /// Processor time of all coordinators and workers, and of this client.

@@ -4,19 +4,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::{RunStatus, Submission};
-use dagmar_coordinator::services::RunService;
 use dagmar_proto::v1::WorkerStatus;
 
 use super::report::{Cluster, Report, quantile_ms};
 use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
 use crate::arguments::{BenchArguments, BenchFunction, Shape};
 use crate::commands::request;
-use crate::local::client::Client;
-use crate::names;
+use dagmar_client::Client;
+use dagmar_standalone::names;
 
 pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<Report> {
     let mut workers = cluster.workers()?;

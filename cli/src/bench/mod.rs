@@ -12,25 +12,25 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_coordinator::clock;
 use dagmar_coordinator::handle::{Handle, Interest, Watched};
-use dagmar_coordinator::services::RunLog;
 use dagmar_coordinator_core::effect::RunEvent;
+use dagmar_daemon::clock;
 
 use self::cpu::{Cpu, resident};
 use self::report::{Beside, Compared, Local, Rate, Report, Timed, quantile_ms};
 use self::shapes::Work;
 use crate::arguments::{BenchArguments, BenchFunction, OutputFormat, Shape};
-use crate::local::Project;
-use crate::local::client::Client;
-use crate::local::embedded::{Embedded, Place};
-use crate::wiring::{Engine as _, Opening};
+use dagmar_client::Client;
+use dagmar_standalone::Project;
+use dagmar_standalone::embedded::{Embedded, Place};
+use dagmar_standalone::engine::{Engine as _, Opening};
 
 /// Bare durable commits to the log store, the baseline of hops.
 const COMMITS: usize = 100;
@@ -53,6 +53,20 @@ pub fn print(arguments: &BenchArguments, cluster: Option<&Client>) -> anyhow::Re
 }
 
 /// Runs the bench in a temporary directory beside the runs.
+/// Measures a cluster, or without one the embedded engine.
+pub fn perform(
+    arguments: &BenchArguments,
+    cluster: Option<&Client>,
+) -> Result<(), dagmar_common::error::Error> {
+    use dagmar_common::error::{Code, Error};
+    print(arguments, cluster).map_err(|error| {
+        error.downcast().unwrap_or_else(|error: anyhow::Error| {
+            let causes = error.chain().skip(1).map(ToString::to_string);
+            causes.fold(Error::new(Code::Internal, error.to_string()), Error::with_detail)
+        })
+    })
+}
+
 fn run(arguments: &BenchArguments) -> anyhow::Result<Report> {
     let project = Project::here()?;
     project.prepare()?;

@@ -3,18 +3,18 @@
 use std::io::Write;
 use std::path::Path;
 
+use dagmar_client::connection::{self, Certificate, Credentials, JoinToken, NewKey, Places};
 use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
-use dagmar_proto::client::{self, Certificate, Credentials, JoinToken, NewKey, Places};
 use dagmar_proto::v1;
 
 use crate::arguments::{ContextAction, TokenAction};
-use crate::contexts;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::runtime;
 use crate::render::workers::id_text;
+use dagmar_client::contexts;
+use dagmar_client::runtime;
 
 use super::{Session, nearest, stdout, workers};
 
@@ -143,8 +143,8 @@ fn add(
         Error::new(Code::Forbidden, "a cluster is joined with a token")
             .with_help("dagmar token create submitter    on the coordinator's machine")
     };
-    let file = client::named_file(token_file).ok_or_else(no_token)?;
-    let token = JoinToken::parse(&client::read_text(&file)?).ok_or_else(no_token)??;
+    let file = connection::named_file(token_file).ok_or_else(no_token)?;
+    let token = JoinToken::parse(&connection::read_text(&file)?).ok_or_else(no_token)??;
     if token.role() == Some(Role::Worker) {
         return Err(Error::new(Code::Forbidden, "this token is for a worker, not for a person")
             .with_help(format!("dagmar worker --join {places} --token-file FILE"))
@@ -153,7 +153,7 @@ fn add(
     }
     let member = member.map_or_else(name_here, str::to_owned);
     let key = NewKey::generate()?;
-    runtime()?.block_on(client::join(&places, &token, (&key, &member), &path))?;
+    runtime()?.block_on(connection::join(&places, &token, (&key, &member), &path))?;
     learn_others(&places, &path);
     let role = Certificate::read(&path)?.facts.member.map(|member| member.role);
     let role = role.map_or("member", Role::word);
@@ -168,8 +168,8 @@ fn add(
 fn learn_others(places: &Places, path: &Path) {
     let with = Credentials::Certificate(path.to_owned());
     let learnt = runtime().and_then(|runtime| {
-        let connection = runtime.block_on(client::connect(places, &with))?;
-        runtime.block_on(client::learn(places, &with, connection));
+        let connection = runtime.block_on(connection::connect(places, &with))?;
+        runtime.block_on(connection::learn(places, &with, connection));
         Certificate::remember(path, places)
     });
     if let Err(error) = learnt {

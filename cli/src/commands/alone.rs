@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dagmar_api::Entries;
 use dagmar_common::data::{DataFile, is_file};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::{
@@ -15,13 +16,12 @@ use dagmar_common::lease::BEFORE;
 use dagmar_common::parameter;
 use dagmar_common::record::{RunLogEntry, RunRecord, spread, words};
 use dagmar_common::value::Value;
-use dagmar_coordinator::services::Entries;
 use serde_json::Value as Json;
 
 use crate::arguments::{AloneArguments, RunArguments};
-use crate::local::Project;
+use crate::pipeline::{Compiled, PipelineSource};
 use crate::reference::{Reference, bracketed, dotted};
-use crate::wiring::{Compiled, PipelineSource};
+use dagmar_standalone::Project;
 
 use super::Session;
 use super::before::Failures;

@@ -3,19 +3,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use dagmar_api::{RunLog, RunService};
 use dagmar_common::error::Error;
 use dagmar_common::parameter;
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::value::Value;
-use dagmar_coordinator::services::{RunLog, RunService};
 use serde_json::Value as Json;
 
 use crate::arguments::{AmendArguments, RunArguments};
 use crate::failure::{Done, Failure};
-use crate::local::client::Client;
-use crate::local::live::Live;
 use crate::reference::Reference;
+use dagmar_client::Client;
+use dagmar_standalone::live::Live;
 
 use super::find::{find, taken_over};
 use super::follow::{Verbosity, View};
@@ -106,7 +106,7 @@ fn submission(
     let given = given.map(|(name, value)| (parameter::variable(name), value.spelled().into()));
     // The later one of two variables with one name counts.
     source.environment.splice(0..0, given);
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     if verbosity != Verbosity::Quiet && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }

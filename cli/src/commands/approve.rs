@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use dagmar_coordinator::services::Approval;
+use dagmar_api::Approval;
 
 use crate::arguments::ApproveArguments;
 use crate::exit::Exit;

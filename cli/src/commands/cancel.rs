@@ -8,8 +8,8 @@ use dagmar_common::ids::{RequestId, RunId};
 use crate::arguments::CancelArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::live::Live;
 use crate::reference::Reference;
+use dagmar_standalone::live::Live;
 
 use super::find::{find, taken_over};
 use super::follow::{Verbosity, View};

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dagmar_api::RunLog;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::compare::{Difference, PARAMETER, Side};
 use dagmar_common::record::{NodeRecord, RunRecord, words};
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::RunLog;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::{Change, Comparison, Given, Manifest, Sources, Store, writes};
 use dagmar_worker::virtual_environment;
 
@@ -49,7 +49,7 @@ impl Files<'_> {
     /// of the last generation.
     fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Error> {
         let mut context = record.context.to_json();
-        if let Some(own) = step.and_then(|step| mended::other_project(&context, step, None)) {
+        if let Some(own) = step.and_then(|step| snapshots::other_project(&context, step, None)) {
             context[blobs::PROJECT] = own.to_string().into();
         }
         // An imported run may have come without the files of its project.

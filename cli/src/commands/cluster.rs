@@ -14,8 +14,8 @@ use serde_json::{Value as Json, json};
 use crate::arguments::{ClusterAction, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
 use crate::render::coordinators::{self, id_text, role};
+use dagmar_client::Client;
 
 use super::{Session, nearest, stdout};
 

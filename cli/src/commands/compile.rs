@@ -4,14 +4,14 @@ use std::io::Write;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words;
-use dagmar_coordinator::files;
+use dagmar_storage::files;
 
 use crate::arguments::{CompileArguments, OutputFormat, ParameterArguments, Target};
 use crate::compiled;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::pipeline::PipelineSource;
 use crate::render::text::escaped;
-use crate::wiring::PipelineSource;
 
 use super::{Session, export, source, stdout};
 
@@ -21,7 +21,7 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     let source = source::of(session, "compile", arguments.file.as_deref(), &parameters)?;
     // The values of parameters are given to each run.
     let source = PipelineSource { is_for_later: true, ..source };
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     if !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }

@@ -16,7 +16,6 @@ use dagmar_common::record::timeline::TimelineQuestion;
 use crate::arguments::{Arguments, ColorChoice, CompletionArguments, ManArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::house::House;
 use crate::reference::bracketed;
 
 use super::find::{find, known};
@@ -119,7 +118,7 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 
 /// All runs, or all names in the part of a run that the text has reached.
 fn names(text: &str) -> Result<Vec<String>, Error> {
-    let mut session = Session::here(&House, ColorChoice::Never)?;
+    let mut session = Session::here(ColorChoice::Never)?;
     let on = given("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     if let Some(on) = on.filter(|on| !on.is_empty()) {
         let (_, cluster) = nearest(Some(&on), given("--token-file").as_deref().map(Path::new))?;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use crate::arguments::ConfigAction;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::house;
-use crate::wiring::ConfigurationSource;
+use crate::pipeline;
+use crate::pipeline::ConfigurationSource;
 
 use super::{Session, stdout};
 
@@ -22,7 +22,7 @@ const USUAL: [&str; 2] = ["runnable-config.yaml", "magnus-config.yaml"];
 pub fn perform(session: &Session, action: &ConfigAction) -> Done {
     let ConfigAction::Check { file } = action;
     let source = choose(session, file.as_deref());
-    let services = house::services(&source, session.err.has_color).map_err(Failure::Rejected)?;
+    let services = pipeline::services(&source, session.err.has_color).map_err(Failure::Rejected)?;
     let files: Vec<String> = source.files.iter().map(|file| file.display().to_string()).collect();
     let files = match files.is_empty() {
         true => "none here: these services are Dagmar's own".to_owned(),

@@ -9,7 +9,7 @@ use dagmar_common::error::{Code, Error, shell_word};
 use crate::arguments::ConvertArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::house::{Conversion, Note, convert};
+use crate::pipeline::{Conversion, Note, convert};
 use crate::render::text::escaped;
 
 use super::{Session, stdout};

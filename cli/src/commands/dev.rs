@@ -6,12 +6,12 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
+use dagmar_api::RunService;
+use dagmar_client::connection::{Credentials, Places, Token};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::words::format_count;
-use dagmar_coordinator::services::RunService;
-use dagmar_proto::client::{Credentials, Places, Token};
 use rustix::process::Signal;
 
 use crate::arguments::{DevAction, DevArguments};
@@ -19,8 +19,8 @@ use crate::bench;
 use crate::dev::{Cluster, Home};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
-use crate::names;
+use dagmar_client::Client;
+use dagmar_standalone::names;
 
 use super::{Session, signals, stdout};
 

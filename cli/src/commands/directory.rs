@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
 
+use dagmar_api::{Approval, NewCode, RunLog, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_coordinator::services::{Approval, NewCode, RunLog, RunService, page_of};
-use dagmar_coordinator_core::retry::RetrySelection;
+use dagmar_runs::paging::page_of;
 
-use crate::local::live;
 use crate::reference::bracketed;
+use dagmar_standalone::live;
 
 use super::Session;
 use super::find::{find, newest};

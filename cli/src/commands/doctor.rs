@@ -9,9 +9,9 @@ use dagmar_proto::v1;
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
-use crate::local::live::Standing;
 use crate::render::error;
+use dagmar_client::Client;
+use dagmar_standalone::live::Standing;
 
 use super::find::known;
 use super::{Session, stdout};

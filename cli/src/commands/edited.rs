@@ -5,20 +5,21 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_api::Entries;
 use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::{NodeStatus, RunLogEntry, spread};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::ran_at;
-use dagmar_coordinator::services::Entries;
-use dagmar_coordinator_core::retry::{Plan, RetrySelection};
+use dagmar_coordinator_core::retry::Plan;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::ran_at;
 use dagmar_storage::hash;
 use dagmar_worker::stages::{choose, directory_of};
 
-use crate::local::Project;
+use dagmar_standalone::Project;
 
 use super::causes::task_at;
 

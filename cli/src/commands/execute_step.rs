@@ -15,18 +15,20 @@ use dagmar_common::record::{
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::Mirror;
+use dagmar_coordinator::mirror::Mirror;
 
 use crate::arguments::ExecuteStepArguments;
 use crate::exit::Exit;
-use crate::exported::{Depot, Part, Plan, Records, StepRecord, claim_name, has_begun, note_begun};
 use crate::failure::{Done, Failure};
-use crate::house;
-use crate::local::embedded::SecretVariables;
-use crate::local::git::CodeLookup;
-use crate::local::{check_run_id, logs};
+use crate::pipeline::PipelineSource;
 use crate::render::progress;
-use crate::wiring::PipelineSource;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::embedded::SecretVariables;
+use dagmar_standalone::exported::{
+    Depot, Part, Plan, Records, StepRecord, claim_name, has_begun, note_begun,
+};
+use dagmar_standalone::git::CodeLookup;
+use dagmar_standalone::logs;
 
 use super::follow::{Verbosity, View};
 use super::{Session, cancel, finish, ls, own, signals, source};
@@ -121,7 +123,7 @@ fn submission(
         with_color: session.err.has_color,
         ..PipelineSource::default()
     };
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     Ok(Submission {
         request: cancel::request()?,
         run: check_run_id(run)?,

@@ -6,7 +6,7 @@ use dagmar_common::error::{Code, Error, shown};
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::house;
+use crate::pipeline;
 
 use super::stdout;
 
@@ -14,7 +14,7 @@ use super::stdout;
 const FOR_PROGRAMS: &str = "reason";
 
 pub fn perform(topic: &str) -> Done {
-    let found = house::explain(topic);
+    let found = pipeline::explain(topic);
     if found.is_empty() {
         let message =
             format!("no error code and no key of pipeline files is called {}", shown(topic));

@@ -8,20 +8,20 @@ use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
 use dagmar_common::record::words;
 use dagmar_common::trace;
 use dagmar_common::value::Value;
-use dagmar_coordinator::files;
-use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
+use dagmar_storage::files;
 use serde_json::json;
 
 use crate::arguments::OutputFormat;
 use crate::compiled;
 use crate::exit::Exit;
-use crate::exported::{Depot, Plan};
 use crate::failure::Done;
-use crate::house::{self, ExportTarget};
-use crate::local::code::{self, CodeSnapshot};
-use crate::local::git;
+use crate::pipeline::{self, ExportTarget};
+use crate::pipeline::{Compiled, PipelineSource};
 use crate::render::text::escaped;
-use crate::wiring::{Compiled, PipelineSource};
+use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
+use dagmar_standalone::code::{self, CodeSnapshot};
+use dagmar_standalone::exported::{Depot, Plan};
+use dagmar_standalone::git;
 
 use super::{Session, ls, run, stdout};
 
@@ -35,7 +35,7 @@ pub fn export(
     output: Option<&Path>,
     answer: OutputFormat,
 ) -> Done {
-    let selected = house::elsewhere(&source.configuration);
+    let selected = pipeline::elsewhere(&source.configuration);
     let selected = selected.filter(|(engine, _)| wanted.is_none_or(|name| name == engine.name()));
     let Some((engine, store)) = selected else {
         let name = wanted.unwrap_or("another engine");

@@ -6,17 +6,18 @@ use std::io::Write;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::words;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::{Mirror, blobs, index};
+use dagmar_coordinator::mirror::Mirror;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::{blobs, index};
 
 use crate::arguments::FetchArguments;
 use crate::exit::Exit;
-use crate::exported::Depot;
 use crate::failure::Done;
-use crate::house;
-use crate::local::client::Client;
-use crate::local::{Project, brought};
+use crate::pipeline;
 use crate::reference::Reference;
+use dagmar_client::Client;
+use dagmar_standalone::exported::Depot;
+use dagmar_standalone::{Project, download};
 
 use super::find::choose;
 use super::{Session, config, stdout};
@@ -25,7 +26,7 @@ pub fn perform(session: &Session, arguments: &FetchArguments) -> Done {
     if let Some(cluster) = &session.cluster {
         return from_cluster(session, cluster, arguments.from.as_deref().unwrap_or_default());
     }
-    let named = || house::shared_store(&config::choose(session, arguments.config.as_deref()));
+    let named = || pipeline::shared_store(&config::choose(session, arguments.config.as_deref()));
     let Some(store) = arguments.from.clone().or_else(named) else {
         return Err(Error::new(Code::Usage, "no store is named")
             .with_help("dagmar fetch s3://BUCKET/PREFIX")
@@ -74,7 +75,7 @@ pub fn bring(
     (project, cluster): (&Project, &Client),
     run: &RunId,
 ) -> Result<(), Error> {
-    let lost = brought::bring(project, cluster, run)?;
+    let lost = download::bring(project, cluster, run)?;
     if lost > 0 {
         let attempts = words::format_count(lost, "attempt");
         session.hint(&format!("warning: the output of {attempts} is not on the cluster any more"));

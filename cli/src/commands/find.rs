@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{CodeIdentity, Counts, RunRecord, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::history::ArchivedRuns;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::services::RunService;
+use dagmar_runs::ArchivedRuns;
+use dagmar_runs::archive::Archive;
 
 use super::Session;
-use crate::local::client::Client;
-use crate::local::live::{self, Live, Standing};
-use crate::local::{Project, check_run_id, git};
 use crate::reference::{Reference, bracketed};
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::live::{self, Live, Standing};
+use dagmar_standalone::{Project, git};
 
 /// The time that a process gets to archive its run after the end.
 const ARCHIVED_WITHIN: Duration = Duration::from_secs(2);
@@ -162,7 +162,7 @@ fn open(
     };
     let ended = |archive: Archive| {
         let (pipeline, code) = (archive.manifest.pipeline.clone(), archive.manifest.code.clone());
-        let logs = session.wires.logs(archive.logs());
+        let logs = Arc::new(dagmar_standalone::interrupted::StoredLogs(archive.logs()));
         Found { pipeline, code, ..found(Arc::new(ArchivedRuns::new(archive, logs))) }
     };
     let is_live = matches!(standing, Some(Standing::Owned(_) | Standing::Interrupted));
@@ -176,11 +176,12 @@ fn open(
     };
     match standing {
         Some(Standing::Owned(owner)) => {
-            let client = Arc::new(Client::connect(run, owner)?);
+            let client = Arc::new(owner.connect(run)?);
             Ok(Found { code: git::remembered(&live_dir)?, ..found(client) })
         }
         Some(Standing::Interrupted) => {
-            let Some(runs) = live::look_into(project, run, |dir| session.wires.look(dir))? else {
+            let Some(runs) = live::look_into(project, run, dagmar_standalone::interrupted::look)?
+            else {
                 return Err(taken_over(run));
             };
             if runs.list()?.is_empty() {
@@ -204,7 +205,7 @@ pub fn settled(project: &Project, run: &RunId) -> Result<Option<Standing>, Error
         let standing = live::look(project, run)?;
         let Some(Standing::Owned(owner)) = &standing else { return Ok(standing) };
         // A process that archives its run does not answer any more.
-        let progress = Client::connect(run, owner).and_then(|runs| runs.progress(run, 0));
+        let progress = owner.connect(run).and_then(|runs| runs.progress(run, 0));
         let runs = progress.is_ok_and(|now| now.summary.status == RunStatus::Running);
         if runs {
             return Ok(standing);

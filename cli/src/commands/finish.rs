@@ -4,20 +4,21 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_api::RunLog;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunSummary, pipeline_of};
-use dagmar_coordinator::destinations::Destinations;
-use dagmar_coordinator::history::archive::{self, Archive, Extras};
-use dagmar_coordinator::history::{History, index, notify, tables, traces, track};
-use dagmar_coordinator::services::RunLog;
+use dagmar_runs::archive::{self, Archive, Extras};
+use dagmar_runs::destinations::Destinations;
+use dagmar_runs::{History, index, notify, tables, traces, track};
 use serde_json::Value as Json;
 
-use crate::local::git::{self, CodeLookup};
-use crate::local::live::{self, Live, Standing};
-use crate::local::{Project, check_run_id, copies, logs, sources};
 use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::git::{self, CodeLookup};
+use dagmar_standalone::live::{self, Live, Standing};
+use dagmar_standalone::{Project, copies, logs, sources};
 
 use super::run;
 

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, after, never, select};
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::{AmountArguments, OutputFormat};
 use crate::failure::Failure;
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::render::{events, progress};
-use crate::wiring::Engine;
+use dagmar_standalone::engine::Engine;
 
 use super::cancel::{by_whom, request};
 use super::{Session, ls, remote, stdout};

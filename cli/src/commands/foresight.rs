@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_api::{Entries, RunService};
 use dagmar_common::data::{self, CACHE};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
@@ -15,11 +16,10 @@ use dagmar_common::record::{RunLogEntry, RunSummary, Submission, pipeline_of, sp
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 use dagmar_compiler::{Bindings, Conditions};
-use dagmar_coordinator::services::{Entries, RunService};
 use dagmar_worker::stages::{Foreseen, foresee};
 
-use crate::local::Project;
-use crate::local::client::Client;
+use dagmar_client::Client;
+use dagmar_standalone::Project;
 
 use super::follow::Verbosity;
 use super::{Session, run};

@@ -8,8 +8,8 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::record::words;
 use dagmar_common::time::Span;
-use dagmar_coordinator::history::blobs::check_readable;
 use dagmar_proto::v1::{FileSweep, SweptFiles};
+use dagmar_runs::blobs::check_readable;
 use dagmar_storage::Store;
 
 use crate::exit::Exit;

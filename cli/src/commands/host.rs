@@ -4,23 +4,23 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Change, Detail};
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::taken;
-use dagmar_coordinator::services::RunService;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::taken;
 
 use crate::arguments::{HostArguments, RunArguments};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::client::Client;
-use crate::local::live::{self, Live, Standing};
-use crate::local::owner::OwnerSocket;
-use crate::local::{check_run_id, git};
-use crate::names;
-use crate::wiring::Opening;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::engine::Opening;
+use dagmar_standalone::git;
+use dagmar_standalone::live::{self, Live, Standing};
+use dagmar_standalone::names;
+use dagmar_standalone::owner::OwnerSocket;
 
 use super::follow::{self, Verbosity, View};
 use super::{Session, finish, ls, own, reuse, signals};
@@ -50,7 +50,7 @@ pub fn begin(
         return Err(died(&run).into());
     };
     let submission = Submission { run: run.clone(), ..submission };
-    let host = Client::connect(&run, &owner)?;
+    let host = owner.connect(&run)?;
     match &plan {
         None => host.submit(submission)?,
         Some((earlier, plan)) => {
@@ -122,7 +122,7 @@ pub fn perform(session: &Session, arguments: &HostArguments) -> Done {
     live.note_jobs(arguments.jobs)?;
     let interrupts = signals::listen();
     let looking = git::begin(session.project.root(), Some(live.dir()), ls::now());
-    let engine = session.wires.open(&live, Opening::New)?;
+    let engine = dagmar_standalone::engine::open(&live, Opening::New, None)?;
     let changes = engine.follow(Detail::Steps)?;
     let socket = OwnerSocket::open(&live, engine.runs())?;
     say_ready(&live)?;

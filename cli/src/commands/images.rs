@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::record::compare::{Side, compare};
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::images::{self, Digests, Images, OF_CLIENT};
-use dagmar_coordinator::services::RunLog;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::images::{self, Digests, Images, OF_CLIENT};
 use dagmar_worker::container::{EARLIER_IMAGE, digests_here};
 use serde_json::{Value as Json, json};
 

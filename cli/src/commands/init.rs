@@ -4,12 +4,12 @@ use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 
 use dagmar_common::error::{Code, Error, shell_word};
-use dagmar_coordinator::files;
+use dagmar_storage::files;
 
 use crate::arguments::InitArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::house;
+use crate::pipeline;
 
 use super::{Session, stdout};
 
@@ -67,5 +67,5 @@ pub fn schema() -> Done {
 }
 
 fn text_of_schema() -> String {
-    format!("{:#}\n", house::schema())
+    format!("{:#}\n", pipeline::schema())
 }

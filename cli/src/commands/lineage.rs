@@ -14,9 +14,9 @@ use dagmar_storage::{Store, hash};
 
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::brought::bring_missing;
 use crate::reference::bracketed;
 use crate::render::text::escaped;
+use dagmar_standalone::download::bring_missing;
 
 use super::find::{find, known};
 use super::{Session, stdout};

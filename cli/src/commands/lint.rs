@@ -17,7 +17,7 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
     source.with_color = session.out.has_color;
     source.is_for_later = true;
     let file = source.file.display().to_string();
-    let (findings, steps) = match session.wires.compile(&source) {
+    let (findings, steps) = match crate::pipeline::compile(&source) {
         Ok(compiled) => (compiled.warnings, Some(compiled.step_count)),
         Err(findings) if arguments.output == OutputFormat::Table => {
             return Err(Failure::Rejected(findings));

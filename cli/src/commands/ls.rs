@@ -2,19 +2,18 @@
 
 use std::io::Write;
 
+use dagmar_api::RunService;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::{LsArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::{self, Client};
-use crate::local::live::{self, Standing};
-use crate::local::sent;
 use crate::render::table::{self, RunRow};
+use dagmar_standalone::live::{self, Standing};
+use dagmar_standalone::sent;
 
 use super::find::{Known, newest};
 use super::{Session, stdout};
@@ -77,10 +76,9 @@ pub fn rows(session: &Session, known: &Known) -> impl Iterator<Item = RunRow> {
             None | Some(Standing::Ended) => {}
             Some(Standing::Interrupted) => row.is_interrupted = true,
             // Nothing more is known of it yet.
-            Some(Standing::Owned(owner)) if client::is_starting(owner) => {}
+            Some(Standing::Owned(owner)) if owner.is_starting() => {}
             Some(standing @ Standing::Owned(owner)) => {
-                let answer =
-                    Client::connect(&summary.run_id, owner).and_then(|client| client.list());
+                let answer = owner.connect(&summary.run_id).and_then(|client| client.list());
                 match answer {
                     Ok(runs) => {
                         let own = runs.into_iter().find(|run| run.run_id == summary.run_id);
@@ -88,8 +86,7 @@ pub fn rows(session: &Session, known: &Known) -> impl Iterator<Item = RunRow> {
                     }
                     // The run has ended since it was listed.
                     Err(_)
-                        if client::is_starting(owner)
-                            || !stands(session, &summary.run_id, standing) => {}
+                        if owner.is_starting() || !stands(session, &summary.run_id, standing) => {}
                     Err(error) => session.hint(&format!("warning: {error}")),
                 }
             }

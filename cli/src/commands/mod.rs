@@ -61,8 +61,6 @@ mod show;
 mod signals;
 mod single;
 mod source;
-#[cfg(test)]
-mod tests;
 mod top;
 mod ui;
 mod wait;
@@ -74,20 +72,19 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_client::connection::{PORT, Places};
 use dagmar_common::error::{Code, Error};
-use dagmar_proto::client::{PORT, Places};
 
 use crate::arguments::{
     Arguments, CatalogAction, ColorChoice, Command, HistoryCommand, OperatorCommand, OutputFormat,
     WorkerCommand,
 };
-use crate::contexts;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::Project;
-use crate::local::client::Client;
 use crate::render::Screen;
-use crate::wiring::Wires;
+use dagmar_client::Client;
+use dagmar_client::contexts;
+use dagmar_standalone::Project;
 
 pub use cancel::request;
 pub use completion::{answer_shell, runs, runs_and_files};
@@ -96,7 +93,6 @@ pub use dev::signal;
 /// One invocation of the program: its directory, its streams, and its wiring.
 #[derive(Clone)]
 pub struct Session {
-    pub wires: Wires,
     pub project: Project,
     /// The coordinator whose runs are meant; None means the runs of this directory.
     pub cluster: Option<Arc<Client>>,
@@ -108,10 +104,10 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn here(wires: Wires, color: ColorChoice) -> Result<Self, Error> {
+    pub fn here(color: ColorChoice) -> Result<Self, Error> {
         let project = Project::here()?;
         let (out, err) = (Screen::stdout(color), Screen::stderr(color));
-        Ok(Session { wires, project, cluster: None, opened: None, color, out, err })
+        Ok(Session { project, cluster: None, opened: None, color, out, err })
     }
 
     /// Prints progress and hints on stderr. A closed stderr is ignored.
@@ -174,7 +170,7 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Completion(arguments)) => completion::perform(&arguments),
         Some(Command::Man(arguments)) => completion::man(session, &arguments),
         Some(Command::Bench(arguments)) => {
-            done(session.wires.bench(&arguments, session.cluster.as_deref()))
+            done(crate::bench::perform(&arguments, session.cluster.as_deref()))
         }
         Some(Command::Dev(arguments)) => dev::perform(session, &arguments),
         Some(Command::Coordinator(arguments)) => done(dagmar_coordinator::daemon::run(&arguments)),

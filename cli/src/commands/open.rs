@@ -11,8 +11,8 @@ use dagmar_common::ids::RunId;
 use crate::arguments::{Arguments, Command, OpenArguments, UiArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::Project;
 use crate::usage;
+use dagmar_standalone::Project;
 
 use super::{Session, cancel, logs, ls, parcel, picture, show, ui, why};
 

@@ -5,21 +5,21 @@ use std::io::{ErrorKind, Write};
 use crossbeam_channel::Receiver;
 use serde_json::json;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::Change;
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::OutputFormat;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::live::Live;
-use crate::local::owner::OwnerSocket;
-use crate::local::{Project, git, sources};
-use crate::names;
 use crate::render::progress;
-use crate::wiring::{Engine, Opening};
+use dagmar_standalone::engine::{Engine, Opening};
+use dagmar_standalone::live::Live;
+use dagmar_standalone::names;
+use dagmar_standalone::owner::OwnerSocket;
+use dagmar_standalone::{Project, git, sources};
 
 use super::cancel::request;
 use super::find::never_accepted;
@@ -74,7 +74,7 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
     let (opening, verbosity) = (first.opening(), view.verbosity);
     let interrupts = signals::listen();
     let looking = git::begin(session.project.root(), Some(live.dir()), ls::now());
-    let (engine, changes) = match begin(session, &live, first, verbosity) {
+    let (engine, changes) = match begin(&live, first, verbosity) {
         Ok(begun) => begun,
         Err(error) => {
             // An interrupted run stays as it was.
@@ -170,12 +170,11 @@ fn not_archived(live: &Live, error: Error) -> Error {
 
 /// Opens the engine, subscribes to all changes, then gives the first command.
 fn begin(
-    session: &Session,
     live: &Live,
     first: First,
     verbosity: Verbosity,
 ) -> Result<(Box<dyn Engine>, Receiver<Change>), Error> {
-    let engine = session.wires.open(live, first.opening())?;
+    let engine = dagmar_standalone::engine::open(live, first.opening(), None)?;
     let begun = engine.follow(verbosity.detail()).and_then(|changes| {
         match first {
             First::Submit(submission) => engine.runs().submit(submission).map(|_| ())?,

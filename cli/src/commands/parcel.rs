@@ -13,19 +13,20 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
-use dagmar_coordinator::files;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::lost_results;
-use dagmar_coordinator::history::{blobs, index};
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::lost_results;
+use dagmar_runs::{blobs, index};
+use dagmar_storage::files;
 use dagmar_storage::{Intake, Store};
 use tar::{Builder, EntryType, Header};
 
 use crate::arguments::{ExportArguments, ImportArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::{Project, check_run_id, live};
 use crate::reference::Reference;
 use crate::render::text::escaped;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::{Project, live};
 
 use super::find::choose;
 use super::follow::Verbosity;

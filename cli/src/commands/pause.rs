@@ -2,19 +2,19 @@
 
 use std::io::Write;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Detail;
 use dagmar_common::record::words::PAUSED;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::services::RunService;
+use dagmar_runs::archive::Archive;
 
 use crate::arguments::PauseArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::{Project, sources};
 use crate::reference::{Reference, bracketed};
+use dagmar_standalone::{Project, sources};
 
 use super::cancel::request;
 use super::find::find;

@@ -3,12 +3,12 @@
 use std::io::{IsTerminal as _, Write};
 use std::path::Path;
 
+use dagmar_api::Entries;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, decode, encode};
 use dagmar_common::record::follow::LogQuestion;
 use dagmar_common::record::timeline::{Row, TimelineQuestion};
 use dagmar_common::record::{NodeStatus, RunSummary};
-use dagmar_coordinator::services::Entries;
 use dagmar_diagram::{Links, States, dot, draw, json, mermaid, timeline_svg};
 
 use crate::arguments::{GraphArguments, GraphFormat, TimelineArguments, TimelineFormat};
@@ -36,7 +36,7 @@ pub fn graph(session: &Session, arguments: &GraphArguments) -> Done {
     if session.project.root().join(file).is_file() {
         let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
         source.is_for_later = true;
-        let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+        let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
         let fault = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
         let graph = decode(&compiled.graph).map_err(fault)?;
         write(&mut out, &graph, Box::new(std::iter::empty()), arguments)?;

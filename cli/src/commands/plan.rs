@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Write;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::{Earlier, StepPlan};
-use dagmar_coordinator::services::RunService;
 use dagmar_proto::v1::{self, WorkerStatus};
 use serde_json::json;
 
@@ -24,7 +24,7 @@ use super::{Session, reuse, run, source, stdout};
 
 pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
     let source = source::of(session, "plan", arguments.file.as_deref(), &arguments.parameters)?;
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let code = session.cluster.is_some() && arguments.use_cached.is_some();
     let code =
         code.then(|| run::copy_project(session, &compiled.graph, Verbosity::Quiet)).transpose()?;

@@ -15,10 +15,10 @@ use super::{Session, run, source, stdout};
 use crate::arguments::{ParameterArguments, RunArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::client::Client;
-use crate::local::git;
 use crate::render::schedules::{Last, Recurring, moment, recurring};
 use crate::render::text::escaped;
+use dagmar_client::Client;
+use dagmar_standalone::git;
 
 /// None for actions that are about this machine.
 pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> Option<Done> {
@@ -56,7 +56,7 @@ fn add(
 ) -> Done {
     let file = file.map(|file| within_project(session, file));
     let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_word(&source.file.display().to_string());
     let schedule = compiled.schedule.clone().ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(

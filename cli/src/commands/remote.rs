@@ -4,21 +4,21 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::{RunSummary, Submission};
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::RunArguments;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::client::Client;
-use crate::names;
 use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
 use crate::render::text::escaped;
-use crate::wiring::Engine;
+use dagmar_client::Client;
+use dagmar_standalone::engine::Engine;
+use dagmar_standalone::names;
 
 use super::follow::{self, Verbosity, View};
 use super::{Session, finish, own, reuse, signals};

@@ -10,8 +10,8 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::compare::{Output, Side, outputs};
 use dagmar_common::record::{RunStatus, Submission, words};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::{blobs, mended};
+use dagmar_runs::archive::Archive;
+use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::{
     Comparison, HandedOn, Manifest, PACKAGE, PYTHON, Sources, Store, WRITTEN_MEANWHILE,
 };
@@ -19,10 +19,11 @@ use dagmar_storage::{
 use crate::arguments::{ReproduceArguments, RunArguments};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::{check_run_id, sources};
-use crate::names;
 use crate::reference::Reference;
 use crate::render::text::escaped;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::names;
+use dagmar_standalone::sources;
 
 use super::diff::{pair, shown, side_of};
 use super::find::find;
@@ -44,7 +45,7 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
     let is_mended = run_log.record.generation > 0;
     let mut again =
         Submission::again(run_log.record.clone(), run_log.graph.clone(), cancel::request()?);
-    if mended::pin(&mut again, run_log)? {
+    if snapshots::pin(&mut again, run_log)? {
         session.hint(&format!("{earlier} was mended: each step gets the files that it had"));
     } else if is_mended {
         session.hint(&format!("{earlier} was mended: all steps get the files of its last part"));
@@ -79,7 +80,7 @@ fn here(session: &Session, asked: Option<RunId>, mut again: Submission) -> Resul
     let kept = blobs::manifest_of(&context);
     if let Some(manifest) = kept.or(exported) {
         context[run::CODE] = manifest.to_string().into();
-        for manifest in mended::projects(&context) {
+        for manifest in snapshots::projects(&context) {
             check_copies(session, &again.run, manifest)?;
         }
         again.context = Value::from_json(&context);

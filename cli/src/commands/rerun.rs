@@ -4,8 +4,8 @@ use dagmar_common::record::Submission;
 
 use crate::arguments::{RerunArguments, RunArguments};
 use crate::failure::Done;
-use crate::local::check_run_id;
 use crate::reference::Reference;
+use dagmar_common::ids::check_run_id;
 
 use super::find::find;
 use super::follow::{Verbosity, View};

@@ -8,8 +8,8 @@ use dagmar_common::ids::RunId;
 use crate::arguments::ResumeArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::live::{self, Live, Standing};
 use crate::reference::Reference;
+use dagmar_standalone::live::{self, Live, Standing};
 
 use super::find::{choose, find, taken_over};
 use super::follow::{Verbosity, View};

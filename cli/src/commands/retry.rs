@@ -4,26 +4,27 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::sync::Arc;
 
+use dagmar_api::{NewCode, RunService};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Graph, NodeKind};
 use dagmar_common::ids::{Digest, RunId, SectionNo};
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::{check_files, plan, refusal, steps};
-use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::{NewCode, RunService};
-use dagmar_coordinator_core::retry::{NoRetry, Plan, RetrySelection};
+use dagmar_coordinator_core::retry::{NoRetry, Plan};
 use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::{check_files, plan, refusal, steps};
+use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::Store;
 
 use crate::arguments::RetryArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
-use crate::local::live::{Live, Standing};
-use crate::local::{git, sources};
 use crate::reference::{Reference, bracketed, dotted};
+use dagmar_client::Client;
+use dagmar_standalone::live::{Live, Standing};
+use dagmar_standalone::{git, sources};
 
 use super::find::{choose, find, gone, interrupted, no_such_step, settled, taken_over};
 use super::follow::{Verbosity, View};
@@ -79,7 +80,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     }
     let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
     let code = choose_project(session, &mut submission, verbosity)?;
-    mended::note(&mut submission, &record);
+    snapshots::note(&mut submission, &record);
     live.note_jobs(run::jobs(&record))?;
     if verbosity != Verbosity::Quiet {
         causes::tell_changed(session, archive.run_log()?, code)?;

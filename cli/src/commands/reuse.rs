@@ -9,19 +9,19 @@ use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::again::{Earlier, StepPlan};
 use dagmar_common::record::{Submission, words};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::blobs;
-use dagmar_coordinator::history::retry::{Differing, Projects, check_files, plan_changed, steps};
 use dagmar_coordinator_core::retry::Plan;
 use dagmar_coordinator_core::ruleset::LEVEL;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::blobs;
+use dagmar_runs::retry::{Differing, Projects, check_files, plan_changed, steps};
 use dagmar_storage::{Comparison, HandedOn, Sources, Store};
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
 
-use crate::local::live::Standing;
-use crate::local::sources;
 use crate::reference::{Reference, bracketed};
 use crate::render::text::escaped;
+use dagmar_standalone::live::Standing;
+use dagmar_standalone::sources;
 
 use super::causes::task_at;
 use super::find::{choose, gone, interrupted, settled};

@@ -10,16 +10,17 @@ use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{RunStatus, RunSummary, words};
-use dagmar_coordinator::clock;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::blobs;
+use dagmar_daemon::clock;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::blobs;
 use dagmar_storage::{Notes, OLD_AFTER, Store};
 
 use crate::arguments::RemoveArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::{check_run_id, live};
 use crate::reference::Reference;
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::live;
 
 use super::find::{Known, find, known, settled};
 use super::{Session, finish, stdout};

@@ -12,18 +12,19 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
 use dagmar_common::record::{RunRecord, Submission, words};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::archive::Archive;
-pub use dagmar_coordinator::history::blobs::{IDENTITIES, PROJECT as CODE};
-use dagmar_coordinator::history::track;
+use dagmar_runs::archive::Archive;
+pub use dagmar_runs::blobs::{IDENTITIES, PROJECT as CODE};
+use dagmar_runs::track;
 
 use crate::arguments::{AloneArguments, RunArguments};
 use crate::failure::{Done, Failure};
-use crate::house;
-use crate::local::code::{self, CodeSnapshot};
-use crate::local::{check_run_id, embedded, git, in_place};
+use crate::pipeline;
+use crate::pipeline::{Compiled, PipelineSource};
 use crate::render::Screen;
 use crate::render::text::escaped;
-use crate::wiring::{Compiled, PipelineSource};
+use dagmar_common::ids::check_run_id;
+use dagmar_standalone::code::{self, CodeSnapshot};
+use dagmar_standalone::{embedded, git, in_place};
 
 use super::follow::{Verbosity, View};
 use super::own::First;
@@ -41,9 +42,9 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     let mut source = source::to_run(session, arguments)?;
     source.room = session.cluster.is_none().then(|| embedded::room(arguments.jobs));
     let seen = alone::take_values(session, &arguments.alone, &mut source)?;
-    let mut compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let mut compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let AloneArguments { step, debug, .. } = &arguments.alone;
-    if session.cluster.is_none() && house::elsewhere(&source.configuration).is_some() {
+    if session.cluster.is_none() && pipeline::elsewhere(&source.configuration).is_some() {
         return export::export(session, (&source, &compiled), None, None, arguments.output);
     }
     let terminal = debug.then(|| alone::terminal(session)).transpose()?;

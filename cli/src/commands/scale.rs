@@ -6,22 +6,22 @@ use std::path::Path;
 
 use crossbeam_channel::RecvTimeoutError;
 
+use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::SecretPlace;
 use dagmar_common::record::words::{format_needs, format_span_short};
-use dagmar_coordinator::clock;
-use dagmar_proto::client::Address;
+use dagmar_daemon::clock;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1::{self, WorkerStatus};
 
 use crate::arguments::ScaleArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
 use crate::render::queue::placement;
 use crate::scale::{
     Call, Job, Jobs, Joined, Look, Manager, Pool, Scaler, Waiting, Worker, is_of_pool,
 };
+use dagmar_client::Client;
 
 use super::{Session, nearest, signals, stdout};
 

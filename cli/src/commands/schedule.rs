@@ -8,15 +8,15 @@ use std::process::Command;
 
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::RunSummary;
-use dagmar_coordinator::history::index;
+use dagmar_runs::index;
 use jiff::Zoned;
 
 use crate::arguments::{ParameterArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::Project;
 use crate::render::schedules::{self as render, Row};
 use crate::schedules::{self, Keeper, Note, name_of};
+use dagmar_standalone::Project;
 
 use super::{Session, recurring, source, stdout};
 
@@ -52,7 +52,7 @@ fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArgumen
     let mut source = source::of(session, "schedule install", file, parameters)?;
     // Variables of this shell are gone at night.
     source.environment.clear();
-    let compiled = session.wires.compile(&source).map_err(Failure::Rejected)?;
+    let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let shown = shell_word(&source.file.display().to_string());
     let schedule = compiled.schedule.ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(

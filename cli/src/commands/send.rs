@@ -2,26 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dagmar_api::RunService;
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::again::{Taken, forget_other_projects};
 use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::archive::Archive;
-use dagmar_coordinator::history::retry::{EDITED, KEPT, taken};
-use dagmar_coordinator::services::RunService;
-use dagmar_coordinator_core::retry::RetrySelection;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::retry::{EDITED, KEPT, taken};
 use dagmar_storage::Store;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
 use crate::arguments::SendArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client::Client;
-use crate::local::{Project, git, live, sent};
 use crate::render::text::escaped;
+use dagmar_client::Client;
+use dagmar_standalone::{Project, git, live, sent};
 
 use super::find::find;
 use super::follow::{Verbosity, View};

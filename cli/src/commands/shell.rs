@@ -12,24 +12,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::again::forget_other_projects;
 use dagmar_common::record::{RunLogEntry, Submission, spread};
 use dagmar_common::value::Value;
-use dagmar_coordinator::history::{blobs, mended};
-use dagmar_coordinator::services::RunLog;
+use dagmar_runs::{blobs, snapshots};
 use dagmar_worker::container;
 use serde_json::Value as Json;
 
 use crate::arguments::ShellArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::brought;
-use crate::local::live::Live;
 use crate::reference::bracketed;
 use crate::render::Screen;
+use dagmar_standalone::download;
+use dagmar_standalone::live::Live;
 
 use super::find::{Found, find, known};
 use super::follow::{Verbosity, View};
@@ -64,7 +64,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     here.project.prepare()?;
     finish::clean_up(&here.project)?;
     if let Some(cluster) = &session.cluster {
-        brought::bring_for(&here.project, cluster, &context, &parameters)?;
+        download::bring_for(&here.project, cluster, &context, &parameters)?;
     }
     context[run::CODE] = match arguments.in_place {
         true => Json::Null,
@@ -86,12 +86,12 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
 
 /// Leaves only the project that the step had in the context of a mended run.
 fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), Error> {
-    if mended::projects(context).len() > 1 {
+    if snapshots::projects(context).len() > 1 {
         for entry in found.runs.run_log(&found.run)?.entries {
             spread(entry?, &mut |entry| {
                 if let RunLogEntry::Node(node) = entry
                     && *node.path == *path
-                    && let Some(own) = mended::other_project(context, &node, found.attempt)
+                    && let Some(own) = snapshots::other_project(context, &node, found.attempt)
                 {
                     context[run::CODE] = own.to_string().into();
                 }

@@ -11,15 +11,15 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::json::{Names, Page, RunLogWriter};
 use dagmar_common::record::{RunLogEntry, RunSummary, spread, words};
-use dagmar_coordinator::services::{self, is_inside};
+use dagmar_runs::logs::is_inside;
 
 use crate::arguments::{OutputFormat, ShowArguments};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
-use crate::local::{live, logs};
 use crate::render::failure::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::table::{self, Origin, Steps};
+use dagmar_standalone::{live, logs};
 
 use super::directory::DirectoryRuns;
 use super::find::{Found, find, no_such_attempt, no_such_step};
@@ -81,8 +81,8 @@ fn json(session: &Session, found: &Found, has_begun: &Cell<bool>) -> Result<(), 
 fn eta(session: &Session, found: &Found, summary: &RunSummary) -> Result<Option<Eta>, Error> {
     match &session.cluster {
         _ if found.is_interrupted => Ok(None),
-        Some(cluster) => services::eta(&**cluster, summary),
-        None => services::eta(&DirectoryRuns(session.clone()), summary),
+        Some(cluster) => dagmar_api::eta(&**cluster, summary, ls::now()),
+        None => dagmar_api::eta(&DirectoryRuns(session.clone()), summary, ls::now()),
     }
 }
 

@@ -9,7 +9,7 @@ use dagmar_common::parameter::{self, PREFIXES, name_behind};
 use serde_json::Value as Json;
 
 use crate::arguments::{ParameterArguments, RunArguments};
-use crate::wiring::PipelineSource;
+use crate::pipeline::PipelineSource;
 
 use super::single::{self, Single};
 use super::{Session, config};

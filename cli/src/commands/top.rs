@@ -8,11 +8,11 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
+use dagmar_api::RunService;
 use dagmar_common::error::Error;
 use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::words::format_count;
 use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::TopArguments;
 use crate::exit::Exit;

@@ -17,17 +17,16 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service as _;
 
+use dagmar_client::connection::{Connection, Token, private_file, runtime_directory};
 use dagmar_common::error::{Code, Error, describe_io_error, shown};
 use dagmar_coordinator::services::{Blobs, RunGrpc};
 use dagmar_coordinator::web;
-use dagmar_proto::client::{Connection, Token, private_file, runtime_directory};
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 
 use crate::arguments::UiArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::local::client;
 
 use super::directory::DirectoryRuns;
 use super::find::find;
@@ -36,7 +35,7 @@ use super::{Session, cancel, signals, stdout};
 pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     let run = arguments.run.as_deref().map(|run| find(session, run)).transpose()?;
     let view = run.map_or_else(String::new, |found| format!("/run/{}", found.run));
-    let runtime = client::runtime()?;
+    let runtime = dagmar_client::runtime()?;
     let methods = match &session.cluster {
         Some(cluster) => forwarded(cluster.connection()),
         None => {

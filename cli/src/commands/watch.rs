@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
-use dagmar_coordinator::services::RunService;
 
 use crate::arguments::WatchArguments;
 use crate::failure::{Done, Failure};
-use crate::local::client::Client;
-use crate::local::live::{self, Standing};
 use crate::reference::Reference;
+use dagmar_client::Client;
+use dagmar_standalone::live::{self, Standing};
 
 use super::find::{choose, find, interrupted};
 use super::follow::{Verbosity, View};
@@ -54,7 +54,7 @@ fn owner(session: &Session, run: &RunId) -> Result<Option<Arc<Client>>, Error> {
         return Ok((!has_ended).then(|| cluster.clone()));
     }
     match live::look(&session.project, run)? {
-        Some(Standing::Owned(owner)) => Ok(Some(Arc::new(Client::connect(run, &owner)?))),
+        Some(Standing::Owned(owner)) => Ok(Some(Arc::new(owner.connect(run)?))),
         _ => Ok(None),
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::authority::{self, Authority};
 use dagmar_coordinator::daemon::access;
-use dagmar_coordinator::files;
+use dagmar_storage::files;
 use dagmar_storage::leave_out;
 use dagmar_worker::daemon::end_tasks;
 use rustix::process::{Pid, Signal, kill_process};
@@ -248,7 +248,7 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     #[test]
     fn the_file_names_every_process() {

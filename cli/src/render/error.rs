@@ -4,7 +4,7 @@ use dagmar_common::error::{Code, Error};
 
 use super::Screen;
 use super::text::escaped;
-use crate::wiring::{Finding, Findings};
+use crate::pipeline::{Finding, Findings};
 
 /// Renders `error[E0702]: no run "etl-20" here`, then the reasons, then the next command.
 pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {

@@ -99,7 +99,7 @@ mod tests {
     use dagmar_common::time::Span;
 
     use super::*;
-    use crate::testing::NOON;
+    use dagmar_fixtures::NOON;
 
     #[track_caller]
     fn check(change: &Change, expected: &str) {

@@ -187,7 +187,7 @@ mod tests {
     use dagmar_common::record::{Alike, AttemptRecord, AttemptStatus, RunStatus};
 
     use super::*;
-    use crate::testing::{self, summary};
+    use dagmar_fixtures::summary;
 
     fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
         let mut failures = Failures::default();
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn the_failed_step_shows_its_last_lines_escaped() {
         assert_eq!(
-            rendered(&testing::entries(), Screen::plain()).join("\n"),
+            rendered(&dagmar_fixtures::entries(), Screen::plain()).join("\n"),
             "\n  square[1].work (2)  exit 1  after 0.2s on here\n  | Traceback:\n  \
              |   square.py:7\\u{1b}[2J\n  | ValueError: cannot parse row 2\n"
         );
@@ -210,9 +210,11 @@ mod tests {
     fn a_million_failures_are_at_most_fifteen_lines() {
         let text: String = (0..40).map(|number| format!("line {number}\n")).collect();
         let log = Some(LogPlace::default());
-        let attempt =
-            AttemptRecord { log, ..testing::attempt(2, Some(ExitReason::TimeLimit), &text) };
-        let failed = testing::node("work", NodeStatus::Failed);
+        let attempt = AttemptRecord {
+            log,
+            ..dagmar_fixtures::attempt(2, Some(ExitReason::TimeLimit), &text)
+        };
+        let failed = dagmar_fixtures::node("work", NodeStatus::Failed);
         let node = NodeRecord { attempts: vec![attempt], ..failed };
         let alike = Alike {
             composite: "m".into(),
@@ -236,8 +238,11 @@ mod tests {
     #[test]
     fn another_step_is_not_hidden_by_the_items_of_a_map() {
         let failed = |path: &str| {
-            let attempts = vec![testing::attempt(1, Some(ExitReason::Code(3)), "")];
-            RunLogEntry::Node(NodeRecord { attempts, ..testing::node(path, NodeStatus::Failed) })
+            let attempts = vec![dagmar_fixtures::attempt(1, Some(ExitReason::Code(3)), "")];
+            RunLogEntry::Node(NodeRecord {
+                attempts,
+                ..dagmar_fixtures::node(path, NodeStatus::Failed)
+            })
         };
         let mut entries: Vec<_> = (0..9)
             .map(|item| failed(&format!("prepare-data.{item}.download-the-archive")))
@@ -252,9 +257,9 @@ mod tests {
     #[test]
     fn a_lost_step_shows_its_reason_and_no_duration() {
         let attempt =
-            AttemptRecord { status: AttemptStatus::Lost, ..testing::attempt(2, None, "") };
+            AttemptRecord { status: AttemptStatus::Lost, ..dagmar_fixtures::attempt(2, None, "") };
         let reason = "crash limit".into();
-        let failed = testing::node("a", NodeStatus::Failed);
+        let failed = dagmar_fixtures::node("a", NodeStatus::Failed);
         let node = NodeRecord { reason, attempts: vec![attempt], ..failed };
         let lines = rendered(&[RunLogEntry::Node(node)], Screen::plain());
         assert_eq!(lines[1], "  a  crash limit  attempt 2, on here");
@@ -263,7 +268,8 @@ mod tests {
     #[test]
     fn a_composite_that_failed_by_itself_is_named() {
         let reason = "`items` is a number, not a list".into();
-        let map = NodeRecord { frames: 0, reason, ..testing::node("m", NodeStatus::Failed) };
+        let map =
+            NodeRecord { frames: 0, reason, ..dagmar_fixtures::node("m", NodeStatus::Failed) };
         let lines = rendered(&[RunLogEntry::Node(map)], Screen::plain());
         assert_eq!(lines[1], "  m  `items` is a number, not a list");
         assert!(rendered(&[], Screen::plain()).is_empty());
@@ -273,8 +279,8 @@ mod tests {
     fn several_failed_steps_share_the_lines() {
         let failed = |path: &str, lines: usize| {
             let text: String = (1..=lines).map(|number| format!("{path} {number}\n")).collect();
-            let attempts = vec![testing::attempt(1, Some(ExitReason::Code(1)), &text)];
-            let node = testing::node(path, NodeStatus::Failed);
+            let attempts = vec![dagmar_fixtures::attempt(1, Some(ExitReason::Code(1)), &text)];
+            let node = dagmar_fixtures::node(path, NodeStatus::Failed);
             RunLogEntry::Node(NodeRecord { attempts, ..node })
         };
         let output = |entries: &[RunLogEntry]| -> Vec<String> {

@@ -189,7 +189,7 @@ fn missing(end: &LogEnd) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::NOON;
+    use dagmar_fixtures::NOON;
 
     type Piece<'a> = (&'a str, u32, Stream, &'a str);
 

@@ -142,7 +142,7 @@ mod tests {
     use dagmar_common::record::{Counts, RunStatus};
 
     use super::*;
-    use crate::testing::{self, NOON, summary};
+    use dagmar_fixtures::{NOON, summary};
 
     fn rendered(progress: &Progress, screen: Screen) -> String {
         let now = WallTime(NOON.0 + 1_500_000);
@@ -152,19 +152,19 @@ mod tests {
     #[test]
     fn steps_are_aligned_with_their_times() {
         assert_eq!(
-            rendered(&testing::progress(), Screen::plain()),
+            rendered(&dagmar_fixtures::progress(), Screen::plain()),
             "  ✓ extract            0.4s\n  ● square [3 of 4]    1.5s\n  ◐ total"
         );
         let ascii = Screen { has_symbols: false, ..Screen::plain() };
         assert_eq!(
-            rendered(&testing::progress(), ascii),
+            rendered(&dagmar_fixtures::progress(), ascii),
             "  ok   extract            0.4s\n  run  square [3 of 4]    1.5s\n  wait total"
         );
     }
 
     #[test]
     fn failures_retries_and_skips_say_so() {
-        let mut progress = testing::progress();
+        let mut progress = dagmar_fixtures::progress();
         progress.steps[0].status = NodeStatus::Leased;
         progress.steps[0].took = None;
         progress.steps[0].attempt = 2;
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn no_line_is_wider_than_its_screen() {
-        let mut progress = testing::progress();
+        let mut progress = dagmar_fixtures::progress();
         progress.steps[0].name = "a step with a very long name that goes on and on and on".into();
         progress.left_out = 5;
         for columns in [20, 31, 40, 80] {

@@ -14,11 +14,11 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::schedule::{Schedule, Times};
 use dagmar_compiler::next_moment;
-use dagmar_coordinator::files;
+use dagmar_storage::files;
 use jiff::{ToSpan, Unit, Zoned};
 use serde::{Deserialize, Serialize};
 
-use crate::contexts::configuration_home;
+use dagmar_client::contexts::configuration_home;
 
 /// A command that runs by itself, and its times: the content of a note.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

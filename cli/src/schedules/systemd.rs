@@ -7,10 +7,10 @@ use std::process::Command;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::schedule::Schedule;
-use dagmar_coordinator::files;
+use dagmar_storage::files;
 
 use super::{Note, ask};
-use crate::contexts::configuration_home;
+use dagmar_client::contexts::configuration_home;
 
 /// Whether the user's systemd answers.
 pub(super) fn answers() -> bool {

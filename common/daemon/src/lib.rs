@@ -1,12 +1,14 @@
 //! The manners of a daemon: its configuration file, its log, its news for systemd, its limit of
 //! open files, and the programs that it asks.
 
+pub mod clock;
 pub mod config;
 pub mod log;
 pub mod manager;
 pub mod panics;
 pub mod program;
 
+use dagmar_common::error::{Code, Error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the number of files that this process may open to the most that the system allows.
@@ -21,4 +23,14 @@ pub fn open_more_files() {
         let now = allowed.current.unwrap_or_default();
         tracing::warn!("this process can open {now} files only: {error}");
     }
+}
+
+/// Starts a named thread that nobody joins.
+pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
+    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work);
+    thread.map(|_| ()).map_err(|error| {
+        Error::new(Code::Busy, "cannot start a thread")
+            .with_detail(error.to_string())
+            .with_help("fewer processes of this user, or a higher `ulimit -u`")
+    })
 }

@@ -12,6 +12,8 @@ thread_local! {
     static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
 }
 
+use dagmar_common::error::{Code, Error};
+
 /// A panic that [`isolate`] caught.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Panicked {
@@ -72,6 +74,14 @@ pub fn abort_unless_isolated() {
 pub fn message(payload: &(dyn Any + Send)) -> &str {
     let text = payload.downcast_ref::<&str>().copied();
     text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message")
+}
+
+/// Runs work that can fail, and turns its panic into a failure.
+pub fn isolated<T>(work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+    isolate(work).unwrap_or_else(|panicked| {
+        Err(Error::new(Code::Internal, panicked.to_string())
+            .with_help("report this text and `dagmar version`"))
+    })
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Runs that take results of an earlier one: the question, and the plan that answers it.
 
+use std::collections::BTreeSet;
+
 use super::NodeRecord;
 use crate::ids::{Digest, RunId};
 use crate::value::Value;
@@ -65,4 +67,34 @@ pub struct StepPlan {
     pub again: u64,
     /// Why it runs; empty if it keeps all of its results.
     pub reasons: Vec<String>,
+}
+
+/// The steps that a user wants to run again. Whatever follows from them runs again too, and so
+/// does every cancelled step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RetrySelection {
+    /// Failed steps, unless the failure was handled.
+    Failed,
+    /// All failed steps.
+    AllFailed,
+    /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
+    Named(BTreeSet<String>),
+}
+
+impl RetrySelection {
+    pub fn named(&self) -> Option<&BTreeSet<String>> {
+        match self {
+            RetrySelection::Named(paths) => Some(paths),
+            RetrySelection::Failed | RetrySelection::AllFailed => None,
+        }
+    }
+
+    /// Whether a step, or something around it, was asked for by name.
+    pub fn names(&self, path: &str) -> bool {
+        let is_around = |around: &String| {
+            path.strip_prefix(&**around)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        self.named().is_some_and(|named| named.iter().any(is_around))
+    }
 }

@@ -8,6 +8,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod comparison;
+pub mod files;
 mod handed;
 mod manifest;
 mod named;

@@ -8,9 +8,10 @@ use dagmar_coordinator_core::command::{Batch, Position};
 
 use super::*;
 use crate::handle::DriverInput;
-use crate::history::testing::Scratch;
+use crate::services::LiveRuns;
 use crate::services::testing::{NoLogs, stubs, submission};
-use crate::services::{LiveRuns, RunService};
+use dagmar_api::RunService;
+use dagmar_fixtures::Scratch;
 
 #[test]
 fn each_run_has_a_backoff_of_its_own() {

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use dagmar_common::error::Error;
 use dagmar_common::time::WallTime;
 
-use crate::files;
+use dagmar_storage::files;
 
 const FILE: &str = "authority.latest";
 

@@ -9,11 +9,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_client::connection::{Facts, SERVER_NAME, authority_hash, private_file};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_proto::client::{Facts, SERVER_NAME, authority_hash, private_file};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -24,7 +24,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
-use crate::files::sync_all;
+use dagmar_storage::files::sync_all;
 
 pub use latest::Latest;
 pub use names::{check_client_name, is_coordinator_name};
@@ -187,7 +187,7 @@ fn make(certificate: &Path, key: &Path) -> Result<(), Error> {
     let keys = KeyPair::generate().map_err(|error| unsigned(&error))?;
     let name = names::AUTHORITY.to_owned();
     let member = MemberName { cluster: random()?, role: Role::Peer, name };
-    let now = dagmar_proto::client::now();
+    let now = dagmar_client::connection::now();
     let mut parameters = parameters(&member, early(now), now.plus(AUTHORITY_LIFETIME))?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -5,7 +5,7 @@ use dagmar_common::time::Span;
 use tokio_rustls::rustls::pki_types::CertificateDer as Der;
 
 use super::*;
-use crate::history::testing::Scratch;
+use dagmar_fixtures::Scratch;
 
 const HOUR: Span = Span::from_secs(3_600);
 const NOW: WallTime = WallTime(1_797_000_000_000_000);

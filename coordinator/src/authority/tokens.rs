@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use aws_lc_rs::hmac;
+use dagmar_client::connection::{Facts, OF_PROGRAMS};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::member::{MemberName, Role};
 use dagmar_common::time::WallTime;
-use dagmar_proto::client::{Facts, OF_PROGRAMS};
 
 use super::check_client_name;
 
@@ -58,7 +58,7 @@ impl Tokens {
     /// `seed` is known to the coordinators of this cluster alone.
     pub fn open(data: &Path, seed: Digest) -> Result<Tokens, Error> {
         let path = data.join(USED);
-        let text = crate::files::read_if_there(&path)?.unwrap_or_default();
+        let text = dagmar_storage::files::read_if_there(&path)?.unwrap_or_default();
         let text = String::from_utf8_lossy(&text).into_owned();
         let mut used = BTreeMap::<String, Vec<String>>::new();
         for (nonce, key) in text.lines().filter_map(|line| line.split_once(' ')) {

@@ -13,8 +13,8 @@ use dagmar_common::time::BootTime;
 use dagmar_member::FromStream;
 
 use super::*;
-use crate::services::RunService;
 use crate::services::testing::{NoLogs, stubs, submission};
+use dagmar_api::RunService;
 
 /// The links of a coordinator without workers.
 struct NoWorkers;

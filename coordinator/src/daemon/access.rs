@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_client::connection::{Token, private_file, token_file};
 use dagmar_common::error::{Code, Error};
-use dagmar_proto::client::{Token, private_file, token_file};
 
 const TOKEN: &str = "token";
 const TOKEN_BYTES: usize = 32;

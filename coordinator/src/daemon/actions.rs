@@ -12,10 +12,13 @@ use tokio::runtime::Runtime;
 
 use super::no_thread;
 use crate::authority::Authority;
-use crate::history::{History, Mirror};
+use crate::backup;
+use crate::mirror::Mirror;
 use crate::restore::{self, Finished, Restored};
 use crate::store::LocalStore;
-use crate::{backup, clock, files};
+use dagmar_daemon::clock;
+use dagmar_runs::History;
+use dagmar_storage::files;
 
 /// The backup while it is read, in the data directory.
 const FETCHED: &str = "backup";

@@ -3,15 +3,15 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
+use dagmar_client::connection::{Address, PORT};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_daemon::log::LogArguments;
-use dagmar_proto::client::{Address, PORT};
 use dagmar_replica::ELECT_AFTER_WITHIN;
 
-use crate::destinations::Destinations;
+use dagmar_runs::destinations::Destinations;
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
-use dagmar_proto::client::Address;
 use dagmar_storage::SharedStore;
 use tokio::runtime::{self, Runtime};
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::Begin;
 use crate::authority::Authority;
 use crate::backup::Backups;
 use crate::handle::{DriverInput, Handle};
-use crate::history::{History, Mirror};
+use crate::mirror::Mirror;
 use crate::opening::random;
 use crate::output::WorkerLogs;
 use crate::peers::{
@@ -28,6 +28,7 @@ use crate::peers::{
 };
 use crate::services::PeerGrpc;
 use crate::store::LocalStore;
+use dagmar_runs::History;
 
 /// How long a leader that stops waits for the next one.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(2);

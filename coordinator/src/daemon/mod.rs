@@ -25,10 +25,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dagmar_client::connection::{Address, PORT, choose_cryptography};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::manager;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_proto::client::{Address, PORT, choose_cryptography};
 use dagmar_storage::{SharedStore, leave_out};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,7 +38,6 @@ use tonic::transport::Server;
 
 use crate::authority::Authority;
 use crate::handle::Handle;
-use crate::history::History;
 use crate::messenger::Messenger;
 use crate::opening::OpenLog;
 use crate::output::WorkerLogs;
@@ -46,11 +45,13 @@ use crate::peers::Roster;
 use crate::quarantine::Quarantine;
 use crate::recurring::{Needs, Scheduler};
 use crate::services::{
-    self, Blobs, ClusterStatus, Revocations, RunGrpc, RunService, Schedules, WorkerList, Workers,
+    self, Blobs, ClusterStatus, Revocations, RunGrpc, Schedules, WorkerList, Workers,
     worker_streams,
 };
 use crate::sweeper::{Kept, Sweeper};
 use crate::{Coordinator, CoordinatorConfig, web};
+use dagmar_api::RunService;
+use dagmar_runs::History;
 
 use access::Access;
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
@@ -131,7 +132,7 @@ fn work(
     let shared = runtime.block_on(open_store(arguments, authority.cluster(), data))?;
     let others = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
     let (members, begin) = Members::begin(data, others, &authority, (&handle, runtime))?;
-    crate::files::replace(&data.join(ADDRESS), format!("{address}\n").as_bytes())?;
+    dagmar_storage::files::replace(&data.join(ADDRESS), format!("{address}\n").as_bytes())?;
     let figures = observe::record()?;
     let (history, output) = (History::at(data), Arc::new(WorkerLogs::open(&data.join("output"))?));
     let roster = members.as_ref().map(|members| members.roster.clone());
@@ -276,7 +277,7 @@ async fn open_store(
     let probed = store.probe(known.is_none().then_some(cluster)).await;
     let name = match (probed, known) {
         (Ok(name), None) => {
-            crate::files::replace(&note, format!("{url}\n{name}").as_bytes())?;
+            dagmar_storage::files::replace(&note, format!("{url}\n{name}").as_bytes())?;
             name
         }
         (Ok(name), Some((_, known))) if name == known => name,

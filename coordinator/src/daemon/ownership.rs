@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_client::connection::CERTIFICATE;
 use dagmar_common::error::Error;
-use dagmar_proto::client::CERTIFICATE;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, chownat, fstat, openat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid, geteuid};

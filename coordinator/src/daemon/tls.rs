@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use dagmar_client::connection::{CERTIFICATE, Certificate, Facts, now};
 use dagmar_common::error::{Code, Error};
-use dagmar_proto::client::{CERTIFICATE, Certificate, Facts, now};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};

@@ -18,13 +18,13 @@ use thiserror::Error;
 use self::tally::Tally;
 use self::watchers::Watchers;
 use crate::archiver::Archiver;
-use crate::clock;
 use crate::decider::Decider;
 use crate::disk::Disk;
 use crate::handle::{DriverInput, Interest, Look};
 use crate::links::Links;
 use crate::peers::{PeerInput, Peers, ReceivedSnapshot};
 use crate::quarantine::Quarantine;
+use dagmar_daemon::clock;
 
 pub use self::snapshotting::Snapshotting;
 

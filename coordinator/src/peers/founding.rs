@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use dagmar_client::connection::Address;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
-use dagmar_proto::client::Address;
 use dagmar_replica::Recovered;
 use dagmar_storage::SharedStore;
 
 use super::Network;
 use super::roster::{Greeting, Roster};
 use crate::backup;
-use crate::files;
 use crate::opening::{OpenError, OpenLog, random};
 use crate::store::Owner;
+use dagmar_storage::files;
 
 /// The file with the id of a disk, in the directory of the log. A wiped disk gets another id, and
 /// with it becomes another member: the old one may have voted.

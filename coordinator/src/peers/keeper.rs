@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
+use dagmar_client::connection::Address;
 use dagmar_common::ids::ReplicaId;
 use dagmar_coordinator_core::ruleset::LEVEL;
-use dagmar_proto::client::Address;
 use dagmar_replica::{ChangeError, MembershipChange};
 use dagmar_storage::SharedStore;
 
 use super::roster::{Comparison, Leader, Roster, Seen};
 use super::{PeerInput, Peers};
-use crate::files;
 use crate::handle::{DriverInput, Handle};
+use dagmar_storage::files;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const STORE_TRIED_EVERY: Duration = Duration::from_secs(2);

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use dagmar_client::connection::{self, Address, Certificate, Facts, now};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::time::WallTime;
 use dagmar_member::Check;
-use dagmar_proto::client::{self, Address, Certificate, Facts, now};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_client::PeerServiceClient;
@@ -75,7 +75,7 @@ impl Network {
         // Connections are opened within the runtime.
         let _runtime = self.runtime.enter();
         let authority = self.authority.clone();
-        client::peer(address, move || {
+        connection::peer(address, move || {
             let identity = authority.server_identity(now())?;
             let facts = identity.chain.first().and_then(|own| Facts::of(own));
             let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");

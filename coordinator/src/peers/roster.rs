@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_client::connection::Address;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::ruleset::LEVEL_BEFORE;
 use dagmar_member::{Check, Levels};
-use dagmar_proto::client::Address;
 use dagmar_replica::{Membership, Role};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use dagmar_client::connection::now;
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::member::{MemberName, Role, is_name};
 use dagmar_common::time::{Span, WallTime};
-use dagmar_proto::client::now;
 use dagmar_proto::convert::{role, span, timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};

@@ -15,18 +15,22 @@ use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_storage::{Comparison, Given, HandedOn, Sources};
 
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::value::Value;
-use dagmar_coordinator_core::retry::RetrySelection;
 
 use super::blobs::Beginning;
-use super::{Approval, Blobs, LiveRuns, Logs, NewCode, RunLog, RunService, paging};
-use crate::destinations::Destinations;
-use crate::history::archive::Archive;
-use crate::history::images::Images;
-use crate::history::retry::{Differing, Projects};
-use crate::history::{ArchivedRuns, History, Mirror, blobs, mended, retry};
+use super::{Blobs, LiveRuns};
 use crate::messenger::Messenger;
+use crate::mirror::Mirror;
 use crate::room;
+use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use dagmar_runs::archive::Archive;
+use dagmar_runs::destinations::Destinations;
+use dagmar_runs::images::Images;
+use dagmar_runs::logs::Logs;
+use dagmar_runs::paging;
+use dagmar_runs::retry::{Differing, Projects};
+use dagmar_runs::{ArchivedRuns, History, blobs, retry, snapshots};
 
 /// How often, and for how long, the archive of an ended run is waited for.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -320,7 +324,7 @@ impl RunService for AllRuns {
             context[blobs::IDENTITIES] = code.identities;
             submission.context = Value::from_json(&context);
         }
-        mended::note(&mut submission, &archive.manifest.record);
+        snapshots::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;
         let _turn = self.admit(&submission)?;
         match self.live.import(&submission, generation, &steps) {

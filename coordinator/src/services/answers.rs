@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
@@ -12,15 +13,18 @@ use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_coordinator_core::ask::{self, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Import, RetryStep, StagedPart, Submit};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::retry::{RetrySelection, gathered};
+use dagmar_coordinator_core::retry::gathered;
 use dagmar_coordinator_core::{State, stored};
 
 use super::here::{
     LiveRuns, TRIES_MAX, deposed, no_such_run, progress_of, refused, story_of, summary,
 };
 use super::why::{self, Holders, Pace};
-use super::{Approval, NewCode, RunLog, RunService, explained, goes_on, reading, watching};
-use crate::{clock, quarantine};
+use super::{reading, watching};
+use crate::quarantine;
+use dagmar_api::{Approval, NewCode, RunLog, RunService, goes_on};
+use dagmar_daemon::clock;
+use dagmar_runs::explain;
 
 /// Steps that wait for an approval, as an error names them.
 const APPROVALS_NAMED_MAX: usize = 5;
@@ -288,7 +292,7 @@ impl RunService for LiveRuns {
         if let [ask::Reason::RunEnded { .. }] = reasons[..] {
             // The run is not archived yet.
             let run_log = self.run_log(run)?;
-            let reasons = explained::why(&run_log.record, run_log.entries, path.as_deref())?;
+            let reasons = explain::why(&run_log.record, run_log.entries, path.as_deref())?;
             return Ok(with_quarantine(reasons));
         }
         let holders = Holders {

@@ -30,9 +30,9 @@ pub(super) use self::turns::Beginning;
 use super::progress;
 use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
 use super::worker::blocking;
-use crate::clock;
-use crate::files;
 use crate::room;
+use dagmar_daemon::clock;
+use dagmar_storage::files;
 
 /// The folder of the shared store with notes on results.
 const RESULTS: &str = "results";
@@ -419,7 +419,7 @@ fn refused(why: Malformed) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     #[test]
     fn files_from_the_time_before_a_shared_store_go_there() {

@@ -7,10 +7,9 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, bounded, never};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
-use dagmar_common::ids::{Digest, Fence, RunId, WorkerId};
-use dagmar_common::lease::LogPlace;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
-use dagmar_common::record::follow::{LogText, Progress, choose};
+use dagmar_common::record::follow::{Progress, choose};
 use dagmar_common::record::{Folder, RunLogEntry, RunRecord, RunSummary, pipeline_of, words};
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
@@ -18,9 +17,11 @@ use dagmar_coordinator_core::ask::{RunView, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Payload, StagedPart};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 
-use super::{Entries, RunLog};
 use crate::handle::{Handle, Stopped};
-use crate::quarantine::isolated;
+use dagmar_api::{Entries, RunLog};
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::spawn_thread;
+use dagmar_runs::logs::Logs;
 
 /// Tries of a command whose entry a change of leader dropped, and of a submission whose staged
 /// parts another client took.
@@ -29,45 +30,6 @@ pub(super) const TRIES_MAX: u32 = 10;
 const LATER: Duration = Duration::from_millis(5);
 /// Entries of a story that wait for its reader.
 const ENTRIES_MAX: usize = 256;
-
-/// A source of task output: the segments of a worker in this process, or workers elsewhere.
-pub trait Logs: Send + Sync + 'static {
-    /// Reads the output of an ended attempt until `take` returns false.
-    fn read(
-        &self,
-        place: &LogPlace,
-        take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
-    ) -> Result<(), Error>;
-
-    /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
-    /// running.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error>;
-
-    /// The trial of another run that holds a mutex, as `RUN/STEP`, if runs share mutexes beside
-    /// their coordinators.
-    fn holder(&self, _mutex: &str) -> Option<String> {
-        None
-    }
-
-    /// The step of another run that holds paths for which this step waits, as `RUN/STEP`, and the
-    /// pattern by which it holds them.
-    fn path_holder(&self, _step: &str) -> Option<(String, String)> {
-        None
-    }
-
-    /// Why workers cannot work at the moment, such as `cannot start steps: …`. None is the worker
-    /// in this process.
-    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
-        Vec::new()
-    }
-}
-
-/// A piece of the output of a running attempt.
-pub struct Live {
-    pub pieces: Vec<LogText<Vec<u8>>>,
-    /// The offset at which the next read begins.
-    pub next: u64,
-}
 
 /// The runs of the coordinator in this process.
 #[derive(Clone)]
@@ -252,17 +214,8 @@ fn entries(
             let _ = failures.send(Err(error));
         }
     };
-    spawn("story", tell)?;
+    spawn_thread("story", tell)?;
     Ok(Box::new(receiver.into_iter()))
-}
-
-pub(super) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    let thread = std::thread::Builder::new().name(name.to_owned()).spawn(work);
-    thread.map(|_| ()).map_err(|error| {
-        Error::new(Code::Busy, "there is no room for another thread")
-            .with_detail(error.to_string())
-            .with_help("fewer processes of this user, or a higher `ulimit -u`")
-    })
 }
 
 pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use dagmar_client::connection::Address;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
 use dagmar_member::Check;
-use dagmar_proto::client::Address;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::peer_service_server::{PeerService, PeerServiceServer};
@@ -18,7 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::handle::{DriverInput, Handle};
 use crate::peers::{Greeting, PeerInput, Peers, Roster, cluster_of, receive};
-use crate::{clock, room};
+use crate::room;
+use dagmar_daemon::clock;
 
 /// Answers to the sender of a snapshot: which chunks are there, and that it is durable.
 const ANSWERS_MAX: usize = 2;

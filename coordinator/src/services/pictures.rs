@@ -6,8 +6,9 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureService;
 use tonic::{Request, Response, Status};
 
+use super::RunGrpc;
 use super::runs::{malformed, run_id};
-use super::{RunGrpc, RunService};
+use dagmar_api::RunService;
 
 #[tonic::async_trait]
 impl PictureService for RunGrpc {

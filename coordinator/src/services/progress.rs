@@ -12,7 +12,7 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_storage::Store;
 
-use crate::files;
+use dagmar_storage::files;
 
 fn folder(store: &Store) -> PathBuf {
     store.root().with_file_name("progress")
@@ -121,7 +121,7 @@ pub fn forget(store: &Store, before: SystemTime) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     #[test]
     fn a_worker_that_lost_its_lease_changes_no_note() {

@@ -18,10 +18,11 @@ use dagmar_common::record::{
 };
 use dagmar_coordinator_core::effect::RunEvent;
 
-use super::here::{LiveRuns, no_such_run, spawn};
-use super::output::{self, PIECES_MAX, is_inside};
+use super::here::{LiveRuns, no_such_run};
 use crate::handle::{Hold, Interest, Watched};
-use crate::quarantine::isolated;
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::spawn_thread;
+use dagmar_runs::logs::{self, PIECES_MAX, is_inside};
 use merge::Merge;
 
 /// The pause between two looks at the output of running attempts. Such a look asks the worker's
@@ -61,7 +62,7 @@ pub fn logs(
             let _ = pieces.send(Err(error));
         }
     };
-    spawn("logs", tell)?;
+    spawn_thread("logs", tell)?;
     Ok(receiver)
 }
 
@@ -216,7 +217,7 @@ impl Follower {
     }
 
     fn add(&mut self, node: &NodeRecord) {
-        for attempt in output::asked(&self.question, node) {
+        for attempt in logs::asked(&self.question, node) {
             let name = (node.path.clone(), attempt.number, attempt.granted);
             if self.finished.contains(&name) {
                 continue;
@@ -272,7 +273,7 @@ fn look(
     let runs = attempt.status == AttemptStatus::Running;
     let Some(place) = attempt.log.filter(|_| runs) else {
         let mut send = |piece| merge.push(piece);
-        return match output::tell(&*here.logs, path, attempt, *bytes_sent, &mut send)? {
+        return match logs::tell(&*here.logs, path, attempt, *bytes_sent, &mut send)? {
             true => Ok(Look::Finished),
             false => Err(Ended::ClientGone),
         };
@@ -281,7 +282,7 @@ fn look(
     let has_news = live.next > *bytes_sent;
     *bytes_sent = live.next;
     for text in live.pieces {
-        if !merge.push(output::piece(path, attempt, text)) {
+        if !merge.push(logs::piece(path, attempt, text)) {
             return Err(Ended::ClientGone);
         }
     }

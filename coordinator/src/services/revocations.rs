@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use dagmar_client::connection::{Facts, now};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Reply;
-use dagmar_proto::client::{Facts, now};
 
 use super::here::{TRIES_MAX, deposed};
 use crate::authority::Latest;

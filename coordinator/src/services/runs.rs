@@ -16,12 +16,13 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 
-use dagmar_coordinator_core::retry::RetrySelection;
+use dagmar_common::record::again::RetrySelection;
 
 use super::streams::{Messages, on_demand, relay};
-use super::{Approval, Caller, NewCode, RunLog, RunService, eta, source};
-use crate::quarantine::isolated;
+use super::{Caller, source};
 use crate::sweeper::Kept;
+use dagmar_api::{Approval, NewCode, RunLog, RunService, eta};
+use dagmar_daemon::panics::isolated;
 
 /// The largest submission, graph included; the transport refuses larger ones.
 const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -326,7 +327,9 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::EstimateEndRequest>,
     ) -> Result<Response<v1::EstimateEndResponse>, Status> {
         let run = run_id(&request.into_inner().run_id)?;
-        let ask = move |runs: &dyn RunService| eta(runs, &runs.summary(&run)?);
+        let ask = move |runs: &dyn RunService| {
+            eta(runs, &runs.summary(&run)?, dagmar_daemon::clock::wall())
+        };
         Ok(Response::new(self.ask(ask).await?.into()))
     }
 }

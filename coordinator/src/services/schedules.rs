@@ -19,15 +19,16 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::here::{TRIES_MAX, deposed, refused};
+use super::source;
 use super::worker::blocking;
-use super::{RunService, source};
-use crate::clock;
-use crate::destinations::Destinations;
 use crate::handle::Handle;
 use crate::messenger::Messenger;
 use crate::notes;
-use crate::quarantine::isolated;
 use crate::recurring::{self, LATE_AFTER, Past, RECENT_MAX, run_at, times_of};
+use dagmar_api::RunService;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::destinations::Destinations;
 
 /// Room for the moment in the name of a run.
 const NAME_BYTES_MAX: usize = 40;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use dagmar_client::connection::{Address, now};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::State;
-use dagmar_proto::client::{Address, now};
 use dagmar_proto::convert::{timestamp, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};

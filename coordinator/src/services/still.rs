@@ -12,11 +12,13 @@ use dagmar_coordinator_core::ask::{self, RunView, RunningTrials};
 use dagmar_coordinator_core::effect::Applied;
 use dagmar_replica::LogEntry;
 
-use super::here::{Logs, no_such_run, progress_of, story_of, summary};
+use super::here::{no_such_run, progress_of, story_of, summary};
 use super::why::{self, Pace};
-use super::{RunLog, RunService, output};
 use crate::replay;
 use crate::underway;
+use dagmar_api::{RunLog, RunService};
+use dagmar_runs::logs;
+use dagmar_runs::logs::Logs;
 
 /// A replayed state that does not change.
 pub struct InterruptedRuns {
@@ -100,7 +102,7 @@ impl RunService for InterruptedRuns {
         run: &RunId,
         question: LogQuestion,
     ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
-        output::stored(self.run_log(run)?.entries, self.logs.clone(), question)
+        logs::stored(self.run_log(run)?.entries, self.logs.clone(), question)
     }
 
     fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {

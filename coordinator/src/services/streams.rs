@@ -11,7 +11,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Status};
 
-use super::here::spawn;
+use dagmar_daemon::spawn_thread;
 
 /// The size of a piece of a file. An unread stream keeps a few of them in memory.
 pub(super) const FILE_PIECE_BYTES: u64 = 256 << 10;
@@ -75,6 +75,6 @@ pub(super) fn relay<T: Send + 'static, M: Send + 'static>(
             }
         }
     };
-    spawn("relay", work).map_err(|error| to_status(&error))?;
+    spawn_thread("relay", work).map_err(|error| to_status(&error))?;
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }

@@ -8,7 +8,7 @@ use dagmar_common::record::Submission;
 use dagmar_common::record::follow::LogText;
 use dagmar_common::value::Value;
 
-use super::{Live, Logs};
+use dagmar_runs::logs::{Live, Logs};
 
 /// A submission of a graph without parameters.
 pub(crate) fn submission(run: &str, request: u128, graph: Graph) -> Submission {

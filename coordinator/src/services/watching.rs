@@ -6,16 +6,17 @@ use std::sync::Arc;
 use crossbeam_channel::{Receiver, Sender, bounded, select};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
-use dagmar_common::record::follow::{AttemptEnd, Change, Detail, StepChange};
-use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunRecord, RunStatus};
+use dagmar_common::record::follow::{Change, Detail, StepChange};
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
 use dagmar_common::time::WallTime;
 use dagmar_coordinator_core::ask::RunView;
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::panics::isolate;
 
-use super::here::{LiveRuns, spawn, story_of};
-use super::missed::missed;
+use super::here::{LiveRuns, story_of};
 use crate::handle::{Hold, Interest, Watched};
+use dagmar_daemon::spawn_thread;
+use dagmar_runs::missed::{attempt_end, missed};
 
 /// Changes that wait for a slow reader; beyond that this thread blocks, and the driver drops and
 /// counts events.
@@ -62,7 +63,7 @@ pub fn watch_after(
 
 /// A panic ends only this stream. The client would ask the next leader for the same.
 fn spawn_watch(work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
-    spawn("watch", move || isolate(work).unwrap_or_default())
+    spawn_thread("watch", move || isolate(work).unwrap_or_default())
 }
 
 /// Watches the only run of a process from its beginning, or from where it resumes. Call it before
@@ -79,7 +80,7 @@ pub fn follow(here: &LiveRuns, detail: Detail) -> Result<Receiver<Change>, Error
             watcher.run(&watched);
         }
     };
-    spawn("follow", work)?;
+    spawn_thread("follow", work)?;
     Ok(receiver)
 }
 
@@ -311,22 +312,6 @@ fn change(view: &RunView<'_>, changed: &Changed) -> Option<StepChange> {
         reason: record.reason,
         item: item.unwrap_or_default().into(),
     })
-}
-
-pub(super) fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, AttemptEnd)> {
-    let attempt = record
-        .attempts
-        .iter()
-        .rfind(|one| one.number == number && one.status != AttemptStatus::Running)?;
-    let last_line = attempt.last_lines.lines().last().unwrap_or_default();
-    let end = AttemptEnd {
-        number,
-        status: attempt.status,
-        reason: attempt.reason,
-        took: attempt.took,
-        last_line: last_line.into(),
-    };
-    Some((attempt.began.plus(attempt.took), end))
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Caller;
 use super::leases::{Responses, WorkerDoor};
-use crate::clock::before_all_clocks;
 use crate::output::WorkerLogs;
+use dagmar_daemon::clock::before_all_clocks;
 
 /// One message of a worker: many outcomes, or a piece of a log segment.
 const REQUEST_BYTES_MAX: usize = 64 << 20;

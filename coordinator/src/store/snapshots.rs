@@ -341,7 +341,7 @@ mod tests {
     use dagmar_replica::Membership;
 
     use super::*;
-    use crate::history::testing::Scratch;
+    use dagmar_fixtures::Scratch;
 
     #[test]
     fn a_snapshot_goes_on_behind_the_chunks_that_had_arrived() {

@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 
+use dagmar_client::connection::{self, Credentials, Places, Token};
 use dagmar_common::error::Code;
-use dagmar_proto::client::{self, Credentials, Places, Token};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -118,7 +118,7 @@ fn a_worker_of_another_version_is_told_which_one_it_needs() {
     let request = v1::LeaseRequest { message: Some(hello), ..v1::LeaseRequest::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let refused = runtime.expect("a runtime").block_on(async {
-        let connection = client::connect(&places, &Credentials::Token(token)).await;
+        let connection = connection::connect(&places, &Credentials::Token(token)).await;
         let mut service = WorkerServiceClient::new(connection.expect("it answers"));
         // The stream stays open, as that of a worker does.
         let requests = tokio_stream::StreamExt::chain(

@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use dagmar_client::connection::{Connection, Token, authorized};
 use dagmar_common::ids::Digest;
-use dagmar_proto::client::{Connection, Token, authorized};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
 use dagmar_proto::v1::run_service_client::RunServiceClient;

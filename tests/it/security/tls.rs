@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use dagmar_client::connection::{Certificate, now};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::authority::{Authority, Grant};
-use dagmar_proto::client::{Certificate, now};
 
 use crate::support::hosts::{FIRST, Hosts};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use dagmar_client::connection::{
+    self, CERTIFICATE, Certificate, Credentials, JoinToken, NewKey, Places, Token,
+};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
 use dagmar_daemon::manager;
-use dagmar_proto::client::{
-    self, CERTIFICATE, Certificate, Credentials, JoinToken, NewKey, Places, Token,
-};
 
 /// The ending of a file with the hash of the token that made the certificate.
 const USED: &str = "token";
@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Finds the credentials, and joins the cluster if a new token allows it.
 pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Credentials, Error> {
     let path = data.join(CERTIFICATE);
-    let text = client::named_file(named).map(|file| client::read_text(&file));
+    let text = connection::named_file(named).map(|file| connection::read_text(&file));
     let token = match &text {
         Some(Ok(text)) => JoinToken::parse(text).transpose(),
         _ => Ok(None),
@@ -54,7 +54,7 @@ fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
         // An earlier version joined, and noted nothing.
         Err(_) => {
             let certificate = Certificate::read(path)?;
-            Ok(certificate.facts.check(client::now()).is_err() || !token.is_for(&certificate))
+            Ok(certificate.facts.check(connection::now()).is_err() || !token.is_for(&certificate))
         }
     }
 }
@@ -72,9 +72,9 @@ fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, 
     let runtime = runtime
         .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
     let key = NewKey::generate()?;
-    let once = || runtime.block_on(client::join(places, token, (&key, "worker"), path));
+    let once = || runtime.block_on(connection::join(places, token, (&key, "worker"), path));
     patiently(places, once)?;
-    client::private_file(&path.with_extension(USED), &token.hash().to_string())?;
+    connection::private_file(&path.with_extension(USED), &token.hash().to_string())?;
     tracing::info!(coordinator = %places, certificate = %path.display(), "has joined the cluster");
     Ok(Credentials::Certificate(path.to_owned()))
 }

@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dagmar_client::connection::{self, Connection, Credentials, Places};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
-use dagmar_proto::client::{self, Connection, Credentials, Places};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
@@ -54,7 +54,7 @@ impl Files {
     }
 
     async fn service(&self) -> Result<Service, Error> {
-        let connection = client::connect(&self.places, &self.credentials).await?;
+        let connection = connection::connect(&self.places, &self.credentials).await?;
         Ok(BlobServiceClient::new(connection))
     }
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use dagmar_client::connection::{self, Connection, Credentials, FORWARDED, Places};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered};
 use dagmar_daemon::manager;
-use dagmar_proto::client::{self, Connection, Credentials, FORWARDED, Places};
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -125,7 +125,7 @@ async fn stay_connected(join: Join, events: Sender<Event>) {
 
 /// One stream from its opening to its end. An error means that the coordinator does not want it.
 async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Result<(), Error> {
-    let connection = client::connect_to_leader(&join.places, &join.credentials).await?;
+    let connection = connection::connect_to_leader(&join.places, &join.credentials).await?;
     let mut service = WorkerServiceClient::new(connection.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -162,7 +162,7 @@ fn in_one_line(error: &Error) -> String {
 async fn renew(join: Join, connection: Connection) {
     let Credentials::Certificate(path) = &join.credentials else { return };
     loop {
-        if let Err(error) = client::renew_if_due(&join.places, path, connection.clone()).await {
+        if let Err(error) = connection::renew_if_due(&join.places, path, connection.clone()).await {
             tracing::warn!("the certificate cannot be renewed: {error}; tries again");
         }
         tokio::time::sleep(RENEWAL_EVERY).await;

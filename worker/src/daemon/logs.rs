@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use crossbeam_channel::Sender;
+use dagmar_client::connection::{self, Address, Connection, FORWARDED};
 use dagmar_common::ids::WorkerId;
-use dagmar_proto::client::{self, Address, Connection, FORWARDED};
 use dagmar_proto::convert::worker_id_bytes;
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -47,7 +47,7 @@ pub async fn upload_everywhere(join: Join, events: Sender<Event>) {
 async fn upload_to(join: Join, place: Address, events: Sender<Event>) {
     let mut is_told = false;
     loop {
-        match client::connect(&place.clone().into(), &join.credentials).await {
+        match connection::connect(&place.clone().into(), &join.credentials).await {
             Ok(connection) => {
                 let removals = Removals::of(&connection, &join, events);
                 return upload(connection, &join, Some(&place), removals).await;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dagmar_proto::client::{self, Connection, Credentials, Places};
+use dagmar_client::connection::{self, Connection, Credentials, Places};
 
 /// Has `--join` in one line, and all coordinators of that cluster in the next.
 const FILE: &str = "coordinators";
@@ -29,12 +29,12 @@ impl Members {
     /// Asks for the coordinators of now, so that removed ones are forgotten.
     pub async fn note(self, credentials: Credentials, connection: Connection) {
         let Ok(places) = Places::parse(&self.named) else { return };
-        if client::learn(&places, &credentials, connection).await.is_none() {
+        if connection::learn(&places, &credentials, connection).await.is_none() {
             return;
         }
         let text = format!("{}\n{}\n", self.named, places.list());
         if !std::fs::read_to_string(&self.path).is_ok_and(|known| known == text)
-            && let Err(error) = client::private_file(&self.path, &text)
+            && let Err(error) = connection::private_file(&self.path, &text)
         {
             tracing::warn!("the next start knows only the coordinators in --join: {error}");
         }

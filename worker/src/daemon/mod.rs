@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use dagmar_client::connection::{Places, choose_cryptography};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::STAY;
 use dagmar_common::ids::{Digest, StreamNo};
@@ -29,7 +30,6 @@ use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::manager;
-use dagmar_proto::client::{Places, choose_cryptography};
 use dagmar_storage::leave_out;
 use dagmar_supervisor::clock;
 use dagmar_worker_core::Identity;

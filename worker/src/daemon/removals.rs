@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
+use dagmar_client::connection::Connection;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, WorkerId};
-use dagmar_proto::client::Connection;
 use dagmar_proto::convert::{digests, from_status, system_time, worker_id_bytes};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;

@@ -3,7 +3,7 @@
 use dagmar_common::record::Counts;
 
 use super::*;
-use crate::testing::{self, NOON, summary};
+use dagmar_fixtures::{NOON, summary};
 
 fn rows() -> Vec<RunRow> {
     let row = |summary, is_interrupted| RunRow { summary, is_interrupted };
@@ -70,11 +70,11 @@ fn no_id_and_no_state_is_cut_at_any_width() {
 #[test]
 fn the_steps_of_a_run_are_a_table() {
     let mut steps = Steps::default();
-    for entry in testing::entries() {
+    for entry in dagmar_fixtures::entries() {
         steps.take(&entry);
     }
     assert_eq!(
-        steps.lines(Some(&Names::of(&testing::graph())), &Screen::plain()).join("\n"),
+        steps.lines(Some(&Names::of(&dagmar_fixtures::graph())), &Screen::plain()).join("\n"),
         "\
 STEP                STATE      ATTEMPT  TOOK  WHY
 extract             ✓ done     1        0.2s
@@ -89,7 +89,10 @@ total               – skipped  -        -     upstream failed: square"
 fn many_steps_are_counted() {
     let mut steps = Steps::default();
     for number in 0..STEPS_MAX + 7 {
-        steps.take(&RunLogEntry::Node(testing::node(&format!("s{number}"), NodeStatus::Succeeded)));
+        steps.take(&RunLogEntry::Node(dagmar_fixtures::node(
+            &format!("s{number}"),
+            NodeStatus::Succeeded,
+        )));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), STEPS_MAX + 2);
@@ -99,9 +102,12 @@ fn many_steps_are_counted() {
 #[test]
 fn a_run_has_a_head() {
     let parameters = [("n".into(), Value::from_loose("5")), ("who".into(), Value::text("anna"))];
-    let origin = Origin { parameters: &parameters, code: &[testing::code(), testing::code()] };
+    let origin = Origin {
+        parameters: &parameters,
+        code: &[dagmar_fixtures::code(), dagmar_fixtures::code()],
+    };
     let lines = head(&summary("etl-2041", RunStatus::Failed), false, &origin, &Screen::plain());
-    let graph = format!("{:.12}", testing::summary("x", RunStatus::Failed).graph);
+    let graph = format!("{:.12}", dagmar_fixtures::summary("x", RunStatus::Failed).graph);
     assert_eq!(
         lines.join("\n"),
         format!(
@@ -127,7 +133,7 @@ fn a_long_table_keeps_what_failed_and_what_runs() {
             204 => NodeStatus::Leased,
             _ => NodeStatus::Succeeded,
         };
-        steps.take(&RunLogEntry::Node(testing::node(&format!("s{number}"), status)));
+        steps.take(&RunLogEntry::Node(dagmar_fixtures::node(&format!("s{number}"), status)));
     }
     let lines = steps.lines(None, &Screen::plain());
     assert_eq!(lines.len(), 1 + STEPS_MAX + 1);

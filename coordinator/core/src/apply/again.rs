@@ -7,10 +7,11 @@ use dagmar_common::ids::Digest;
 
 use crate::command::RetryStep;
 use crate::effect::{Applied, Refusal, Reply};
-use crate::retry::{NoRetry, Plan, Planner, RetrySelection};
+use crate::retry::{NoRetry, Plan, Planner};
 use crate::rules::EntryContext;
 use crate::rules::again::Part;
 use crate::state::State;
+use dagmar_common::record::again::RetrySelection;
 
 impl State {
     pub(super) fn retry_step(

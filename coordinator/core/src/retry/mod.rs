@@ -13,6 +13,7 @@ use dagmar_common::data::{self, CACHE, DataFile, is_object};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::large;
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::again::{StepPlan, Taken};
 use dagmar_common::record::compare::general;
 use dagmar_common::record::segment::{Unreadable, decode_entry, encode_entry};
@@ -23,36 +24,6 @@ use crate::stored::encode_steps;
 pub use changes::{Changes, ExternalChanges, ListEdit, Written};
 use ends::Ends;
 use told::Told;
-
-/// The steps that a user wants to run again. Whatever follows from them runs again too, and so
-/// does every cancelled step.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RetrySelection {
-    /// Failed steps, unless the failure was handled.
-    Failed,
-    /// All failed steps.
-    AllFailed,
-    /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
-    Named(BTreeSet<String>),
-}
-
-impl RetrySelection {
-    fn named(&self) -> Option<&BTreeSet<String>> {
-        match self {
-            RetrySelection::Named(paths) => Some(paths),
-            RetrySelection::Failed | RetrySelection::AllFailed => None,
-        }
-    }
-
-    /// Whether a step, or something around it, was asked for by name.
-    pub fn names(&self, path: &str) -> bool {
-        let is_around = |around: &String| {
-            path.strip_prefix(&**around)
-                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-        };
-        self.named().is_some_and(|named| named.iter().any(is_around))
-    }
-}
 
 /// The reason why a run cannot be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,8 +8,9 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
 
 use super::ends::{End, Ends};
-use super::{Again, Changes, RetrySelection};
+use super::{Again, Changes};
 use crate::rules::behind_fail;
+use dagmar_common::record::again::RetrySelection;
 
 /// Steps that are causes by themselves, besides those that were asked for by name. Cancelled steps
 /// always are.

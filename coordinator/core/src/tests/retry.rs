@@ -10,8 +10,9 @@ use super::random::{self, Chance, records, seeds};
 use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
-use crate::retry::{NoRetry, Planner, RetrySelection};
+use crate::retry::{NoRetry, Planner};
 use crate::ruleset::LEVEL;
+use dagmar_common::record::again::RetrySelection;
 
 const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]")];
 /// The values that steps write, by the name of the step.

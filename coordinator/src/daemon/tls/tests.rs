@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use dagmar_proto::client::{Address, Credentials, connect, private_file};
+use dagmar_client::connection::{Address, Credentials, connect, private_file};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::history::testing::Scratch;
+use dagmar_fixtures::Scratch;
 
 /// Writes a certificate of an authority that knows nothing of Dagmar.
 fn write(path: &Path, authority: &(String, Issuer<'static, KeyPair>), name: SanType) {

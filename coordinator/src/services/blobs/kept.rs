@@ -9,8 +9,8 @@ use dagmar_common::record::Submission;
 use dagmar_common::value::Value;
 
 use super::Blobs;
-use crate::history::retry::KEPT;
 use crate::services::progress;
+use dagmar_runs::retry::KEPT;
 
 impl Blobs {
     /// Visits the files that steps of some runs keep for their next attempts. For threads outside

@@ -12,7 +12,7 @@ use dagmar_common::value::Value;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Blobs;
-use crate::history::blobs::{each_of_project, manifest_of};
+use dagmar_runs::blobs::{each_of_project, manifest_of};
 
 /// Longer than a client takes from its question for missing blobs to its submission.
 const REMEMBERED_FOR: Duration = Duration::from_secs(3 * 3600);

@@ -16,7 +16,8 @@ use dagmar_coordinator_core::effect::Reply;
 use super::*;
 use crate::handle::{DriverInput, Handle};
 use crate::services::testing::submission;
-use crate::services::{Live, Logs, RunService};
+use dagmar_api::RunService;
+use dagmar_runs::logs::{Live, Logs};
 
 /// A running attempt that writes one byte after another.
 struct Chatter;

@@ -11,8 +11,8 @@ use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
 
 use super::*;
 use crate::handle::{DriverInput, Handle};
-use crate::services::RunService;
 use crate::services::testing::{NoLogs, stubs, submission};
+use dagmar_api::RunService;
 
 /// The wall clock of the entry with this index.
 fn wall(index: LogIndex) -> WallTime {

@@ -1,0 +1,475 @@
+//! Client of runs elsewhere: of another process, over its socket, or of a coordinator.
+
+mod access;
+mod cluster;
+mod follow;
+mod removal;
+mod run_log;
+mod schedules;
+mod send;
+mod workers;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use hyper_util::rt::TokioIo;
+use tokio::net::UnixStream;
+use tokio::runtime::Runtime;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::connection::{self, Certificate, Connection, Credentials, Places};
+use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::again::{Earlier, Planned, Taken};
+use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
+use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
+use dagmar_common::record::{RunSummary, Submission, words};
+use dagmar_proto::convert::{
+    Malformed, from_status, id_bytes, is_broken, list_request, submit_request,
+};
+use dagmar_proto::v1;
+use dagmar_proto::v1::run_service_client::RunServiceClient;
+
+use super::socket::Address;
+use follow::{Changes, Output};
+
+/// Largest accepted answer.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
+/// Runs that are asked for at once.
+const PAGE_RUNS: usize = 1_000;
+/// Messages buffered for a slow reader of a stream.
+const WAITING_MAX: usize = 1_024;
+/// Longest wait for an owner that has claimed its run but does not listen yet.
+const PATIENCE: Duration = Duration::from_secs(2);
+const BETWEEN_TRIES: Duration = Duration::from_millis(20);
+
+/// Time limit of a query. Owners answer from memory, so a slower one hangs.
+const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// Time limit of a submission: a graph of a million steps takes a while to verify.
+const SUBMITTED_WITHIN: Duration = Duration::from_secs(300);
+
+/// How often a request is repeated while the coordinator is away: for some five seconds.
+const REPEATS: usize = 6;
+
+/// A connection to the owner of a live run, or to a coordinator.
+#[derive(Clone)]
+pub struct Client {
+    runtime: Arc<Runtime>,
+    /// Replaced if its coordinator is cut off from the others.
+    connection: Arc<Mutex<Connection>>,
+    asked: Request,
+    /// Remarks for people about the connection.
+    notices: (Sender<String>, Receiver<String>),
+}
+
+/// The server of a request, for the error if there is no answer.
+#[derive(Clone)]
+struct Request {
+    server: Server,
+    within: Duration,
+}
+
+#[derive(Clone)]
+enum Server {
+    Owner { run: RunId, pid: u32 },
+    Coordinator(Places, Credentials),
+}
+
+impl Client {
+    /// Connects to a coordinator.
+    pub fn join(places: &Places, credentials: &Credentials) -> Result<Self, Error> {
+        let runtime = runtime()?;
+        let connection = runtime.block_on(open(places, credentials))?;
+        if let Credentials::Certificate(path) = credentials {
+            let renewed = connection::renew_if_due(places, path, connection.clone());
+            let renewed = runtime.block_on(renewed);
+            if let Err(error) = renewed.and_then(|()| Certificate::remember(path, places)) {
+                tracing::warn!("the file of the certificate cannot be kept up to date: {error}");
+            }
+        }
+        let server = Server::Coordinator(places.clone(), credentials.clone());
+        Ok(Client::over(runtime, connection, server))
+    }
+
+    fn over(runtime: Runtime, connection: Connection, server: Server) -> Self {
+        let connection = Arc::new(Mutex::new(connection));
+        let asked = Request { server, within: ANSWER_WITHIN };
+        Client { runtime: Arc::new(runtime), connection, asked, notices: unbounded() }
+    }
+
+    /// The connection for calls that this client has no method for.
+    pub fn connection(&self) -> Connection {
+        self.connection.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Connects to the leader anew, for this client and all its clones. Else all stays as it is.
+    fn connect_anew(&self) {
+        let Server::Coordinator(places, credentials) = &self.asked.server else { return };
+        if let Ok(connection) = self.runtime.block_on(open(places, credentials)) {
+            *self.connection.lock().unwrap_or_else(PoisonError::into_inner) = connection;
+        }
+    }
+
+    /// Remarks about the connection, such as that the coordinator is away.
+    pub fn notices(&self) -> Receiver<String> {
+        self.notices.1.clone()
+    }
+
+    pub fn connect(run: &RunId, pid: u32, socket: &Path) -> Result<Self, Error> {
+        if is_stopped(pid) {
+            let message = format!("process {pid} works on {run}, and is stopped (Ctrl-Z)");
+            return Err(Error::new(Code::Unreachable, message)
+                .with_help(format!("fg in its terminal, or kill -CONT {pid}")));
+        }
+        let runtime = runtime()?;
+        tracing::debug!(%run, pid, "its owner is asked");
+        let start = Instant::now();
+        loop {
+            match runtime.block_on(connect(socket.to_owned())) {
+                Ok(channel) => {
+                    let server = Server::Owner { run: run.clone(), pid };
+                    return Ok(Client::over(
+                        runtime,
+                        connection::authorized(channel, None),
+                        server,
+                    ));
+                }
+                Err(error) if start.elapsed() > PATIENCE => {
+                    return Err(no_connection(run, pid, socket, &error));
+                }
+                Err(_) => std::thread::sleep(BETWEEN_TRIES),
+            }
+        }
+    }
+
+    fn ask<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
+        &self,
+        question: impl FnOnce(RunServiceClient<Connection>) -> A,
+    ) -> Result<M, Error> {
+        self.ask_within(self.asked.within, question)
+    }
+
+    fn ask_within<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
+        &self,
+        most: Duration,
+        question: impl FnOnce(RunServiceClient<Connection>) -> A,
+    ) -> Result<M, Error> {
+        let service = RunServiceClient::new(self.connection())
+            .max_decoding_message_size(ANSWER_BYTES_MAX)
+            .max_encoding_message_size(ANSWER_BYTES_MAX * 2);
+        let question = question(service);
+        let answer = self.runtime.block_on(async { tokio::time::timeout(most, question).await });
+        let answer = answer.map_err(|_| self.asked.no_answer(most))?;
+        answer.map(tonic::Response::into_inner).map_err(|status| self.asked.told(&status))
+    }
+}
+
+async fn open(places: &Places, credentials: &Credentials) -> Result<Connection, Error> {
+    match places.all().len() {
+        1 => connection::connect(places, credentials).await,
+        // One of them may be cut off from the others.
+        _ => connection::connect_to_leader(places, credentials).await,
+    }
+}
+
+impl Request {
+    /// Converts a status; a broken connection means that the server has gone.
+    fn told(&self, status: &tonic::Status) -> Error {
+        let error = from_status(status);
+        // The disk of a coordinator may have failed. The others go on.
+        let has_stopped =
+            matches!(self.server, Server::Coordinator(..)) && error.code == Code::Interrupted;
+        if !is_broken(status) && !has_stopped {
+            return error;
+        }
+        match &self.server {
+            Server::Owner { .. } => {
+                Error::new(Code::Unreachable, "the process that worked on the run is gone")
+                    .with_help("try again: the run has ended, or is interrupted")
+            }
+            Server::Coordinator(address, _) => {
+                Error::new(Code::Unreachable, format!("the coordinator at {address} is gone"))
+                    .with_detail("its runs go on once it is back; nothing that it accepted is lost")
+                    .with_help("try again in a moment")
+            }
+        }
+    }
+
+    fn no_answer(&self, within: Duration) -> Error {
+        let seconds = words::format_count(within.as_secs(), "second");
+        let (run, pid) = match &self.server {
+            Server::Owner { run, pid } => (run, pid),
+            Server::Coordinator(address, _) => {
+                let message = format!("the coordinator at {address} does not answer");
+                return Error::new(Code::Unreachable, message)
+                    .with_detail(format!(
+                        "it accepted the request and did not answer for {seconds}"
+                    ))
+                    .with_help("try again if the machine is only slow");
+            }
+        };
+        Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer"))
+            .with_detail(format!("it accepted the request and did not answer for {seconds}"))
+            .with_help(format!("try again if the machine is only slow: dagmar show {run}"))
+            .with_help(format!(
+                "kill {pid} if it hangs, which interrupts the run: dagmar resume {run}"
+            ))
+    }
+}
+
+pub fn runtime() -> Result<Runtime, Error> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    runtime
+        .map_err(|error| Error::new(Code::Internal, format!("no thread to connect from: {error}")))
+}
+
+/// Whether the process is stopped (Ctrl-Z): its socket accepts requests but never answers. Without
+/// `/proc` the answer is no.
+pub fn is_stopped(pid: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let state = stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next());
+    matches!(state, Some('T' | 't'))
+}
+
+fn no_connection(run: &RunId, pid: u32, socket: &Path, error: &str) -> Error {
+    if !socket.exists() {
+        let message = format!("process {pid} is starting {run} and does not answer yet");
+        return Error::new(Code::Unreachable, message).with_help("try again in a moment");
+    }
+    Error::new(Code::Unreachable, format!("process {pid} owns {run} and does not answer: {error}"))
+        .at(socket.display().to_string())
+        .with_help(format!("kill {pid} if it hangs; then dagmar resume {run}"))
+}
+
+async fn connect(socket: PathBuf) -> Result<Channel, String> {
+    let connector = tower::service_fn(move |_| {
+        let socket = socket.clone();
+        async move {
+            let address = Address::of(&socket)?;
+            UnixStream::connect(address.path()).await.map(TokioIo::new)
+        }
+    });
+    // The URL only fills a header; the connector chooses the socket.
+    let endpoint = Endpoint::from_static("http://run.dagmar");
+    endpoint.connect_with_connector(connector).await.map_err(|error| {
+        let cause = std::error::Error::source(&error);
+        cause.map_or_else(|| error.to_string(), ToString::to_string)
+    })
+}
+
+impl Client {
+    /// Submits a run, perhaps with results of an earlier one, which the coordinator or the caller
+    /// has chosen. Also returns warnings about steps that no worker can run now.
+    pub fn submit_with_warnings(
+        &self,
+        submission: Submission,
+        earlier: Option<&Earlier>,
+        taken: Option<&Taken>,
+    ) -> Result<(Planned, Vec<String>), Error> {
+        let (earlier, taken) = (earlier.map(Into::into), taken.map(Into::into));
+        let request = v1::SubmitRequest { earlier, taken, ..submit_request(submission) };
+        // The coordinator knows the request again, so that a repeat makes no second run.
+        let mut answer = self.ask_patiently(REPEATS, || {
+            let request = request.clone();
+            let submit =
+                |mut service: RunServiceClient<_>| async move { service.submit(request).await };
+            self.ask_within(SUBMITTED_WITHIN, submit)
+        })?;
+        let warnings = std::mem::take(&mut answer.warnings);
+        Ok((answer.into(), warnings))
+    }
+
+    fn end(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        reason: &str,
+        goes_on: bool,
+    ) -> Result<(), Error> {
+        let request = v1::CancelRunRequest {
+            request_id: id_bytes(request),
+            run_id: run.as_str().to_owned(),
+            reason: reason.to_owned(),
+            goes_on,
+        };
+        // The coordinator knows the request again.
+        let cancelled = self.ask_patiently(REPEATS, || {
+            let request = request.clone();
+            self.ask(|mut service| async move { service.cancel_run(request).await })
+        });
+        cancelled.map(|_| ())
+    }
+}
+
+impl RunService for Client {
+    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
+        self.submit_with_warnings(submission, None, None).map(|(planned, _)| planned.run)
+    }
+
+    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
+        self.submit_with_warnings(submission, Some(earlier), None).map(|(planned, _)| planned)
+    }
+
+    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Error> {
+        self.submit_with_warnings(submission, None, Some(&taken)).map(|(planned, _)| planned.run)
+    }
+
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
+        let mut question = ListQuestion { most: PAGE_RUNS, ..ListQuestion::default() };
+        let mut runs = Vec::new();
+        loop {
+            let page = self.page(&question)?;
+            runs.extend(page.runs);
+            question.after = page.next;
+            if question.after.is_empty() {
+                runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
+                return Ok(runs);
+            }
+        }
+    }
+
+    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
+        let request = list_request(question);
+        let page = self.ask_patiently(1, || {
+            let request = request.clone();
+            self.ask(|mut service| async move { service.list_runs(request).await })
+        })?;
+        let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
+        Ok(Page { runs: runs.map_err(malformed)?, next: page.next_page_token })
+    }
+
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
+        self.read_story(run)
+    }
+
+    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
+        self.read_timeline(run, question)
+    }
+
+    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
+        let most = u32::try_from(most).unwrap_or(u32::MAX);
+        let request = v1::GetProgressRequest { run_id: run.as_str().to_owned(), most };
+        let answer = self.ask(|mut service| async move { service.get_progress(request).await })?;
+        answer.try_into().map_err(malformed)
+    }
+
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
+        // The run may have begun between its submission and this call.
+        let from_begin = matches!(self.asked.server, Server::Coordinator(..));
+        self.follow(Changes::of(run, detail, from_begin))
+    }
+
+    fn logs(
+        &self,
+        run: &RunId,
+        question: LogQuestion,
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        self.follow(Output::of(run, question))
+    }
+
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+        self.end(run, request, reason, false)
+    }
+
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+        self.end(run, request, reason, true)
+    }
+
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
+        let request = v1::PauseRunRequest {
+            request_id: id_bytes(request),
+            run_id: run.as_str().to_owned(),
+            goes_on: by.is_none(),
+            by: by.unwrap_or_default().to_owned(),
+        };
+        let paused = self.ask_patiently(REPEATS, || {
+            let request = request.clone();
+            self.ask(|mut service| async move { service.pause_run(request).await })
+        });
+        paused.map(|_| ())
+    }
+
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
+        let request = v1::ApproveStepRequest {
+            run_id: run.as_str().to_owned(),
+            path: answer.path.clone().unwrap_or_default(),
+            refuse: !answer.is_approved,
+            comment: answer.comment.clone(),
+            caller: std::env::var("USER")
+                .unwrap_or_else(|_| format!("user {}", rustix::process::getuid().as_raw())),
+        };
+        let approved = self.ask(|mut service| async move { service.approve_step(request).await });
+        approved.map(|answer| answer.path.into())
+    }
+
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        code: Option<NewCode>,
+    ) -> Result<u64, Error> {
+        let all_failed = wanted == RetrySelection::AllFailed;
+        let steps = match wanted {
+            RetrySelection::Named(steps) => steps.into_iter().collect(),
+            RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
+        };
+        let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
+        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities.to_string()));
+        let (code_snapshot, code_identities_json) = code.unwrap_or_default();
+        let request = v1::RetryRunRequest {
+            request_id,
+            run_id,
+            steps,
+            all_failed,
+            code_snapshot,
+            code_identities_json,
+        };
+        // A large run is read twice for the answer.
+        let retry =
+            |mut service: RunServiceClient<_>| async move { service.retry_run(request).await };
+        self.ask_within(SUBMITTED_WITHIN, retry).map(|answer| answer.kept)
+    }
+
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+        let path = path.unwrap_or_default().to_owned();
+        let request = v1::WhyRequest { run_id: run.as_str().to_owned(), path };
+        let answer = self.ask(|mut service| async move { service.why(request).await })?;
+        Ok(answer.reasons.into_iter().map(Into::into).collect())
+    }
+}
+
+fn malformed(fault: Malformed) -> Error {
+    Error::new(Code::Newer, format!("the owner's answer cannot be read: {fault}"))
+        .with_detail("another version of dagmar may own the run; its owner.json names it")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+    use dagmar_fixtures::Scratch;
+
+    #[test]
+    fn an_owner_that_does_not_answer_is_named() {
+        let scratch = Scratch::new();
+        let socket = scratch.path().join("owner.sock");
+        let _silent = UnixListener::bind(&socket).unwrap();
+        let (run, pid) = (RunId::new("etl-7"), std::process::id());
+        let mut client = Client::connect(&run, pid, &socket).unwrap();
+        client.asked.within = Duration::from_millis(1);
+        for error in [client.list().err(), client.run_log(&run).err()] {
+            let error = error.unwrap();
+            assert_eq!(error.code, Code::Unreachable);
+            assert_eq!(error.message, format!("process {pid} owns etl-7 and does not answer"));
+            assert!(error.help[1].contains("dagmar resume etl-7"), "{:?}", error.help);
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The way of files to the coordinator, only those that it does not have yet, and back.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests};
+use dagmar_proto::v1;
+use dagmar_proto::v1::blob_service_client::BlobServiceClient;
+use dagmar_storage::{Content, Manifest, Store, hash};
+
+use super::malformed;
+use crate::Client;
+
+/// Pieces that wait for the network.
+const PIECES_MAX: usize = 4;
+/// The coordinator may have to ask a bucket, and that one may fail for a minute.
+const FOUND_WITHIN: Duration = Duration::from_secs(120);
+/// Time limit of all files together. A connection that breaks is noticed much earlier.
+const SENT_WITHIN: Duration = Duration::from_secs(3_600);
+/// Uploads for one set of files, if `rm` removes some of the files meanwhile.
+const ROUNDS_MAX: u32 = 3;
+
+/// Files that changed and are named in a message.
+const NAMED_MAX: usize = 5;
+
+/// Paths, and how much of each file counts.
+type Files = BTreeMap<Digest, (PathBuf, u64)>;
+
+impl Client {
+    /// Sends the files of a project, and returns the hash of its manifest.
+    pub fn send_code(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+        let bytes = manifest.encode();
+        let code = Digest::of(&bytes);
+        let files = manifest.entries().iter().filter_map(|entry| match entry.content {
+            Content::File { blob, size, .. } => Some((blob, (root.join(&entry.path), size))),
+            Content::Link { .. } => None,
+        });
+        let files: Files = files.collect();
+        match self.send_files(&files, Some((code, &bytes))) {
+            Err(error) if error.code == Code::Damaged => {
+                let changed = files.iter().filter(|(blob, file)| {
+                    let now = open(file).and_then(hash);
+                    now.ok() != Some(**blob)
+                });
+                let names = changed.map(|(_, (path, _))| path.display().to_string());
+                let message = "files of this project changed while they were sent";
+                let error = Error::new(Code::BadProject, message);
+                Err(names
+                    .take(NAMED_MAX)
+                    .fold(error, Error::with_detail)
+                    .with_help("name what no step needs in .gitignore, or the same again"))
+            }
+            sent => sent.map(|()| code),
+        }
+    }
+
+    /// Sends blobs of a store.
+    pub fn send_blobs(
+        &self,
+        store: &Store,
+        blobs: impl Iterator<Item = Digest>,
+    ) -> Result<(), Error> {
+        let files: Files = blobs.map(|blob| (blob, (store.path(blob), u64::MAX))).collect();
+        if files.is_empty() { Ok(()) } else { self.send_files(&files, None) }
+    }
+
+    /// Brings blobs into a store.
+    pub fn fetch_blobs(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
+        let mut service = BlobServiceClient::new(self.connection());
+        let get = |_| async move { service.get_blobs(request).await };
+        let (mut pieces, mut intake) = (self.ask_within(FOUND_WITHIN, get)?, store.intake()?);
+        let mut next = || self.runtime.block_on(pieces.message());
+        while let Some(piece) = next().map_err(|status| self.asked.told(&status))? {
+            let (blob, bytes, is_last) = blob_piece(piece).map_err(malformed)?;
+            intake.take(blob, &bytes, is_last)?;
+        }
+        intake.keep_durably()
+    }
+
+    /// Sends the files that the coordinator does not have, and perhaps a manifest.
+    fn send_files(&self, files: &Files, manifest: Option<(Digest, &[u8])>) -> Result<(), Error> {
+        for _ in 0..ROUNDS_MAX {
+            if !self.send_missing(files, manifest)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the coordinator may have removed some of the other files meanwhile.
+    fn send_missing(
+        &self,
+        files: &Files,
+        manifest: Option<(Digest, &[u8])>,
+    ) -> Result<bool, Error> {
+        let mut service = BlobServiceClient::new(self.connection());
+        let all = files.keys().copied().chain(manifest.map(|(code, _)| code));
+        let request = v1::FindMissingBlobsRequest { digests: digest_bytes(all) };
+        let mut asked = service.clone();
+        let find = |_| async move { asked.find_missing_blobs(request).await };
+        let answer = self.ask_within(FOUND_WITHIN, find)?;
+        let missing = digests(&answer.digests).map_err(malformed)?;
+        if missing.is_empty() {
+            return Ok(false);
+        }
+        let manifest = manifest.map_or(&[][..], |(_, bytes)| bytes);
+        let (sender, pieces) = mpsc::channel(PIECES_MAX);
+        std::thread::scope(|scope| {
+            let reader = scope.spawn(|| read(&missing, files, manifest, sender));
+            let pieces = ReceiverStream::new(pieces);
+            let put = |_| async move { service.put_blobs(pieces).await };
+            let answer = self.ask_within(SENT_WITHIN, put);
+            match reader.join() {
+                // A file that cannot be read explains the answer, whatever it is.
+                Ok(read) => read.and(answer.map(|answer| answer.has_removed)),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        })
+    }
+}
+
+fn open((path, size): &(PathBuf, u64)) -> io::Result<impl Read> {
+    Ok(File::open(path)?.take(*size))
+}
+
+/// Reads missing blobs until the receiver has gone. The one that is no file is the manifest.
+fn read(
+    missing: &[Digest],
+    files: &Files,
+    manifest: &[u8],
+    sender: mpsc::Sender<v1::BlobPiece>,
+) -> Result<(), Error> {
+    for blob in missing {
+        let Some(file) = files.get(blob) else {
+            for piece in blob_pieces(*blob, manifest).flatten() {
+                // The answer says why nothing more is wanted.
+                let _ = sender.blocking_send(piece);
+            }
+            continue;
+        };
+        let fault = |error| Error::storage("read", &file.0, &error);
+        for piece in blob_pieces(*blob, open(file).map_err(fault)?) {
+            if sender.blocking_send(piece.map_err(fault)?).is_err() {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! The workers of a cluster, asked from its coordinator.
+
+use dagmar_common::error::Error;
+use dagmar_proto::v1;
+use dagmar_proto::v1::cluster_service_client::ClusterServiceClient;
+use dagmar_proto::v1::worker_list_service_client::WorkerListServiceClient;
+
+use crate::Client;
+
+impl Client {
+    pub fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        let mut service = WorkerListServiceClient::new(self.connection());
+        let request = v1::ListWorkersRequest {};
+        self.ask(|_| async move { service.list_workers(request).await }).map(|it| it.workers)
+    }
+
+    /// The steps that wait for a worker, by what they ask for.
+    pub fn queue(&self) -> Result<Vec<v1::WaitingSteps>, Error> {
+        self.queue_by(false)
+    }
+
+    /// The same; with `by_time_limit`, steps with different time limits are counted apart.
+    pub fn queue_by(&self, by_time_limit: bool) -> Result<Vec<v1::WaitingSteps>, Error> {
+        let mut service = WorkerListServiceClient::new(self.connection());
+        let request = v1::GetQueueRequest { by_time_limit };
+        self.ask(|_| async move { service.get_queue(request).await }).map(|it| it.waiting)
+    }
+
+    pub fn status(&self) -> Result<v1::GetStatusResponse, Error> {
+        let mut service = ClusterServiceClient::new(self.connection());
+        self.ask(|_| async move { service.get_status(v1::GetStatusRequest {}).await })
+    }
+
+    pub fn drain_worker(&self, worker_id: &[u8], undo: bool) -> Result<(), Error> {
+        let mut service = WorkerListServiceClient::new(self.connection());
+        let request = v1::DrainWorkerRequest { worker_id: worker_id.to_vec(), undo };
+        self.ask(|_| async move { service.drain_worker(request).await }).map(|_| ())
+    }
+
+    pub fn remove_worker(&self, worker_id: &[u8]) -> Result<(), Error> {
+        let mut service = WorkerListServiceClient::new(self.connection());
+        let request = v1::RemoveWorkerRequest { worker_id: worker_id.to_vec() };
+        self.ask(|_| async move { service.remove_worker(request).await }).map(|_| ())
+    }
+}

@@ -1,0 +1,132 @@
+//! The way into a cluster: a token becomes a certificate, which is renewed in time.
+
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::member::Role;
+use rcgen::KeyPair;
+
+use super::certificate::{Certificate, now, signing_request};
+use super::tls::{self, Trust};
+use super::{Connection, Places, authorized, channel, silent};
+use dagmar_proto::convert::from_status;
+use dagmar_proto::v1;
+use dagmar_proto::v1::access_service_client::AccessServiceClient;
+
+const PREFIX: &str = "dagmar1.";
+const PARTS: usize = 7;
+
+/// The right to join a cluster once. The text has the hash of the cluster's authority, so that the
+/// secret goes to no other.
+#[derive(Clone)]
+pub struct JoinToken {
+    text: String,
+    authority: String,
+}
+
+impl JoinToken {
+    /// None if the text is another kind of token.
+    pub fn parse(text: &str) -> Option<Result<JoinToken, Error>> {
+        let text = text.trim();
+        text.starts_with(PREFIX).then(|| {
+            let parts: Vec<&str> = text.split('.').collect();
+            if parts.len() != PARTS || parts.iter().any(|part| part.is_empty()) {
+                return Err(Error::new(Code::Forbidden, "a part of the token is missing")
+                    .with_help("copy the whole line that `dagmar token create` printed"));
+            }
+            Ok(JoinToken { text: text.to_owned(), authority: parts[1].to_owned() })
+        })
+    }
+
+    pub fn hash(&self) -> Digest {
+        Digest::of(self.text.as_bytes())
+    }
+
+    /// The role that the newcomer gets, as the token says in the open.
+    pub fn role(&self) -> Option<Role> {
+        Role::from_word(self.text.split('.').nth(2)?)
+    }
+
+    /// Whether the certificate is one of the cluster that the token is for.
+    pub fn is_for(&self, certificate: &Certificate) -> bool {
+        let mut authorities = certificate.chain.iter().skip(1);
+        authorities.any(|authority| tls::authority_hash(authority) == self.authority)
+    }
+}
+
+/// The key of a newcomer. Repeats of one request have to use the same: a token works once.
+pub struct NewKey(KeyPair);
+
+impl NewKey {
+    pub fn generate() -> Result<NewKey, Error> {
+        KeyPair::generate().map(NewKey).map_err(|error| {
+            Error::new(Code::Internal, format!("no key can be made here: {error}"))
+        })
+    }
+}
+
+/// Joins the cluster and writes the certificate to `path`.
+pub async fn join(
+    places: &Places,
+    token: &JoinToken,
+    (key, name): (&NewKey, &str),
+    path: &Path,
+) -> Result<(), Error> {
+    let connection = connect(places, token).await?;
+    let request = v1::JoinRequest {
+        token: token.text.clone(),
+        signing_request: signing_request(&key.0)?,
+        name: name.to_owned(),
+    };
+    let signed = AccessServiceClient::new(connection).join(request).await;
+    let signed = signed.map_err(|status| from_status(&status))?.into_inner();
+    let signed = [&*signed.certificate, &*signed.authority];
+    Certificate::write(path, places, signed, &key.0.serialize_pem())
+}
+
+/// Connects to the first place that answers; else the reason why the first one does not.
+async fn connect(places: &Places, token: &JoinToken) -> Result<Connection, Error> {
+    let mut first = None;
+    for address in places.all() {
+        let config = tls::config(Trust::Hash(token.authority.clone()), &address, None)?;
+        match channel(&address, config).await {
+            Ok(channel) => {
+                places.prefer(&address);
+                return Ok(authorized(channel, None));
+            }
+            Err(error) => first = first.or(Some(error)),
+        }
+    }
+    Err(first.unwrap_or_else(|| silent(&places.first())))
+}
+
+/// Replaces the certificate at `path` if it is old enough. The key stays.
+pub async fn renew_if_due(
+    places: &Places,
+    path: &Path,
+    connection: Connection,
+) -> Result<(), Error> {
+    let current = Certificate::read(path)?;
+    if current.is_from_outside() || !current.facts.is_due(now()) {
+        return Ok(());
+    }
+    let request = v1::RenewRequest { signing_request: current.signing_request()? };
+    let signed = AccessServiceClient::new(connection).renew(request).await;
+    let signed = signed.map_err(|status| from_status(&status))?.into_inner();
+    current.replace(path, places, [&signed.certificate, &signed.authority])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_tokens_are_accepted() {
+        assert!(JoinToken::parse("0123abcd").is_none());
+        assert!(JoinToken::parse("dagmar1.a.worker.17.1.n.m\n").is_some_and(|token| token.is_ok()));
+        for cut in ["dagmar1.", "dagmar1.a.worker.17.1.n", "dagmar1.a.worker.17.1.n."] {
+            assert!(JoinToken::parse(cut).is_some_and(|token| token.is_err()), "{cut}");
+        }
+    }
+}

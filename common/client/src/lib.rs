@@ -1,0 +1,10 @@
+//! The gRPC client: [`Client`] implements `RunService` for a cluster.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod client;
+pub mod connection;
+pub mod contexts;
+pub mod socket;
+
+pub use client::{Client, is_stopped, runtime};

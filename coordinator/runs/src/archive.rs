@@ -1,0 +1,379 @@
+//! The archive of an ended run: written aside, synced, verified, then renamed into place.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use dagmar_common::envelope::{self, Kind};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::RunId;
+use dagmar_common::limits::ARCHIVE_SEGMENTS_MAX;
+use dagmar_common::record::segment::{
+    Manifest, SegmentName, SegmentWriter, Unreadable, open_manifest, read_segment, seal_manifest,
+    verify_segment,
+};
+use dagmar_common::record::{CodeIdentity, Folder, RunLogEntry, RunSummary};
+use dagmar_storage::Sources;
+
+use super::{History, forget};
+use dagmar_api::{Entries, RunLog};
+use dagmar_storage::files;
+
+/// Where in an archive the log segments lie.
+const LOGS: &str = "logs";
+/// The file with what the steps of a local run read.
+const SOURCES: &str = "sources";
+
+const GRAPH_VERSION: u16 = 1;
+
+/// Data in an archive besides the run's story.
+#[derive(Debug)]
+pub struct Extras<'a> {
+    /// Name of the pipeline, or its file.
+    pub pipeline: &'a str,
+    pub code: Vec<CodeIdentity>,
+    /// Directory of the log segments, which are hard-linked into the archive; None if the run's
+    /// output is kept elsewhere.
+    pub logs: Option<&'a Path>,
+    /// Files and variables that the steps of a local run read, besides copies of the project.
+    pub sources: Option<Sources>,
+}
+
+/// Writes one generation of a run. When this returns, the archive is complete and verified, or
+/// absent.
+///
+/// An existing archive is kept: an earlier owner wrote it and died before removing the live
+/// directory.
+pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<Manifest, Error> {
+    let generation = run_log.record.generation;
+    let home = history.run_directory(&run_log.record.run_id)?;
+    let place = home.join(generation.to_string());
+    if place.exists() {
+        match Archive::open_at(place.clone()).and_then(|it| it.verify().map(|()| it.manifest)) {
+            // Damaged since it was written; the live directory still has everything to write it
+            // again.
+            Err(error) if error.code == Code::Damaged => set_aside(&place)?,
+            kept => return kept,
+        }
+    }
+    let aside = home.join(format!(".{generation}.new"));
+    if aside.exists() {
+        fs::remove_dir_all(&aside).map_err(|e| Error::storage("remove", &aside, &e))?;
+    }
+    let segments = aside.join("segments");
+    fs::create_dir_all(&segments).map_err(|e| Error::storage("make", &segments, &e))?;
+
+    let graph = envelope::seal(Kind::Graph, GRAPH_VERSION, &run_log.graph);
+    files::write_new(&aside.join("graph"), &graph)?;
+    let sources = extras.sources.filter(|sources| !sources.is_empty());
+    if let Some(sources) = &sources {
+        files::write_new(&aside.join(SOURCES), &sources.encode())?;
+    }
+    let names = write_segments(&segments, run_log.entries)?;
+    let logs = extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &aside.join(LOGS)))?;
+    let manifest = Manifest {
+        record: run_log.record,
+        pipeline: extras.pipeline.to_owned(),
+        code: extras.code,
+        segments: names,
+        logs,
+        program: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let sealed = seal_manifest(&manifest).map_err(|error| damaged(&aside, &error))?;
+    files::write_new(&aside.join("manifest"), &sealed)?;
+    let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
+    let mut written: Vec<PathBuf> = names.collect();
+    written.extend([aside.join("graph"), aside.join("manifest"), segments, aside.clone()]);
+    written.extend(sources.map(|_| aside.join(SOURCES)));
+    files::sync_all(&written)?;
+
+    Archive::open_at(aside.clone())?.verify()?;
+    fs::rename(&aside, &place).map_err(|error| Error::storage("name", &place, &error))?;
+    files::sync_all(&[home, history.runs()])?;
+    Ok(manifest)
+}
+
+/// Renames a damaged archive instead of deleting it, so that it can be examined.
+fn set_aside(place: &Path) -> Result<(), Error> {
+    let aside = (0..).map(|number| place.with_extension(format!("damaged-{number}")));
+    let free = aside.into_iter().find(|aside| !aside.exists());
+    let renamed = free.map_or(Ok(()), |aside| fs::rename(place, aside));
+    renamed.map_err(|error| Error::storage("set aside", place, &error))
+}
+
+/// Writes entries as segments, equal frames folded into one; holds one segment in memory.
+fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Error> {
+    let (mut folder, mut folded) = (Folder::default(), Vec::new());
+    let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
+    let mut put = |full: Option<(SegmentName, Vec<u8>)>| -> Result<(), Error> {
+        let Some((name, bytes)) = full else { return Ok(()) };
+        let path = dir.join(name.digest.to_string());
+        // Segments are named by their hash, so an existing file has the same content.
+        if !path.exists() {
+            files::write_new(&path, &bytes)?;
+        }
+        names.push(name);
+        if names.len() > ARCHIVE_SEGMENTS_MAX {
+            let most = ARCHIVE_SEGMENTS_MAX;
+            return Err(Error::new(
+                Code::Storage,
+                format!("the run is too long for an archive: more than {most} segments"),
+            ));
+        }
+        Ok(())
+    };
+    for entry in entries {
+        folder.push(entry?, &mut folded);
+        for entry in folded.drain(..) {
+            put(writer.push(&entry).map_err(|error| damaged(dir, &error))?)?;
+        }
+    }
+    folder.finish(&mut folded);
+    for entry in folded {
+        put(writer.push(&entry).map_err(|error| damaged(dir, &error))?)?;
+    }
+    put(writer.finish())?;
+    Ok(names)
+}
+
+/// Hard-links all files of `from` into `to` and returns their names.
+fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
+    let mut names = Vec::new();
+    if !from.is_dir() {
+        return Ok(names);
+    }
+    fs::create_dir_all(to).map_err(|error| Error::storage("make", to, &error))?;
+    let entries = fs::read_dir(from).map_err(|error| Error::storage("read", from, &error))?;
+    for entry in entries {
+        let entry = entry.map_err(|error| Error::storage("read", from, &error))?;
+        let (source, name) = (entry.path(), entry.file_name());
+        if !source.is_file() {
+            continue;
+        }
+        let target = to.join(&name);
+        // Other file systems, and some without links, need a copy.
+        let linked =
+            fs::hard_link(&source, &target).or_else(|_| fs::copy(&source, &target).map(|_| ()));
+        linked
+            .and_then(|()| fs::File::open(&target)?.sync_all())
+            .map_err(|error| Error::storage("keep", &source, &error))?;
+        names.push(name.to_string_lossy().into_owned());
+    }
+    names.sort();
+    files::sync_dir(to)?;
+    Ok(names)
+}
+
+/// The generations of a run that are archived in its directory, in order.
+fn generations(home: &Path) -> Result<Vec<u32>, Error> {
+    let entries = match fs::read_dir(home) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(Error::storage("read", home, &error)),
+    };
+    let names = entries.flatten().map(|entry| entry.file_name());
+    let mut found: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// A readable archive. Every byte is verified before use.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    dir: PathBuf,
+    pub manifest: Manifest,
+    /// The contents of an archive that is not written.
+    draft: Option<Arc<Draft>>,
+}
+
+#[derive(Debug)]
+struct Draft {
+    graph: Bytes,
+    entries: Vec<RunLogEntry>,
+    sources: Sources,
+}
+
+impl Archive {
+    /// The archive that a run would have if the run ended now, in memory. Plans take steps that
+    /// have not ended for cancelled.
+    pub fn draft(history: &History, run_log: RunLog, sources: Sources) -> Result<Archive, Error> {
+        let (mut folder, mut entries) = (Folder::default(), Vec::new());
+        for entry in run_log.entries {
+            folder.push(entry?, &mut entries);
+        }
+        folder.finish(&mut entries);
+        let record = run_log.record;
+        let dir = history.runs().join(record.run_id.as_str()).join(record.generation.to_string());
+        let (pipeline, code, segments, logs, program) = Default::default();
+        let manifest = Manifest { record, pipeline, code, segments, logs, program };
+        let draft = Some(Arc::new(Draft { graph: run_log.graph, entries, sources }));
+        Ok(Archive { dir, manifest, draft })
+    }
+
+    /// Opens the newest generation of a run; None if the run has no archive.
+    pub fn newest(history: &History, run: &RunId) -> Result<Option<Archive>, Error> {
+        let home = history.run_directory(run)?;
+        match generations(&home)?.last() {
+            Some(newest) => Archive::open_at(home.join(newest.to_string())).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Opens all generations of a run, newest first.
+    pub fn all(history: &History, run: &RunId) -> Result<Vec<Archive>, Error> {
+        let Some(newest) = Archive::newest(history, run)? else { return Ok(Vec::new()) };
+        let earlier = newest.earlier()?;
+        Ok([vec![newest], earlier].concat())
+    }
+
+    /// Opens the earlier generations of the run that are here, newest first.
+    pub fn earlier(&self) -> Result<Vec<Archive>, Error> {
+        let Some(home) = self.dir.parent() else { return Ok(Vec::new()) };
+        let earlier = generations(home)?.into_iter().rev();
+        let earlier = earlier.filter(|generation| *generation < self.manifest.record.generation);
+        earlier.map(|generation| Archive::open_at(home.join(generation.to_string()))).collect()
+    }
+
+    /// Opens an archive that was copied to `dir`, every byte verified.
+    pub fn fetched(dir: &Path) -> Result<Archive, Error> {
+        let archive = Archive::open_at(dir.to_owned())?;
+        archive.verify().map(|()| archive)
+    }
+
+    fn open_at(dir: PathBuf) -> Result<Archive, Error> {
+        let path = dir.join("manifest");
+        let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
+        let manifest = open_manifest(&bytes).map_err(|error| damaged(&path, &error))?;
+        Ok(Archive { dir, manifest, draft: None })
+    }
+
+    pub fn logs(&self) -> PathBuf {
+        self.dir.join(LOGS)
+    }
+
+    pub fn summary(&self) -> RunSummary {
+        RunSummary::of(&self.manifest.record, &self.manifest.pipeline)
+    }
+
+    /// Gives the log segments a second name in the directory of a later generation, whose worker
+    /// numbers its own segments after them.
+    pub fn link_logs_into(&self, directory: &Path) -> Result<(), Error> {
+        link_logs(&self.logs(), directory).map(|_| ())
+    }
+
+    pub fn graph(&self) -> Result<Bytes, Error> {
+        if let Some(draft) = &self.draft {
+            return Ok(draft.graph.clone());
+        }
+        let path = self.dir.join("graph");
+        let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
+        let opened = envelope::open(Kind::Graph, GRAPH_VERSION, &bytes);
+        let (_, graph) = opened.map_err(|error| damaged(&path, &error.into()))?;
+        let found = Graph::hash(graph);
+        let expected = self.manifest.record.graph;
+        if found != expected {
+            return Err(damaged(&path, &Unreadable::OtherContent { expected, found }));
+        }
+        Ok(Bytes::copy_from_slice(graph))
+    }
+
+    /// The files that the steps named, if they ran in the directory of the project.
+    pub fn sources(&self) -> Result<Sources, Error> {
+        if let Some(draft) = &self.draft {
+            return Ok(draft.sources.clone());
+        }
+        let path = self.dir.join(SOURCES);
+        let bytes = files::read_if_there(&path)?;
+        let read = bytes.map(|bytes| Sources::decode(&bytes)).transpose();
+        read.map(Option::unwrap_or_default).map_err(|error| damaged(&path, &error.into()))
+    }
+
+    /// Streams all entries; holds one segment in memory.
+    pub fn entries(&self) -> Entries {
+        if let Some(draft) = self.draft.clone() {
+            return Box::new((0..draft.entries.len()).map(move |at| Ok(draft.entries[at].clone())));
+        }
+        let (archive, names) = (self.clone(), self.manifest.segments.clone());
+        Box::new(names.into_iter().flat_map(move |name| match archive.segment(&name) {
+            Ok(entries) => entries.into_iter().map(Ok).collect::<Vec<_>>(),
+            Err(error) => vec![Err(error)],
+        }))
+    }
+
+    pub fn run_log(&self) -> Result<RunLog, Error> {
+        Ok(RunLog {
+            record: self.manifest.record.clone(),
+            graph: self.graph()?,
+            entries: self.entries(),
+        })
+    }
+
+    fn segment(&self, name: &SegmentName) -> Result<Vec<RunLogEntry>, Error> {
+        let (path, bytes) = self.segment_bytes(name)?;
+        let mut entries = Vec::new();
+        let read = read_segment(name, &bytes, &mut |entry| {
+            entries.push(entry);
+            Ok::<(), Unreadable>(())
+        });
+        read.map_err(|error| damaged(&path, &error))?;
+        Ok(entries)
+    }
+
+    fn segment_bytes(&self, name: &SegmentName) -> Result<(PathBuf, Vec<u8>), Error> {
+        let path = self.dir.join("segments").join(name.digest.to_string());
+        match fs::read(&path) {
+            Ok(bytes) => Ok((path, bytes)),
+            Err(error) => Err(Error::storage("read", &path, &error)),
+        }
+    }
+
+    pub fn verify_segments(&self) -> Result<(), Error> {
+        for name in &self.manifest.segments {
+            let (path, bytes) = self.segment_bytes(name)?;
+            verify_segment(name, &bytes).map_err(|error| damaged(&path, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Verifies every file of the archive.
+    pub fn verify(&self) -> Result<(), Error> {
+        self.graph()?;
+        self.verify_segments()?;
+        match self.manifest.logs.iter().find(|name| !self.logs().join(name).is_file()) {
+            None => Ok(()),
+            Some(name) => {
+                let path = self.logs().join(name);
+                Err(Error::new(Code::Damaged, format!("{} is not there", path.display())))
+            }
+        }
+    }
+}
+
+fn damaged(path: &Path, error: &Unreadable) -> Error {
+    let code = match error {
+        Unreadable::Envelope(envelope::EnvelopeError::Newer { .. }) => Code::Newer,
+        _ => Code::Damaged,
+    };
+    let error = Error::new(code, format!("{} {error}", path.display()));
+    // The directory of the run, in which each generation has one of its own.
+    let is_generation =
+        |one: &&Path| one.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some();
+    let home = path.ancestors().find(is_generation).and_then(Path::parent);
+    match (code, home) {
+        (Code::Newer, _) => error
+            .with_detail("a newer dagmar wrote it; it is not changed")
+            .with_help("use the version that wrote it, or a newer one"),
+        (_, Some(home)) => error
+            .with_detail("none of it is used; other runs here are not affected")
+            .with_help(format!("restore {} from a backup", home.display()))
+            .with_help(forget(home)),
+        (_, None) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests;

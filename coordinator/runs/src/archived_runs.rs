@@ -1,0 +1,191 @@
+//! Ended runs, answering the queries of a live run from their archives.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, bounded};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{LogIndex, RequestId, RunId};
+use dagmar_common::record::follow::{
+    Change, Detail, LogPiece, LogQuestion, Progress, Reason, StepProgress, choose,
+};
+use dagmar_common::record::{
+    Alike, Counts, NodeRecord, RunLogEntry, RunSummary, Submission, spread, words,
+};
+
+use super::archive::Archive;
+use crate::explain;
+use crate::logs::{Logs, is_inside, stored};
+use crate::missed::missed;
+use dagmar_api::{RunLog, RunService};
+
+/// An archive with the interface of a live run.
+pub struct ArchivedRuns {
+    archive: Archive,
+    logs: Arc<dyn Logs>,
+}
+
+impl ArchivedRuns {
+    pub fn new(archive: Archive, logs: Arc<dyn Logs>) -> Self {
+        ArchivedRuns { archive, logs }
+    }
+
+    /// The earlier generation that has a step, if the newest one has no such step: a retry can have
+    /// other items and branches.
+    fn newest_with(&self, path: &str) -> Result<Option<Archive>, Error> {
+        let is_first = self.archive.manifest.record.generation == 0;
+        if is_first || has_step(&self.archive, path)? {
+            return Ok(None);
+        }
+        for earlier in self.archive.earlier()? {
+            if has_step(&earlier, path)? {
+                return Ok(Some(earlier));
+            }
+        }
+        Ok(None)
+    }
+
+    fn refuse<T>(&self) -> Result<T, Error> {
+        let record = &self.archive.manifest.record;
+        let (run, status) = (&record.run_id, words::run_status_spoken(record.status));
+        Err(Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
+            .with_help(format!("dagmar show {run}")))
+    }
+}
+
+impl RunService for ArchivedRuns {
+    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
+        self.refuse()
+    }
+
+    fn summary(&self, _run: &RunId) -> Result<RunSummary, Error> {
+        Ok(self.archive.summary())
+    }
+
+    fn list(&self) -> Result<Vec<RunSummary>, Error> {
+        Ok(vec![self.archive.summary()])
+    }
+
+    fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
+        // Verify everything first: an answer must not break off in the middle.
+        self.archive.verify_segments()?;
+        self.archive.run_log()
+    }
+
+    fn progress(&self, _run: &RunId, most: usize) -> Result<Progress, Error> {
+        let mut steps: Vec<StepProgress> = Vec::new();
+        for entry in self.archive.entries() {
+            match entry? {
+                RunLogEntry::Node(node) if !node.path.contains('.') => steps.push(step(&node)),
+                RunLogEntry::Node(node) => {
+                    if let Some(step) = steps.last_mut() {
+                        step.counts.add(node.status, 1);
+                    }
+                }
+                RunLogEntry::Frame(frame) => {
+                    if let Some(step) = steps.last_mut() {
+                        let is_own = frame.path.matches('.').count() == 1;
+                        step.frames_ended += u32::from(is_own && frame.status.has_ended());
+                    }
+                }
+                RunLogEntry::Alike(alike) => {
+                    if let Some(step) = steps.last_mut() {
+                        count_alike(step, &alike);
+                    }
+                }
+            }
+        }
+        let (steps, left_out) = choose(steps.into_iter(), most);
+        Ok(Progress { summary: self.archive.summary(), steps, left_out })
+    }
+
+    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
+        let record = &self.archive.manifest.record;
+        let (sender, receiver) = bounded(1);
+        let at = record.ended.unwrap_or(record.submitted);
+        let end =
+            Change::Ended { at, status: record.status, reason: record.reason.as_str().into() };
+        // The channel has room for one message and its receiver still exists.
+        let _ = sender.send(end);
+        Ok(receiver)
+    }
+
+    fn watch_after(
+        &self,
+        run: &RunId,
+        detail: Detail,
+        after: LogIndex,
+    ) -> Result<Receiver<Change>, Error> {
+        let again = missed(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
+        let (sender, receiver) = bounded(again.len() + 1);
+        let end = self.watch(run, detail)?;
+        for change in again.into_iter().map(Change::Step).chain(end) {
+            // The channel has room for all of them, and its receiver still exists.
+            let _ = sender.send(change);
+        }
+        Ok(receiver)
+    }
+
+    fn logs(
+        &self,
+        _run: &RunId,
+        question: LogQuestion,
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        let archive = match &question.path {
+            Some(path) => self.newest_with(path)?,
+            None => None,
+        };
+        let entries = archive.as_ref().unwrap_or(&self.archive).entries();
+        stored(entries, self.logs.clone(), question)
+    }
+
+    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
+        self.refuse()
+    }
+
+    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
+        self.refuse()
+    }
+
+    fn why(&self, _run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+        explain::why(&self.archive.manifest.record, self.archive.entries(), path)
+    }
+}
+
+fn has_step(archive: &Archive, path: &str) -> Result<bool, Error> {
+    for entry in archive.entries() {
+        let mut is_there = false;
+        spread(entry?, &mut |entry| {
+            is_there |= matches!(&entry, RunLogEntry::Node(node) if is_inside(&node.path, path));
+            Ok::<(), Error>(())
+        })?;
+        if is_there {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn step(node: &NodeRecord) -> StepProgress {
+    let (first, last) = (node.attempts.first(), node.attempts.last());
+    StepProgress {
+        name: node.path.clone(),
+        status: node.status,
+        attempt: last.map_or(0, |last| last.number),
+        began: first.map(|first| first.began),
+        took: last.filter(|last| last.status.has_duration()).map(|last| last.took),
+        frames: node.frames,
+        frames_ended: 0,
+        counts: Counts::default(),
+        reason: node.reason.clone(),
+    }
+}
+
+fn count_alike(step: &mut StepProgress, alike: &Alike) {
+    if !alike.composite.contains('.') && alike.status.has_ended() {
+        step.frames_ended += alike.count;
+    }
+    for node in &alike.nodes {
+        step.counts.add(node.status, alike.count.into());
+    }
+}

@@ -1,0 +1,143 @@
+//! The blobs that a run names: files of its steps, its project, and the texts of large values.
+
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::large;
+use dagmar_common::record::{NodeRecord, RunLogEntry};
+use dagmar_common::value::Value;
+use dagmar_storage::{Manifest, Sources};
+
+use crate::snapshots;
+use dagmar_api::{Entries, RunLog};
+
+/// The key under which the context of a run names the manifest of its project.
+pub const PROJECT: &str = "code_snapshot";
+/// The field with the commits from which the projects of a run were copied, the oldest first.
+pub const IDENTITIES: &str = "code_identities";
+
+/// The key for the manifest of a project that was exported with a run. Its steps had run in place.
+pub const EXPORTED: &str = "exported_project";
+
+/// Visits every blob that a run names, some of them more than once. `read` returns the content of
+/// one.
+pub fn each(
+    run_log: RunLog,
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+    visit: &mut dyn FnMut(Digest),
+) -> Result<(), Error> {
+    let record = &run_log.record;
+    each_in(&record.parameters_at_start, visit);
+    each_in(&record.parameters_at_end, visit);
+    let context = record.context.to_json();
+    for manifest in snapshots::projects(&context).into_iter().chain(exported(&context)) {
+        each_of_project(manifest, read, visit)?;
+    }
+    each_of_steps(run_log.entries, visit)
+}
+
+/// Refuses to look for files without a run while there is damage in the list of runs.
+pub fn check_readable(damage: &[String]) -> Result<(), Error> {
+    let Some(damage) = damage.first() else { return Ok(()) };
+    Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
+        .with_detail(damage.clone())
+        .with_detail("its files would look as if no run named them"))
+}
+
+/// The manifest of the project whose files each step of a run gets a copy of.
+pub fn manifest_of(context: &serde_json::Value) -> Option<Digest> {
+    context[PROJECT].as_str().and_then(Digest::from_hex)
+}
+
+/// The manifest of the project that was exported with a run.
+pub fn exported(context: &serde_json::Value) -> Option<Digest> {
+    context[EXPORTED].as_str().and_then(Digest::from_hex)
+}
+
+/// Visits the manifest of a project, and its files.
+pub fn each_of_project(
+    manifest: Digest,
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+    visit: &mut dyn FnMut(Digest),
+) -> Result<(), Error> {
+    visit(manifest);
+    match read(manifest) {
+        Ok(text) => Manifest::decode(&text)?.blobs().into_iter().for_each(visit),
+        // Without it nobody can use the files of the project.
+        Err(error) if error.code == Code::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// The files of the project that each step of a run gets a copy of; None if steps run in place.
+pub fn project(
+    context: &serde_json::Value,
+    read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
+) -> Result<Option<Sources>, Error> {
+    let sources = |manifest| Ok(Sources::of(&Manifest::decode(&read(manifest)?)?));
+    manifest_of(context).map(sources).transpose()
+}
+
+/// Visits the blobs that the steps of a run have got and handed on. A run of a single step has got
+/// its files from another run.
+pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
+    for entry in entries {
+        match entry? {
+            RunLogEntry::Node(node) => each_of_step(&node, visit),
+            RunLogEntry::Alike(alike) => {
+                alike.nodes.iter().for_each(|node| each_of_step(node, visit));
+            }
+            RunLogEntry::Frame(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn each_of_step(node: &NodeRecord, visit: &mut dyn FnMut(Digest)) {
+    each_in(&node.outputs, visit);
+    node.attempts.iter().for_each(|attempt| each_in(&attempt.parameters, visit));
+}
+
+fn each_in(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
+    for (name, value) in values {
+        large::blobs_of(name, value).into_iter().for_each(&mut *visit);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::data::DataFile;
+    use dagmar_common::record::NodeStatus;
+    use dagmar_storage::{Content, Entry};
+
+    use super::*;
+    use crate::testing::{node, story_of};
+
+    #[test]
+    fn files_projects_and_large_values_are_visited() {
+        let [file, text, source] = [1, 2, 3].map(|byte| Digest([byte; 32]));
+        let content = Content::File { blob: source, size: 1, is_program: false };
+        let project = Manifest::new(vec![Entry { path: "a.py".into(), content }]).unwrap().encode();
+        let of_project = Digest::of(&project);
+
+        let output = DataFile {
+            path: "out.csv".into(),
+            blob: file,
+            size: 3,
+            is_program: false,
+            is_stored: true,
+        };
+        let output = output.to_output();
+        let mut step = node("step", NodeStatus::Succeeded);
+        step.outputs = vec![(output.name, output.value), ("x".into(), large::reference(text, 9))];
+        let mut run_log = story_of(vec![RunLogEntry::Node(step)]);
+        run_log.record.context =
+            Value::from_json(&serde_json::json!({PROJECT: of_project.to_string()}));
+
+        let (mut found, read) = (Vec::new(), |_| Ok(project.clone()));
+        each(run_log, &read, &mut |blob| found.push(blob)).unwrap();
+        assert_eq!(found, [of_project, source, file, text]);
+    }
+}

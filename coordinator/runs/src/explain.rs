@@ -1,0 +1,99 @@
+//! The reasons for the end of a run and of its steps, from the record of the run.
+
+use dagmar_common::error::Error;
+use dagmar_common::record::follow::Reason;
+use dagmar_common::record::{
+    FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread, words,
+};
+
+use crate::logs::is_inside;
+use dagmar_api::Entries;
+
+/// Failed steps explained for a whole run.
+const REASONS_MAX: usize = 10;
+
+/// Explains the end of the run, or that of the step at `path`, and every failed step inside.
+pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+    let mut reasons = Vec::new();
+    if path.is_none() {
+        let mut sentence =
+            format!("the run has ended: {}", words::run_status_spoken(record.status));
+        if !record.reason.is_empty() {
+            sentence += &format!(", {}", record.reason);
+        }
+        reasons.push(Reason { path: "".into(), sentence, details: Vec::new(), asks: false });
+    }
+    let (mut item, mut more) = (None, 0_u64);
+    for entry in entries {
+        spread(entry?, &mut |entry| {
+            let node = match entry {
+                RunLogEntry::Node(node) => node,
+                RunLogEntry::Frame(frame) => {
+                    item = Some(frame);
+                    return Ok(());
+                }
+                RunLogEntry::Alike(_) => return Ok(()),
+            };
+            let has_failed = node.status == NodeStatus::Failed;
+            let is_asked = match path {
+                Some(path) => *path == *node.path || has_failed && is_inside(&node.path, path),
+                None => has_failed,
+            };
+            if is_asked && reasons.len() >= REASONS_MAX {
+                more += 1;
+                return Ok(());
+            }
+            if is_asked {
+                let item = item.as_ref().filter(|item| is_inside(&node.path, &item.path));
+                reasons.push(why_node(&node, item));
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    if more > 0 {
+        let (sentence, details) = (format!("{more} more steps failed"), Vec::new());
+        reasons.push(Reason { path: "".into(), sentence, details, asks: false });
+    }
+    Ok(reasons)
+}
+
+fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
+    // An attempt that was lost with its worker has the number of the next one.
+    let attempts = node.attempts.last().map_or(0, |last| last.number);
+    let sentence = match node.status {
+        NodeStatus::Succeeded if attempts > 1 => format!("succeeded at attempt {attempts}"),
+        NodeStatus::Succeeded => "succeeded".to_owned(),
+        NodeStatus::Failed => match node.attempts.last().and_then(|last| last.reason) {
+            Some(reason) => format!("failed: {}", words::exit_reason(reason)),
+            None if node.reason.is_empty() => "failed".to_owned(),
+            None => format!("failed: {}", node.reason),
+        },
+        NodeStatus::Skipped if node.reason.is_empty() => "skipped: nothing led to it".to_owned(),
+        NodeStatus::Skipped => format!("skipped: {}", node.reason),
+        NodeStatus::Cancelled => "cancelled".to_owned(),
+        NodeStatus::Waiting | NodeStatus::Ready | NodeStatus::Leased => {
+            "had not ended when the run did".to_owned()
+        }
+    };
+    let details = node.attempts.iter().map(|attempt| {
+        let (number, status) = (attempt.number, words::attempt_status_spoken(attempt.status));
+        let reason = attempt.reason.map(words::exit_reason).unwrap_or_default();
+        let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
+        if !reason.is_empty() {
+            detail += &format!(" {reason}");
+        }
+        if let Some(took) = words::format_took(attempt.status, attempt.took) {
+            detail += &format!(" after {took}");
+        }
+        detail
+    });
+    let item =
+        item.filter(|item| !item.label.is_empty()).map(|item| format!("item: {}", item.label));
+    let item = item.into_iter().filter(|_| node.status == NodeStatus::Failed);
+    Reason {
+        path: node.path.clone(),
+        sentence,
+        details: item.chain(details).collect(),
+        asks: false,
+    }
+}

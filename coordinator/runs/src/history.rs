@@ -1,0 +1,159 @@
+//! The ended runs of a directory: an archive for each, and the index that lists them.
+
+use std::collections::{BTreeSet, HashSet};
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use dagmar_common::error::{Error, shell_word};
+use dagmar_common::ids::RunId;
+
+use crate::archive::Archive;
+use crate::index::{self, Index};
+
+/// The directory in which ended runs are kept.
+#[derive(Clone, Debug)]
+pub struct History {
+    directory: PathBuf,
+}
+
+impl History {
+    pub fn at(directory: impl Into<PathBuf>) -> Self {
+        History { directory: directory.into() }
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The archives: a directory per run, with one per generation in it.
+    pub fn runs(&self) -> PathBuf {
+        self.directory.join("runs")
+    }
+
+    /// The directory with the archives of one run, after a check that it contains no links.
+    pub fn run_directory(&self, run: &RunId) -> Result<PathBuf, Error> {
+        let directory = self.runs().join(run.as_str());
+        dagmar_storage::files::refuse_links(&directory, |_| true).map(|()| directory)
+    }
+
+    pub fn index(&self) -> PathBuf {
+        self.directory.join("index")
+    }
+
+    /// Whether a run has an archive, readable or not.
+    pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
+        let home = self.runs().join(run.as_str());
+        home.try_exists().map_err(|error| Error::storage("look for", &home, &error))
+    }
+
+    /// The size of all archives of a run.
+    pub fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
+        let home = self.run_directory(run)?;
+        size_of(&home).map_err(|error| Error::storage("read", &home, &error))
+    }
+
+    /// Deletes runs for good.
+    pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+        let gone = self.directory.join("removed");
+        for run in runs {
+            // Renamed first, so that a crash leaves no half of a run.
+            fs::create_dir_all(&gone).map_err(|error| Error::storage("make", &gone, &error))?;
+            let home = self.runs().join(run.as_str());
+            match fs::rename(&home, gone.join(run.as_str())) {
+                Err(error) if error.kind() != ErrorKind::NotFound => {
+                    return Err(Error::storage("remove", &home, &error));
+                }
+                _ => {}
+            }
+        }
+        if !runs.is_empty() {
+            index::forget(self, runs)?;
+        }
+        match fs::remove_dir_all(&gone) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(Error::storage("remove", &gone, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists all ended runs. The index is only a shortcut: archives that are missing from it are
+    /// read directly. `name` accepts the names of directories that may be runs.
+    pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Error> {
+        let (mut index, folders) = self.with_folders(|| index::read(self))?;
+        let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
+        self.add_unlisted(&mut index, &listed, &folders, name);
+        Ok(index)
+    }
+
+    /// Lists the ended runs that were submitted last, at most so many, and says how many there are.
+    pub fn newest(
+        &self,
+        most: usize,
+        name: impl Fn(&str) -> Option<RunId>,
+    ) -> Result<(Index, usize), Error> {
+        let ((mut index, listed), folders) = self.with_folders(|| index::newest(self, most))?;
+        let before = index.runs.len();
+        self.add_unlisted(&mut index, &listed, &folders, name);
+        let unlisted = index.runs.len() - before;
+        Ok((index, listed.len() + unlisted))
+    }
+
+    /// Reads the index while another thread lists the folders of runs, which takes as long.
+    fn with_folders<T>(
+        &self,
+        read: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<(T, Vec<OsString>), Error> {
+        let list = || -> Vec<OsString> {
+            let found = std::fs::read_dir(self.runs()).into_iter().flatten().flatten();
+            found.map(|entry| entry.file_name()).collect()
+        };
+        std::thread::scope(|scope| {
+            let lister = std::thread::Builder::new().spawn_scoped(scope, list).ok();
+            Ok((read()?, lister.and_then(|lister| lister.join().ok()).unwrap_or_else(list)))
+        })
+    }
+
+    fn add_unlisted(
+        &self,
+        index: &mut Index,
+        listed: &HashSet<RunId>,
+        folders: &[OsString],
+        name: impl Fn(&str) -> Option<RunId>,
+    ) {
+        let names = folders.iter().filter_map(|folder| name(folder.to_str()?));
+        for run in names.filter(|run| !listed.contains(run)) {
+            match Archive::newest(self, &run) {
+                Ok(Some(archive)) => index.runs.push(archive.summary()),
+                Ok(None) => {}
+                Err(error) => index.damage.push(error.message),
+            }
+        }
+    }
+
+    /// Adds the runs to the index that have an archive and no line: a process can die between the
+    /// two.
+    pub fn complete_index(&self) -> Result<(), Error> {
+        let listed = index::read(self)?.runs.len();
+        let all = self.list(|name| Some(RunId::new(name)))?;
+        all.runs.iter().skip(listed).try_for_each(|run| index::append(self, run))
+    }
+}
+
+fn size_of(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let found = entry.metadata()?;
+        bytes += if found.is_dir() { size_of(&entry.path())? } else { found.len() };
+    }
+    Ok(bytes)
+}
+
+/// The command that deletes a run for good.
+pub fn forget(directory: &Path) -> String {
+    let word = shell_word(&directory.display().to_string());
+    format!("rm -r {word}    to delete the run and free its name")
+}

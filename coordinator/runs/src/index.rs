@@ -1,0 +1,437 @@
+//! The index of ended runs: one line with a checksum for each run, appended under a lock.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashSet};
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileExt;
+
+use serde::{Deserialize, Serialize};
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::{Counts, RunStatus, RunSummary};
+use dagmar_common::time::WallTime;
+
+use super::History;
+use dagmar_storage::files;
+
+const VERSION: u64 = 1;
+/// The pieces in which the index is read.
+const BLOCK_BYTES: u64 = 64 << 10;
+
+/// Content of the index, and its damaged lines.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Index {
+    /// In the order in which the runs ended; the last line of a run counts.
+    pub runs: Vec<RunSummary>,
+    /// One sentence for each damaged line.
+    pub damage: Vec<String>,
+}
+
+/// Appends a run durably.
+pub fn append(history: &History, summary: &RunSummary) -> Result<(), Error> {
+    let path = history.index();
+    let fault = |error| Error::storage("append to", &path, &error);
+    let mut options = OpenOptions::new();
+    let mut file = options.create(true).read(true).append(true).open(&path).map_err(fault)?;
+    file.lock().map_err(fault)?;
+    let mut line = Vec::new();
+    // A writer that died may have left half a line; start a new one.
+    if file.seek(SeekFrom::End(0)).map_err(fault)? > 0 {
+        let mut last = [0];
+        file.seek(SeekFrom::End(-1)).map_err(fault)?;
+        file.read_exact(&mut last).map_err(fault)?;
+        if last != *b"\n" {
+            line.push(b'\n');
+        }
+    }
+    let text = serde_json::to_string(&LineV1::of(summary));
+    let text = text.map_err(|error| fault(error.into()))?;
+    line.extend_from_slice(format!("{:08x} {text}\n", crc32c::crc32c(text.as_bytes())).as_bytes());
+    file.write_all(&line).map_err(fault)?;
+    file.sync_data().map_err(fault)
+}
+
+/// Takes runs out of the index. A line that another process appends at this moment may get lost;
+/// then its archive is read instead.
+pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+    let path = history.index();
+    let Some(bytes) = files::read_if_there(&path)? else { return Ok(()) };
+    let is_kept = |line: &&[u8]| !parse(line).is_ok_and(|run| runs.contains(&run.run_id));
+    let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').filter(is_kept).collect();
+    files::replace(&path, &lines.join(&b'\n'))
+}
+
+/// Reads the index. Torn and damaged lines are reported and do not affect others.
+pub fn read(history: &History) -> Result<Index, Error> {
+    let Some(file) = open(history)? else { return Ok(Index::default()) };
+    let (runs, damage) = each(history, &file, |line, _| parse(line))?;
+    Ok(Index { runs: last_of_each(runs, |run| run.run_id.clone()).0, damage })
+}
+
+/// Reads the runs that were submitted last, at most so many, and the names of all. Of the other
+/// lines only the names and times are read.
+pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>), Error> {
+    let Some(file) = open(history)? else { return Ok(Default::default()) };
+    let read = |line: &[u8], offset| {
+        let text = checked(line)?;
+        let whole = || summary(text).map(|run| (run.run_id, run.submitted));
+        let (run, submitted) = glance(text).map_or_else(whole, Ok)?;
+        Ok((run, submitted, offset, line.len()))
+    };
+    let (briefs, mut damage) = each(history, &file, read)?;
+    let (mut briefs, names) = last_of_each(briefs, |(run, ..)| run.clone());
+    if most < briefs.len() {
+        briefs.select_nth_unstable_by(most, |a, b| (b.1, &b.0).cmp(&(a.1, &a.0)));
+        briefs.truncate(most);
+    }
+    let mut runs = Vec::with_capacity(briefs.len());
+    for (run, _, offset, length) in briefs {
+        let mut line = vec![0; length];
+        let read = file.read_exact_at(&mut line, offset).map_err(|error| error.to_string());
+        match read.and_then(|()| parse(&line)) {
+            Ok(summary) => runs.push(summary),
+            Err(why) => damage.push(format!("the line of {run} in the index is damaged: {why}")),
+        }
+    }
+    Ok((Index { runs, damage }, names))
+}
+
+/// The name and the time of submission in a line as [`append`] writes it, without parsing the rest.
+fn glance(text: &[u8]) -> Option<(RunId, WallTime)> {
+    let rest = str::from_utf8(text).ok()?.strip_prefix(r#"{"v":1,"run":""#)?;
+    let (run, rest) = rest.split_once('"').filter(|(run, _)| !run.contains('\\'))?;
+    // Only numbers follow this field.
+    let submitted = rest.rsplit(',').find_map(|field| field.strip_prefix(r#""submitted":"#))?;
+    Some((RunId::new(run), WallTime(submitted.parse().ok()?)))
+}
+
+fn open(history: &History) -> Result<Option<File>, Error> {
+    match File::open(history.index()) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        file => file.map(Some).map_err(|error| Error::storage("read", &history.index(), &error)),
+    }
+}
+
+/// Reads all lines, each with its offset, and says which are damaged.
+fn each<T>(
+    history: &History,
+    file: &File,
+    read: impl Fn(&[u8], u64) -> Result<T, String>,
+) -> Result<(Vec<T>, Vec<String>), Error> {
+    let index = history.index();
+    let (path, mut found, mut damage) = (index.display(), Vec::new(), Vec::new());
+    let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
+    let (mut whole, mut offset, mut number) = (Vec::new(), 0, 1);
+    let fault = |error| Error::storage("read", &index, &error);
+    while reader.read_until(b'\n', &mut whole).map_err(fault)? > 0 {
+        let line = whole.strip_suffix(b"\n").unwrap_or(&whole);
+        match read(line, offset) {
+            Ok(one) => found.push(one),
+            Err(_) if line.is_empty() => {}
+            Err(_) if line == whole => {
+                damage.push(format!("the last line of {path} is incomplete"));
+                break;
+            }
+            Err(why) => damage.push(format!("line {number} of {path} is damaged: {why}")),
+        }
+        (offset, number) = (offset + whole.len() as u64, number + 1);
+        whole.clear();
+    }
+    Ok((found, damage))
+}
+
+/// Keeps the last line of each run, and returns the names of all.
+fn last_of_each<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, HashSet<RunId>) {
+    let mut seen = HashSet::with_capacity(lines.len());
+    lines.reverse();
+    lines.retain(|line| seen.insert(name(line)));
+    lines.reverse();
+    (lines, seen)
+}
+
+/// The length of the index in bytes: whatever is appended from now on lies behind it.
+pub fn length(history: &History) -> Result<u64, Error> {
+    let path = history.index();
+    match std::fs::metadata(&path) {
+        Ok(file) => Ok(file.len()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+        Err(error) => Err(Error::storage("read", &path, &error)),
+    }
+}
+
+/// The runs in the lines from an offset on.
+pub fn after(history: &History, offset: u64) -> Result<Vec<RunSummary>, Error> {
+    let path = history.index();
+    let fault = |error| Error::storage("read", &path, &error);
+    if length(history)? <= offset {
+        return Ok(Vec::new());
+    }
+    let mut bytes = Vec::new();
+    let mut file = File::open(&path).map_err(fault)?;
+    file.seek(SeekFrom::Start(offset)).map_err(fault)?;
+    file.read_to_end(&mut bytes).map_err(fault)?;
+    Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| parse(line).ok()).collect())
+}
+
+/// Reads the lines before an offset, the last one first, until `take` returns false. Returns the
+/// offset of the last line that was read. Damaged lines are passed over: [`read`] reports them.
+pub fn back(
+    history: &History,
+    offset: u64,
+    take: &mut dyn FnMut(RunSummary) -> bool,
+) -> Result<u64, Error> {
+    let path = history.index();
+    let fault = |error| Error::storage("read", &path, &error);
+    let mut begin = offset.min(length(history)?);
+    if begin == 0 {
+        return Ok(0);
+    }
+    let file = File::open(&path).map_err(fault)?;
+    // Bytes from `begin` on whose line may begin before it.
+    let mut text = Vec::new();
+    while begin > 0 {
+        let size = begin.min(BLOCK_BYTES);
+        begin -= size;
+        let mut block = vec![0; size as usize];
+        file.read_exact_at(&mut block, begin).map_err(fault)?;
+        block.append(&mut text);
+        text = block;
+        while let Some(start) = last_line(&text) {
+            if start == 0 && begin > 0 {
+                break;
+            }
+            let line = text[start..].strip_suffix(b"\n").unwrap_or(&text[start..]);
+            let run = parse(line).ok();
+            text.truncate(start);
+            if run.is_some_and(|run| !take(run)) {
+                return Ok(begin + start as u64);
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// The place at which the last line begins; None if there is none.
+fn last_line(text: &[u8]) -> Option<usize> {
+    (0..text.len()).rev().find(|place| *place == 0 || text[place - 1] == b'\n')
+}
+
+fn parse(line: &[u8]) -> Result<RunSummary, String> {
+    summary(checked(line)?)
+}
+
+/// The text of a line whose checksum fits.
+fn checked(line: &[u8]) -> Result<&[u8], String> {
+    let (sum, text) = line.split_at_checked(9).ok_or("it is too short")?;
+    let sum = str::from_utf8(sum).ok().and_then(|sum| sum.strip_suffix(' '));
+    if sum.and_then(|sum| u32::from_str_radix(sum, 16).ok()) != Some(crc32c::crc32c(text)) {
+        return Err("its checksum does not fit".to_owned());
+    }
+    Ok(text)
+}
+
+fn summary(text: &[u8]) -> Result<RunSummary, String> {
+    let told = |error: serde_json::Error| error.to_string();
+    match serde_json::from_slice::<LineV1<'_>>(text) {
+        Ok(line) if line.v == VERSION => {
+            line.summary().ok_or_else(|| "its graph is no hash".into())
+        }
+        read => {
+            let Version { v } = serde_json::from_slice(text).map_err(told)?;
+            match read {
+                Err(error) if v == VERSION => Err(told(error)),
+                _ => Err(format!("version {v} is not known; a newer dagmar wrote it")),
+            }
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct Version {
+    v: u64,
+}
+
+/// A line without its checksum.
+#[derive(Serialize, Deserialize)]
+struct LineV1<'a> {
+    v: u64,
+    #[serde(borrow)]
+    run: Cow<'a, str>,
+    tag: String,
+    pipeline: String,
+    generation: u32,
+    #[serde(borrow)]
+    graph: Cow<'a, str>,
+    status: StatusV1,
+    reason: String,
+    submitted: i64,
+    ended: Option<i64>,
+    /// Waiting, active, succeeded, failed, skipped and cancelled nodes.
+    counts: [u64; 6],
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    first: Option<i64>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum StatusV1 {
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+impl LineV1<'_> {
+    fn of(summary: &RunSummary) -> LineV1<'_> {
+        let counts = &summary.counts;
+        LineV1 {
+            v: VERSION,
+            run: summary.run_id.as_str().into(),
+            tag: summary.tag.clone(),
+            pipeline: summary.pipeline.clone(),
+            generation: summary.generation,
+            graph: summary.graph.to_string().into(),
+            status: match summary.status {
+                RunStatus::Running => StatusV1::Running,
+                RunStatus::Succeeded => StatusV1::Succeeded,
+                RunStatus::Failed => StatusV1::Failed,
+                RunStatus::Cancelled => StatusV1::Cancelled,
+            },
+            reason: summary.reason.clone(),
+            submitted: summary.submitted.0,
+            ended: summary.ended.map(|at| at.0),
+            first: summary.first.map(|at| at.0),
+            counts: [
+                counts.waiting,
+                counts.active,
+                counts.succeeded,
+                counts.failed,
+                counts.skipped,
+                counts.cancelled,
+            ],
+        }
+    }
+
+    /// None if the graph is no hash.
+    fn summary(self) -> Option<RunSummary> {
+        let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
+        Some(RunSummary {
+            run_id: RunId::new(&self.run),
+            tag: self.tag,
+            pipeline: self.pipeline,
+            generation: self.generation,
+            graph: Digest::from_hex(&self.graph)?,
+            status: match self.status {
+                StatusV1::Running => RunStatus::Running,
+                StatusV1::Succeeded => RunStatus::Succeeded,
+                StatusV1::Failed => RunStatus::Failed,
+                StatusV1::Cancelled => RunStatus::Cancelled,
+            },
+            reason: self.reason,
+            submitted: WallTime(self.submitted),
+            ended: self.ended.map(WallTime),
+            first: self.first.map(WallTime),
+            counts: Counts { waiting, active, succeeded, failed, skipped, cancelled },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Scratch, summary};
+
+    fn names(index: &Index) -> Vec<&str> {
+        index.runs.iter().map(|run| run.run_id.as_str()).collect()
+    }
+
+    #[test]
+    fn the_last_line_of_a_run_counts() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        assert_eq!(read(&history), Ok(Index::default()));
+        let again = RunSummary { generation: 1, ..summary("a", RunStatus::Succeeded) };
+        let runs = [summary("a", RunStatus::Failed), summary("b", RunStatus::Cancelled), again];
+        for run in &runs {
+            append(&history, run).unwrap();
+        }
+        let index = read(&history).unwrap();
+        assert_eq!((index.runs, index.damage), (runs[1..].to_vec(), Vec::new()));
+    }
+
+    #[test]
+    fn the_newest_runs_are_those_that_were_submitted_last() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        for (name, submitted) in [("c", 30), ("a", 10), ("d", 40), ("b", 20), ("a", 10)] {
+            let run = summary(name, RunStatus::Failed);
+            append(&history, &RunSummary { submitted: WallTime(submitted), ..run }).unwrap();
+        }
+        let all = read(&history).unwrap();
+        for most in 0..=5 {
+            let (index, listed) = newest(&history, most).unwrap();
+            let (mut found, count) = (names(&index), most.min(4));
+            found.sort_unstable();
+            assert_eq!((found, listed.len()), (["a", "b", "c", "d"][4 - count..].to_vec(), 4));
+            assert!(index.runs.iter().all(|run| all.runs.contains(run)));
+        }
+    }
+
+    #[test]
+    fn a_torn_tail_is_reported_and_costs_only_itself() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        append(&history, &summary("a", RunStatus::Failed)).unwrap();
+        append(&history, &summary("b", RunStatus::Failed)).unwrap();
+        let whole = std::fs::read(history.index()).unwrap();
+        let first = whole.iter().position(|byte| *byte == b'\n').unwrap() + 1;
+        for cut in first + 1..whole.len() - 1 {
+            std::fs::write(history.index(), &whole[..cut]).unwrap();
+            let torn = read(&history).unwrap();
+            assert_eq!((names(&torn), torn.damage.len()), (vec!["a"], 1), "cut at {cut}");
+            append(&history, &summary("c", RunStatus::Failed)).unwrap();
+            let healed = read(&history).unwrap();
+            assert_eq!((names(&healed), healed.damage.len()), (vec!["a", "c"], 1));
+        }
+    }
+
+    #[test]
+    fn a_flipped_byte_is_reported_and_costs_one_line() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        append(&history, &summary("a", RunStatus::Failed)).unwrap();
+        append(&history, &summary("b", RunStatus::Succeeded)).unwrap();
+        let whole = std::fs::read(history.index()).unwrap();
+        for place in 0..whole.len() {
+            let mut damaged = whole.clone();
+            damaged[place] ^= 0x15;
+            std::fs::write(history.index(), &damaged).unwrap();
+            let index = read(&history).unwrap();
+            // Without its final newline the last line is still complete.
+            let is_last = place == whole.len() - 1;
+            assert!(is_last || !index.damage.is_empty(), "byte {place}");
+            assert!(index.runs.len() <= 2 && index.runs.iter().all(|run| run.tag == "weekly"));
+        }
+    }
+
+    #[test]
+    fn concurrent_writers_lose_nothing() {
+        let scratch = Scratch::new();
+        let history = History::at(scratch.path());
+        std::thread::scope(|scope| {
+            for writer in 0..4 {
+                let history = &history;
+                scope.spawn(move || {
+                    for number in 0..25 {
+                        let name = format!("{writer}-{number}");
+                        append(history, &summary(&name, RunStatus::Succeeded)).unwrap();
+                    }
+                });
+            }
+        });
+        let index = read(&history).unwrap();
+        assert_eq!((index.runs.len(), index.damage.len()), (100, 0));
+    }
+}

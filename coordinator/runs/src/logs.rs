@@ -1,0 +1,148 @@
+//! Stored task output as a stream of pieces, with a note at the end where some is missing.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, bounded};
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Fence, WorkerId};
+use dagmar_common::lease::LogPlace;
+use dagmar_common::record::follow::{LogEnd, LogPiece, LogQuestion, LogText, Stream};
+use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, spread};
+
+use dagmar_api::Entries;
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::spawn_thread;
+
+/// Pieces that wait for a slow reader; beyond that the reading thread blocks.
+pub const PIECES_MAX: usize = 64;
+
+/// A source of task output: the segments of a worker in this process, or workers elsewhere.
+pub trait Logs: Send + Sync + 'static {
+    /// Reads the output of an ended attempt until `take` returns false.
+    fn read(
+        &self,
+        place: &LogPlace,
+        take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
+    ) -> Result<(), Error>;
+
+    /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
+    /// running.
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error>;
+
+    /// The trial of another run that holds a mutex, as `RUN/STEP`, if runs share mutexes beside
+    /// their coordinators.
+    fn holder(&self, _mutex: &str) -> Option<String> {
+        None
+    }
+
+    /// The step of another run that holds paths for which this step waits, as `RUN/STEP`, and the
+    /// pattern by which it holds them.
+    fn path_holder(&self, _step: &str) -> Option<(String, String)> {
+        None
+    }
+
+    /// Why workers cannot work at the moment, such as `cannot start steps: …`. None is the worker
+    /// in this process.
+    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
+        Vec::new()
+    }
+}
+
+/// A piece of the output of a running attempt.
+pub struct Live {
+    pub pieces: Vec<LogText<Vec<u8>>>,
+    /// The offset at which the next read begins.
+    pub next: u64,
+}
+
+/// Streams the output of ended attempts, in the order of a story.
+pub fn stored(
+    entries: Entries,
+    logs: Arc<dyn Logs>,
+    question: LogQuestion,
+) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+    let (pieces, receiver) = bounded(PIECES_MAX);
+    let failures = pieces.clone();
+    let send_all = move || {
+        let (mut unread, mut is_read) = (None, true);
+        for entry in entries {
+            if !is_read {
+                return Ok(());
+            }
+            let told = entry.and_then(|entry| {
+                spread(entry, &mut |entry| {
+                    let RunLogEntry::Node(node) = entry else { return Ok(()) };
+                    for attempt in asked(&question, &node) {
+                        let mut send = |piece| pieces.send(Ok(piece)).is_ok();
+                        // Damage in the output of one step is no reason to hide the others'.
+                        match tell(&*logs, &node.path, attempt, question.from, &mut send) {
+                            Ok(is_heard) => is_read &= is_heard,
+                            Err(error) => _ = unread.get_or_insert(error),
+                        }
+                    }
+                    Ok(())
+                })
+            });
+            if let Err(error) = told {
+                unread = Some(error);
+                break;
+            }
+        }
+        unread.map_or(Ok(()), Err)
+    };
+    spawn_thread("logs", move || {
+        if let Err(error) = isolated(send_all) {
+            // The reader may have gone away.
+            let _ = failures.send(Err(error));
+        }
+    })?;
+    Ok(receiver)
+}
+
+/// The attempts of a node that the question asks for.
+pub fn asked<'a>(
+    question: &LogQuestion,
+    node: &'a NodeRecord,
+) -> impl Iterator<Item = &'a AttemptRecord> {
+    let is_inside = question.path.as_ref().is_none_or(|asked| is_inside(&node.path, asked));
+    let named = question.attempt.and_then(|number| node.attempt(number));
+    let all = if question.attempt.is_none() { &node.attempts[..] } else { &[] };
+    all.iter().chain(named).filter(move |_| is_inside)
+}
+
+/// Sends the stored output after the first `from` bytes, and an end mark; false if the reader has
+/// gone.
+pub fn tell(
+    logs: &dyn Logs,
+    path: &Arc<str>,
+    attempt: &AttemptRecord,
+    mut from: u64,
+    send: &mut dyn FnMut(LogPiece) -> bool,
+) -> Result<bool, Error> {
+    let Some(place) = attempt.log else { return Ok(true) };
+    let (mut is_heard, mut omitted) = (true, 0);
+    logs.read(&place, &mut |text| {
+        omitted += text.omitted;
+        let skipped = from.min(text.bytes.len() as u64);
+        from -= skipped;
+        let rest = text.behind(skipped as usize);
+        is_heard = rest.is_none_or(|rest| send(piece(path, attempt, rest.to_vec())));
+        is_heard
+    })?;
+    let is_cut = attempt.status == AttemptStatus::Lost || place.is_cut();
+    let end = LogEnd { dropped: place.dropped.saturating_sub(omitted), is_cut };
+    let nothing = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: Vec::new() };
+    let last = piece(path, attempt, nothing);
+    Ok(is_heard && send(LogPiece { end: Some(end), ..last }))
+}
+
+pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogPiece {
+    let LogText { stream, at, omitted, bytes } = text;
+    let (path, attempt) = (path.clone(), attempt.number);
+    LogPiece { path, attempt, stream, at, omitted, bytes, end: None }
+}
+
+/// Whether `path` is the asked step, or lies below it.
+pub fn is_inside(path: &str, asked: &str) -> bool {
+    path.strip_prefix(asked).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}

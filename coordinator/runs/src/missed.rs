@@ -1,0 +1,127 @@
+//! Changes that a client missed while it was cut off, told again from the record of its run.
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::LogIndex;
+use dagmar_common::record::follow::{AttemptEnd, Detail, StepChange};
+use dagmar_common::record::{
+    AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread,
+};
+use dagmar_common::time::WallTime;
+
+use dagmar_api::Entries;
+
+/// The latest change of each step that changed after an entry of the log, in their order. Steps
+/// that a retry keeps have not changed since it began.
+pub fn missed(
+    entries: Entries,
+    detail: Detail,
+    after: LogIndex,
+    run: &RunRecord,
+) -> Result<Vec<StepChange>, Error> {
+    let (mut changes, mut around) = (Vec::new(), None);
+    // The first entry of a retry has all steps that it keeps.
+    let after = if run.generation > 0 { after.max(run.first_index) } else { after };
+    for entry in entries {
+        spread::<Error>(entry?, &mut |entry| {
+            match entry {
+                RunLogEntry::Frame(frame) => around = Some(frame),
+                RunLogEntry::Node(node) if is_wanted(&node, detail) => {
+                    let change =
+                        latest(&node, around.as_ref()).filter(|change| change.index > after);
+                    changes.extend(change);
+                }
+                RunLogEntry::Node(_) | RunLogEntry::Alike(_) => {}
+            }
+            Ok(())
+        })?;
+    }
+    changes.sort_by_key(|change| change.index);
+    // The record has no time for steps without a process; theirs is that of the change before.
+    let mut before = run.submitted;
+    for change in &mut changes {
+        match change.at {
+            WallTime(0) => change.at = before,
+            at => before = at,
+        }
+    }
+    Ok(changes)
+}
+
+fn is_wanted(node: &NodeRecord, detail: Detail) -> bool {
+    let is_at_root = !node.path.contains('.');
+    match detail {
+        Detail::Everything => node.status > NodeStatus::Ready,
+        Detail::Steps if is_at_root => node.status.has_ended(),
+        Detail::Steps => node.status.has_ended() && node.status != NodeStatus::Succeeded,
+    }
+}
+
+fn latest(node: &NodeRecord, around: Option<&FrameRecord>) -> Option<StepChange> {
+    let last = node.deciding();
+    let ended = last
+        .filter(|last| last.status != AttemptStatus::Running)
+        .and_then(|last| attempt_end(node, last.number));
+    let is_inside = |frame: &&FrameRecord| {
+        node.path.rsplit_once('.').is_some_and(|(path, _)| path == &*frame.path)
+    };
+    let item = around.filter(is_inside).filter(|_| node.status == NodeStatus::Failed);
+    Some(StepChange {
+        at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
+        path: node.path.clone(),
+        status: node.status,
+        attempt: node.last_attempt(),
+        ended: ended.map(|(_, end)| end),
+        reason: node.reason.clone(),
+        item: item.map(|frame| frame.label.clone()).unwrap_or_default(),
+        index: node.ended.or_else(|| last.map(|last| last.granted))?,
+    })
+}
+
+pub fn attempt_end(record: &NodeRecord, number: u32) -> Option<(WallTime, AttemptEnd)> {
+    let attempt = record
+        .attempts
+        .iter()
+        .rfind(|one| one.number == number && one.status != AttemptStatus::Running)?;
+    let last_line = attempt.last_lines.lines().last().unwrap_or_default();
+    let end = AttemptEnd {
+        number,
+        status: attempt.status,
+        reason: attempt.reason,
+        took: attempt.took,
+        last_line: last_line.into(),
+    };
+    Some((attempt.began.plus(attempt.took), end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{node, record};
+
+    #[test]
+    fn only_later_changes_are_told_again_and_in_their_order() {
+        let ended = |path: &str, status, index| {
+            let ended = Some(LogIndex(index));
+            Ok(RunLogEntry::Node(NodeRecord { ended, ..node(path, status) }))
+        };
+        let first_index = LogIndex(2);
+        let run = RunRecord { submitted: WallTime(5), generation: 1, first_index, ..record() };
+        let told = |detail, after| {
+            let entries = vec![
+                ended("late", NodeStatus::Succeeded, 9),
+                ended("early", NodeStatus::Succeeded, 3),
+                ended("kept by a retry", NodeStatus::Succeeded, 2),
+                ended("map.0.fine", NodeStatus::Succeeded, 8),
+                ended("map.1.bad", NodeStatus::Failed, 7),
+                ended("waits", NodeStatus::Waiting, 9),
+            ];
+            let entries = Box::new(entries.into_iter());
+            let changes = missed(entries, detail, LogIndex(after), &run).unwrap();
+            assert!(changes.iter().all(|change| change.at == WallTime(5)));
+            changes.iter().map(|change| change.path.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(told(Detail::Steps, 3), ["map.1.bad", "late"]);
+        assert_eq!(told(Detail::Steps, 9), [""; 0]);
+        assert_eq!(told(Detail::Everything, 0), ["early", "map.1.bad", "map.0.fine", "late"]);
+    }
+}

@@ -1,0 +1,106 @@
+//! A small ended run for the tests of this module, and a directory for its archive.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::{Digest, LogIndex, RunId};
+use dagmar_common::record::{
+    CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunStatus,
+    RunSummary,
+};
+use dagmar_common::time::WallTime;
+use dagmar_common::value::Value;
+
+use dagmar_api::RunLog;
+
+/// The name of the run.
+pub const RUN: &str = "greedy-yonath-1608";
+pub const GRAPH: &[u8] = b"an archive does not decode its graph";
+
+pub struct Scratch(PathBuf);
+
+impl Scratch {
+    pub fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let name = format!("dagmar-history-{}-{number}", std::process::id());
+        let path = std::env::temp_dir().join(name);
+        std::fs::create_dir_all(path.join("runs")).unwrap();
+        Scratch(path)
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // A leftover in the temporary directory must not fail a test.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+pub fn record() -> RunRecord {
+    RunRecord {
+        run_id: RunId::new(RUN),
+        tag: "weekly".to_owned(),
+        generation: 0,
+        graph: Graph::hash(GRAPH),
+        status: RunStatus::Failed,
+        reason: String::new(),
+        submitted: WallTime(7),
+        ended: Some(WallTime(9)),
+        parameters_at_start: Vec::new(),
+        parameters_at_end: vec![("items".into(), Value::from_loose("[1,2]"))],
+        context: Value::from_loose("{}"),
+        counts: Counts { succeeded: 2, failed: 1, ..Counts::default() },
+        first_index: LogIndex(2),
+        last_index: LogIndex(9),
+    }
+}
+
+pub fn summary(run: &str, status: RunStatus) -> RunSummary {
+    let record = RunRecord { run_id: RunId::new(run), status, ..record() };
+    RunSummary::of(&record, "hello.yaml")
+}
+
+pub fn code() -> CodeIdentity {
+    CodeIdentity {
+        since: WallTime(7),
+        identifier: Digest::of(b"code").to_string(),
+        kind: "git".to_owned(),
+        dependable: true,
+        url: String::new(),
+        message: String::new(),
+    }
+}
+
+pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
+    NodeRecord {
+        path: path.into(),
+        status,
+        reason: "".into(),
+        attempts: Vec::new(),
+        ended: Some(LogIndex(3)),
+        outputs: Vec::new(),
+        exported: Vec::new(),
+        frames: 0,
+    }
+}
+
+/// A map of one item.
+pub fn entries() -> Vec<RunLogEntry> {
+    let (path, label) = ("square.0".into(), "1".into());
+    vec![
+        RunLogEntry::Node(NodeRecord { frames: 1, ..node("square", NodeStatus::Failed) }),
+        RunLogEntry::Frame(FrameRecord { path, label, status: NodeStatus::Failed }),
+        RunLogEntry::Node(node("square.0.work", NodeStatus::Failed)),
+    ]
+}
+
+pub fn story_of(entries: Vec<RunLogEntry>) -> RunLog {
+    let entries = Box::new(entries.into_iter().map(Ok));
+    RunLog { record: record(), graph: GRAPH.into(), entries }
+}

@@ -1,0 +1,135 @@
+//! MLflow, if the configuration of a run names a tracking server: its steps find a run of MLflow in
+//! their environment, and that gets the metrics of all steps when the run has ended.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_common::metrics;
+use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, RunStatus, spread};
+use dagmar_common::time::WallTime;
+use dagmar_integrations::WebUrl;
+use dagmar_integrations::mlflow::{Credentials, Ended, Mlflow, Point};
+use serde_json::Value as Json;
+
+use super::History;
+use super::archive::Archive;
+use crate::destinations::{Destination, Origin, TRACKER};
+use dagmar_daemon::clock;
+
+/// The field of the tracker in a run's context with the run of MLflow.
+const RUN: &str = "run_id";
+/// The experiment of runs without a tag.
+const EXPERIMENT: &str = "Default";
+
+/// Creates a run of MLflow, and notes it in the context. Returns the variables with which steps
+/// find it: the client of MLflow reads them.
+pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
+    // Only a coordinator knows the URL of a named tracker.
+    let url = context[TRACKER]["server_url"].as_str().map(str::to_owned);
+    let Some(url) = url else { return Ok(Vec::new()) };
+    let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
+    let run = Mlflow::at(&server, Credentials::FromEnvironment)
+        .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
+        .map_err(|why| unreachable(&why))?;
+    context[TRACKER][RUN] = run.as_str().into();
+    let mut variables = vec![
+        ("MLFLOW_TRACKING_URI", url.as_str()),
+        ("MLFLOW_RUN_ID", &run),
+        // The client of MLflow removes its own variable when it has read it.
+        ("MLFLOW_DAGMAR_RUN", &run),
+    ];
+    if context[TRACKER]["autolog"] == true {
+        variables.push(("MLFLOW_DAGMAR_AUTOLOG", "mlflow"));
+    }
+    Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+/// Tells MLflow the metrics and the end of an archived run.
+pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Error> {
+    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
+    let record = &archive.manifest.record;
+    let context = record.context.to_json();
+    let begun = context[TRACKER][RUN].as_str();
+    let (credentials, begun) = match tracker.origin {
+        // A submitter must not choose the run of MLflow that the operator's credentials change.
+        Origin::Operator => (Credentials::FromEnvironment, None),
+        Origin::TrustedRun => (Credentials::FromEnvironment, begun),
+        Origin::Run => (Credentials::None, begun),
+    };
+    let (mut points, mut others) = (Vec::new(), Vec::new());
+    for entry in archive.entries() {
+        spread(entry?, &mut |entry| {
+            if let RunLogEntry::Node(node) = entry {
+                collect(&node, &mut points, &mut others);
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    let told = Mlflow::at(&tracker.target, credentials)
+        .and_then(|mlflow| tell(&mlflow, record, begun, &points, &others));
+    told.map_err(|why| unreachable(&why))
+}
+
+fn tell(
+    mlflow: &Mlflow,
+    record: &RunRecord,
+    begun: Option<&str>,
+    points: &[Point],
+    others: &[(String, String)],
+) -> Result<(), String> {
+    let name = record.run_id.as_str();
+    let run = match begun {
+        Some(run) => run.to_owned(),
+        // The tracker has a name, or did not answer when the run began.
+        None => mlflow.begin(experiment(&record.tag), name, milliseconds(record.submitted))?,
+    };
+    // The run ends also if the server refuses a metric.
+    let logged = mlflow.log(&run, points).and_then(|()| mlflow.log_parameters(&run, others));
+    let ended = match record.status {
+        RunStatus::Succeeded => Ended::Finished,
+        RunStatus::Cancelled => Ended::Killed,
+        _ => Ended::Failed,
+    };
+    mlflow.end(&run, name, ended, milliseconds(record.ended.unwrap_or(record.submitted)))?;
+    logged
+}
+
+/// Takes the metrics of a step: numbers are points, everything else is a parameter of MLflow.
+fn collect(node: &NodeRecord, points: &mut Vec<Point>, others: &mut Vec<(String, String)>) {
+    let at = node
+        .attempts
+        .last()
+        .map_or(0, |attempt| milliseconds(WallTime(attempt.began.0 + attempt.took.0 as i64)));
+    // Names of steps and keys of frames take turns; the items of a map make a series.
+    let keys = node.path.split('.').skip(1).step_by(2);
+    let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
+    for (name, value) in &node.outputs {
+        let Some(name) = metrics::name_of(name) else { continue };
+        let mut add = |step: i64, value: &Json| match value.as_f64() {
+            Some(value) => points.push(Point { name: name.to_owned(), value, step, at }),
+            None => {
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                others.push((format!("{name}_{step}"), text));
+            }
+        };
+        match value.to_json() {
+            Json::Object(steps) if steps.keys().all(|step| step.parse::<i64>().is_ok()) => {
+                steps.iter().for_each(|(step, value)| add(step.parse().unwrap_or(0), value));
+            }
+            value => add(item, &value),
+        }
+    }
+}
+
+fn experiment(tag: &str) -> &str {
+    if tag.is_empty() { EXPERIMENT } else { tag }
+}
+
+fn milliseconds(at: WallTime) -> i64 {
+    at.0 / 1_000
+}
+
+fn unreachable(why: &str) -> Error {
+    Error::new(Code::Unreachable, format!("MLflow does not take the metrics: {why}"))
+        .with_detail("they are in the run log all the same")
+        .with_help("dagmar show RUN")
+}

@@ -1,0 +1,351 @@
+//! The code snapshot of a project: the files that travel with a run to a cluster.
+//!
+//! In a git repository these are the files that git tracks or does not ignore, elsewhere all but
+//! hidden ones. Credentials, files of secrets and exported runs travel only if git tracks them.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read as _};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use git2::{ErrorCode, Repository, Status, StatusOptions};
+
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
+use dagmar_common::ids::Digest;
+use dagmar_storage::{
+    Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
+};
+
+use super::Project;
+use super::credentials::is_credential;
+
+/// Files and directories that are named as left out; the others are counted.
+const NAMED_MAX: usize = 5;
+/// The variable by which steps find the modules beside the program that has made their pipeline.
+const BESIDE: &str = "DAGMAR_PYTHONPATH";
+
+pub struct CodeSnapshot {
+    pub manifest: Manifest,
+    /// Relative to the project.
+    left_out: BTreeSet<PathBuf>,
+    /// Well-known credential files, which are left out too.
+    credentials: BTreeSet<PathBuf>,
+}
+
+impl CodeSnapshot {
+    /// Reads all files of the project but those with [`secrets`].
+    pub fn take(project: &Project, secrets: &BTreeSet<PathBuf>) -> Result<CodeSnapshot, Error> {
+        let root = project.root();
+        let (files, left_out, credentials) = Default::default();
+        let mut listing = Listing { project, secrets, files, left_out, credentials };
+        match repository_of(root).map_err(|error| no_listing(&error))? {
+            Some(repository) => listing.add_tracked(&repository, root)?,
+            None => listing.add_visible(root)?,
+        }
+        let Listing { files, mut left_out, credentials, .. } = listing;
+        let found = files.into_iter().filter_map(|path| {
+            let metadata = fs::symlink_metadata(root.join(&path));
+            // Git lists files that were deleted, too.
+            metadata.ok().map(|metadata| (path, metadata))
+        });
+        let found: Vec<(PathBuf, Metadata)> = found.collect();
+        check_size(found.iter().map(|(path, metadata)| (&**path, metadata.len())))?;
+        let mut entries = Vec::with_capacity(found.len());
+        for (path, metadata) in found {
+            let content = content(root, &path, &metadata);
+            let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
+            match content {
+                Some(content) => entries.push(Entry { path, content }),
+                None => _ = left_out.insert(path),
+            }
+        }
+        Ok(CodeSnapshot { manifest: Manifest::new(entries)?, left_out, credentials })
+    }
+
+    /// Copies the files into the catalog of this directory, and returns the hash of their manifest.
+    pub fn keep(&self, project: &Project) -> Result<Digest, Error> {
+        let store = Store::open(&project.catalog())?;
+        let mut intake = store.intake()?;
+        for Entry { path, content } in self.manifest.entries() {
+            let Content::File { blob, .. } = content else { continue };
+            if !store.renew(*blob) && intake.take_file(&project.root().join(path))?.0 != *blob {
+                let message = format!("{} changed while it was copied", path.display());
+                return Err(Error::new(Code::BadProject, message).with_help("the same again"));
+            }
+        }
+        let bytes = self.manifest.encode();
+        let code = Digest::of(&bytes);
+        intake.take(code, &bytes, true)?;
+        intake.keep()?;
+        Ok(code)
+    }
+
+    /// One line about the other files that do not travel; None if there are none.
+    pub fn left_out(&self) -> Option<String> {
+        list(&self.left_out).map(|names| format!("its steps get this project without {names}"))
+    }
+
+    /// A warning that names the credential files that were left out; None if there are none.
+    pub fn credentials_warning(&self) -> Option<String> {
+        list(&self.credentials).map(|names| {
+            format!(
+                "warning: credential files that git does not track are left out: {names}\n  \
+                 use `secrets` for credentials, or `git add` a file that holds none"
+            )
+        })
+    }
+}
+
+/// `a, b and 3 more`; None if there are no paths.
+fn list(paths: &BTreeSet<PathBuf>) -> Option<String> {
+    let names = paths.iter().take(NAMED_MAX);
+    let names: Vec<String> =
+        names.map(|path| dagmar_common::error::visible(&path.to_string_lossy())).collect();
+    let more = match paths.len() - names.len() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
+}
+
+/// The files and folders in which the steps of a graph look up their secrets.
+pub fn secrets(project: &Project, graph: &[u8]) -> Result<BTreeSet<PathBuf>, Error> {
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let all = graph.tasks.iter().flat_map(|task| task.secrets.all());
+    let places = all.filter_map(|(source, name)| match source {
+        SecretSource::Dotenv { file } => Some(project.root().join(file)),
+        SecretSource::Files { folder } if !folder.is_empty() => {
+            let folder = project.root().join(folder);
+            Some(if project.root().starts_with(&folder) { folder.join(name) } else { folder })
+        }
+        _ => None,
+    });
+    let places: BTreeSet<PathBuf> = places.collect();
+    // A link may lead to another file of the project.
+    let real = places.iter().filter_map(|place| place.canonicalize().ok());
+    Ok(real.chain(places.clone()).collect())
+}
+
+/// Refuses a graph whose functions lie beside a program outside of the project, for steps that get
+/// copies of the project alone.
+pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
+    let graph = graph::decode(graph);
+    let graph = graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    for task in &graph.tasks {
+        let Function::Process(TaskCommand::Python(function)) = &task.function else { continue };
+        let beside = task.surroundings.env.iter().find(|(name, _)| name == BESIDE);
+        let module = function.path.split([':', '.']).next().unwrap_or_default();
+        let has = |folder: &Path| {
+            let folder = project.root().join(folder);
+            folder.join(module).is_dir() || folder.join(format!("{module}.py")).is_file()
+        };
+        let folders = beside.into_iter().flat_map(|(_, folders)| folders.split(':').map(Path::new));
+        let first = std::iter::once(Path::new("")).chain(folders).find(|folder| has(folder));
+        if let Some(folder) = first.filter(|folder| folder.is_absolute()) {
+            let folder = dagmar_common::error::visible(&folder.to_string_lossy());
+            let message = format!(
+                "the module `{module}` lies in {folder}, and steps get copies of this directory \
+                 alone"
+            );
+            return Err(Error::new(Code::BadProject, message)
+                .with_help(format!("cd {}    and start the program there", shell_word(&folder))));
+        }
+    }
+    Ok(())
+}
+
+/// The repository that has a directory; None if it ignores the directory.
+fn repository_of(directory: &Path) -> Result<Option<Repository>, git2::Error> {
+    let repository = match Repository::discover(directory) {
+        Err(error) if error.code() == ErrorCode::NotFound => return Ok(None),
+        found => found?,
+    };
+    let inside = repository.workdir().and_then(|top| directory.strip_prefix(top).ok());
+    let is_part = match inside {
+        None => false,
+        Some(inside) if inside == Path::new("") => true,
+        Some(inside) => !repository.is_path_ignored(inside)?,
+    };
+    Ok(is_part.then_some(repository))
+}
+
+fn no_listing(error: &git2::Error) -> Error {
+    Error::new(Code::Storage, "git cannot list the files of this project")
+        .with_detail(error.message())
+}
+
+/// The content of one path; None if it cannot travel: a link out of the project, a socket, a pipe.
+fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<Content>> {
+    if metadata.is_symlink() {
+        let target = fs::read_link(root.join(path))?;
+        return Ok(stays_inside(path, &target).then_some(Content::Link { target }));
+    }
+    if !metadata.is_file() {
+        return Ok(None);
+    }
+    // A log that grows meanwhile goes with what it has now.
+    let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
+    let is_program = metadata.permissions().mode() & 0o100 != 0;
+    Ok(Some(Content::File { blob, size: metadata.len(), is_program }))
+}
+
+/// The paths of a project, relative to it.
+struct Listing<'a> {
+    project: &'a Project,
+    secrets: &'a BTreeSet<PathBuf>,
+    files: BTreeSet<PathBuf>,
+    left_out: BTreeSet<PathBuf>,
+    credentials: BTreeSet<PathBuf>,
+}
+
+impl Listing<'_> {
+    /// Adds a directory as git sees it, with the repositories in it.
+    fn add_tracked(&mut self, repository: &Repository, directory: &Path) -> Result<(), Error> {
+        let Some(top) = repository.workdir() else { return self.add_visible(directory) };
+        let mut options = StatusOptions::new();
+        options.include_unmodified(true).include_ignored(true);
+        options.include_untracked(true).recurse_untracked_dirs(true);
+        if let Ok(inside) = directory.strip_prefix(top)
+            && inside != Path::new("")
+        {
+            options.pathspec(inside).disable_pathspec_match(true);
+        }
+        let statuses = repository.statuses(Some(&mut options));
+        for entry in statuses.map_err(|error| no_listing(&error))?.iter() {
+            let path = top.join(OsStr::from_bytes(entry.path_bytes()));
+            if entry.status().contains(Status::IGNORED) {
+                // Git lists the content of a directory that ignores itself.
+                let parent = path.parent().filter(|it| *it != directory && is_left_out(it));
+                self.leave_out(parent.unwrap_or(&path));
+            } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
+                self.leave_out(&path);
+            } else if entry.status().contains(Status::WT_NEW) && self.is_credential(&path) {
+                self.credentials.extend(self.inside(&path));
+            } else if !path.is_dir() || path.is_symlink() {
+                self.add(&path);
+            } else if let Ok(inner) = Repository::open(&path) {
+                self.add_tracked(&inner, &path)?;
+            } else {
+                self.add_visible(&path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds everything in a directory but hidden files and what excludes itself.
+    fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
+        let fault = |error| Error::storage("read", directory, &error);
+        for entry in fs::read_dir(directory).map_err(fault)? {
+            let entry = entry.map_err(fault)?;
+            let (path, kind) = (entry.path(), entry.file_type().map_err(fault)?);
+            let is_hidden = entry.file_name().as_bytes().starts_with(b".");
+            if !self.is_private(&path) && self.is_credential(&path) {
+                self.credentials.extend(self.inside(&path));
+            } else if is_hidden || self.is_private(&path) || kind.is_dir() && is_left_out(&path) {
+                self.leave_out(&path);
+            } else if kind.is_dir() {
+                self.add_visible(&path)?;
+            } else {
+                self.add(&path);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a file has secrets, or is the export of a run of this directory.
+    fn is_private(&self, path: &Path) -> bool {
+        let is_run = |name| self.project.history().runs().join(name).is_dir();
+        self.secrets.iter().any(|secrets| path.starts_with(secrets))
+            || path.extension().is_some_and(|it| it == "tar")
+                && path.file_stem().is_some_and(is_run)
+    }
+
+    fn is_credential(&self, path: &Path) -> bool {
+        self.inside(path).is_some_and(|inside| is_credential(self.project.root(), &inside))
+    }
+
+    fn add(&mut self, path: &Path) {
+        self.files.extend(self.inside(path));
+    }
+
+    fn leave_out(&mut self, path: &Path) {
+        self.left_out.extend(self.inside(path));
+    }
+
+    /// The path in the project. None for runs and for git's own files: these are no part of it.
+    fn inside(&self, path: &Path) -> Option<PathBuf> {
+        let is_ours = path.starts_with(self.project.dagmar()) || path.ends_with(".git");
+        let inside = path.strip_prefix(self.project.root()).ok().filter(|_| !is_ours);
+        inside.map(Path::to_owned)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+    use dagmar_fixtures::Scratch;
+
+    fn write(root: &Path, names: &[&str]) {
+        for name in names {
+            let path = root.join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, name).unwrap();
+        }
+    }
+
+    #[track_caller]
+    fn check(root: &Path, files: &[&str], left_out: &str) {
+        let code = CodeSnapshot::take(&Project::at(root), &BTreeSet::new()).unwrap();
+        let paths: Vec<&str> =
+            code.manifest.entries().iter().map(|entry| entry.path.to_str().unwrap()).collect();
+        assert_eq!(paths, files);
+        let said = code.left_out().unwrap_or_default();
+        assert_eq!(said.strip_prefix("its steps get this project without "), Some(left_out));
+    }
+
+    #[test]
+    fn outside_of_git_everything_visible_travels() {
+        let scratch = Scratch::new();
+        let root = scratch.path();
+        write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
+        fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
+        symlink("b", root.join("data/inside")).unwrap();
+        symlink("/etc/hostname", root.join("data/outside")).unwrap();
+        let left_out = ".hidden, data/.c, data/outside, venv";
+        check(root, &["a.sh", "data/b", "data/inside"], left_out);
+    }
+
+    #[test]
+    fn git_says_what_travels() {
+        let scratch = Scratch::new();
+        let root = scratch.path();
+        let repository = Repository::init(root).unwrap();
+        let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];
+        write(root, &files);
+        write(root, &["inner/b", "inner/b.log", "venv/lib/c", "venv/d", ".dagmar/live/x"]);
+        fs::write(root.join(".gitignore"), "*.log\n/target/\n").unwrap();
+        fs::write(root.join("venv/.gitignore"), "*\n").unwrap();
+        Repository::init(root.join("inner")).unwrap();
+        let mut index = repository.index().unwrap();
+        for tracked in ["deep/a", "gone", "old.log"] {
+            index.add_path(Path::new(tracked)).unwrap();
+        }
+        index.write().unwrap();
+        fs::remove_file(root.join("gone")).unwrap();
+        // The inner repository ignores nothing, and a tracked file travels whatever its name.
+        let files =
+            [".flake8", ".gitignore", "deep/a", "deep/new", "inner/b", "inner/b.log", "old.log"];
+        check(root, &files, "deep/x.log, target, venv");
+        check(&root.join("deep"), &["a", "new"], "x.log");
+        // Git says nothing about a directory that it ignores.
+        write(root, &["target/.y"]);
+        check(&root.join("target"), &["x"], ".y");
+    }
+}

@@ -1,0 +1,172 @@
+//! Copies of an ended run in the folders where Magnus and runnable keep theirs, for scripts.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_common::data::{DataFile, is_object};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::decode;
+use dagmar_common::ids::RunId;
+use dagmar_common::lease::LogPlace;
+use dagmar_common::record::json::{Page, RunLogWriter};
+use dagmar_common::record::{RunLogEntry, spread};
+use dagmar_common::value::Value;
+use dagmar_runs::archive::Archive;
+use dagmar_storage::{SharedStore, Store};
+use serde_json::Value as Json;
+
+use super::{Project, logs};
+
+/// The place for copies: a folder, or a bucket.
+enum Place {
+    Folder(PathBuf),
+    Bucket(SharedStore),
+}
+
+/// Writes the copies that the configuration of a run asks for. `context` has that configuration.
+pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
+    let place = |service: &str, option: &str| {
+        let place = context[service][option].as_str();
+        // Dagmar's own folders need no copy.
+        let place = place.filter(|place| !place.starts_with(crate::project::DAGMAR));
+        place.map(|place| Place::of(place, project.root())).transpose()
+    };
+    let logs = place("run_log_store", "log_folder")?;
+    let catalog = place("catalog_handler", "catalog_location")?;
+    if logs.is_none() && catalog.is_none() {
+        return Ok(());
+    }
+    let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
+    if let Some(place) = logs {
+        let name = format!("{run}.json");
+        // Written aside, so that no reader finds half of it.
+        let aside = match &place {
+            Place::Folder(folder) => folder.join(format!(".{name}")),
+            Place::Bucket(_) => {
+                project.root().join(crate::project::DAGMAR).join(format!(".{name}"))
+            }
+        };
+        make(aside.parent().unwrap_or(project.root()))?;
+        write_log(&archive, &aside)?;
+        match &place {
+            Place::Folder(folder) => {
+                let path = folder.join(name);
+                fs::rename(&aside, &path).map_err(|it| Error::storage("write", &path, &it))?;
+            }
+            Place::Bucket(bucket) => {
+                let copied = bucket.copy(&[(name, aside.clone())]);
+                fs::remove_file(&aside).map_err(|it| Error::storage("remove", &aside, &it))?;
+                copied?;
+            }
+        }
+    }
+    catalog.map_or(Ok(()), |place| copy_files(project, &archive, &place))
+}
+
+impl Place {
+    fn of(place: &str, root: &Path) -> Result<Place, Error> {
+        match place.starts_with("s3://") {
+            true => SharedStore::open(place).map(Place::Bucket),
+            false => Ok(Place::Folder(root.join(place))),
+        }
+    }
+}
+
+fn write_log(archive: &Archive, path: &Path) -> Result<(), Error> {
+    let fault = |error: io::Error| Error::storage("write", path, &error);
+    let graph = decode(&archive.graph()?)
+        .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
+    let manifest = &archive.manifest;
+    let page = Page {
+        record: &manifest.record,
+        graph: &graph,
+        code: &manifest.code,
+        is_interrupted: false,
+    };
+    let out = BufWriter::new(File::create(path).map_err(fault)?);
+    let mut writer = RunLogWriter::begin(out, page).map_err(fault)?;
+    for entry in archive.entries() {
+        writer.entry(entry?).map_err(fault)?;
+    }
+    writer.finish().and_then(|mut out| out.flush()).map_err(fault)
+}
+
+/// Copies all files that steps handed on, and the output of each step as `STEP.execution.log`. Of
+/// several files with one name the last in the graph counts.
+fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(), Error> {
+    let (mut files, mut logs) = (BTreeMap::new(), Vec::new());
+    let mut take = |values: &[(Arc<str>, Value)]| {
+        let found = values.iter().filter_map(|(name, value)| DataFile::read(name, value));
+        let found = found.filter(|file| file.is_stored && !is_object(&file.path));
+        files.extend(found.map(|file| (file.path, file.blob)));
+    };
+    for entry in archive.entries() {
+        spread(entry?, &mut |entry| {
+            if let RunLogEntry::Node(node) = entry {
+                take(&node.outputs);
+                let log = node.attempts.last().and_then(|last| last.log);
+                // The name of a step can hold a slash.
+                let name = format!("{}.execution.log", node.path.replace('/', "_"));
+                logs.extend(log.map(|log| (name, log)));
+            }
+            Ok::<(), Error>(())
+        })?;
+    }
+    take(&archive.manifest.record.parameters_at_end);
+    let (store, run) = (Store::open(&project.catalog())?, &archive.manifest.record.run_id);
+    // A file that a step handed on has its name before a log.
+    logs.retain(|(name, _)| !files.contains_key(name.as_str()));
+    match place {
+        Place::Folder(folder) => {
+            let folder = folder.join(run.as_str());
+            write_outputs(archive, &logs, &folder)?;
+            files.into_iter().try_for_each(|(path, blob)| {
+                let path = folder.join(&*path);
+                make(path.parent().unwrap_or(&folder))?;
+                store.copy(blob, &path)
+            })
+        }
+        Place::Bucket(bucket) => {
+            let aside = project.root().join(crate::project::DAGMAR).join(format!(".{run}.logs"));
+            let written = write_outputs(archive, &logs, &aside);
+            let copied = written.and_then(|()| {
+                let files = files.into_iter().map(|(path, blob)| (path, store.path(blob)));
+                let logs = logs.iter().map(|(name, _)| (name.as_str().into(), aside.join(name)));
+                let all = files.chain(logs).map(|(name, path)| (format!("{run}/{name}"), path));
+                bucket.copy(&all.collect::<Vec<_>>())
+            });
+            fs::remove_dir_all(&aside).map_err(|it| Error::storage("remove", &aside, &it))?;
+            copied
+        }
+    }
+}
+
+/// Writes the recorded output of each step into a file of its own.
+fn write_outputs(
+    archive: &Archive,
+    outputs: &[(String, LogPlace)],
+    folder: &Path,
+) -> Result<(), Error> {
+    make(folder)?;
+    for (name, output) in outputs {
+        let path = folder.join(name);
+        let fault = |error: io::Error| Error::storage("write", &path, &error);
+        let mut file = BufWriter::new(File::create(&path).map_err(fault)?);
+        let mut written = Ok(());
+        logs::read(&archive.logs(), output, &mut |piece| {
+            written = file.write_all(piece.bytes);
+            written.is_ok()
+        })?;
+        written.and_then(|()| file.flush()).map_err(fault)?;
+    }
+    Ok(())
+}
+
+fn make(folder: &Path) -> Result<(), Error> {
+    let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    made.map_err(|error| Error::storage("make", folder, &error))
+}

@@ -1,0 +1,466 @@
+//! The cluster of one live run in this process: one replica and one worker, joined by a channel.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_api::RunService;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::SecretSource;
+use dagmar_common::graph::{ANY, GPUS, Room};
+use dagmar_common::ids::{Fence, Incarnation, RunId, Session, StreamNo, WorkerId};
+use dagmar_common::lease::{HeldFence, LogPlace, Numbered, PROTOCOL, Start, ToWorker, TrialName};
+use dagmar_common::record::Submission;
+use dagmar_common::record::follow::{Change, Detail, LogText};
+use dagmar_common::time::{BootTime, Span};
+use dagmar_coordinator::handle::Handle;
+use dagmar_coordinator::links::Links;
+use dagmar_coordinator::messenger::Messenger;
+use dagmar_coordinator::opening::OpenLog;
+use dagmar_coordinator::services::LiveRuns;
+use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
+use dagmar_coordinator_core::command::WorkerHello;
+use dagmar_daemon::clock;
+use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
+use dagmar_runs::destinations::Destinations;
+use dagmar_runs::logs::{Live, Logs};
+use dagmar_worker::executor::process::Config;
+use dagmar_worker::logs::segments::Segments;
+use dagmar_worker::mutexes;
+use dagmar_worker::offer;
+use dagmar_worker::path_locks::{Blockers, PathLocks};
+use dagmar_worker::shell::{Shell, ShellOutput};
+use dagmar_worker::stages::Stages;
+use dagmar_worker_core::Identity;
+
+use super::damage;
+use super::live::{self, LOG};
+use crate::engine::{Engine, Opening};
+use crate::exported::Depot;
+use crate::interrupted;
+use crate::project::{CATALOG, MUTEXES, lock_directories};
+
+/// Interval at which output of running tasks is flushed to disk.
+const CHECKPOINT_EVERY: Span = Span::from_secs(1);
+
+/// Directories of steps with a copy of the project, in the live directory.
+const WORKSPACES: &str = "workspaces";
+
+const SUPERVISOR_LOST: &str =
+    "the supervisor process died and its steps with it; steps that may run twice run again";
+
+/// Directories of a local run.
+#[derive(Clone)]
+pub struct Place {
+    /// The run's live directory.
+    pub directory: PathBuf,
+    pub project: PathBuf,
+    pub share: Option<Share>,
+}
+
+/// The part of a run that this process has, if each step has a process of its own.
+#[derive(Clone)]
+pub struct Share {
+    /// The store that all of these processes use.
+    pub depot: Depot,
+    pub has: Arc<dyn Fn(&TrialName) -> bool + Send + Sync>,
+    /// Gets the paths of steps that are ready, and that this process does not have.
+    pub others: Sender<Arc<str>>,
+    pub secrets: SecretVariables,
+}
+
+/// The variables of this process that hold secrets.
+#[derive(Clone)]
+pub struct SecretVariables {
+    /// All of them. Their values are masked in all that steps write.
+    pub masked: Vec<String>,
+    /// The variables that only steps get which name them.
+    pub hidden: Vec<String>,
+}
+
+impl Share {
+    /// Leaves out the trials of other processes. Their leases stay open until the cluster closes.
+    fn choose(&self, starts: &mut Vec<Start>) {
+        starts.retain(|start| {
+            let is_own = (self.has)(&start.name);
+            if !is_own {
+                // Sending fails only when nobody waits any more.
+                let _ = self.others.send(start.name.path.clone());
+            }
+            is_own
+        });
+        for start in starts {
+            let task = Arc::make_mut(&mut start.task);
+            task.secrets.others.push((SecretSource::default(), self.secrets.masked.clone()));
+            // This process runs in the container already.
+            task.surroundings.container = None;
+        }
+    }
+}
+
+/// A running cluster. Dropping it stops all threads; acknowledged data stays on disk.
+pub struct Embedded {
+    coordinator: Coordinator,
+    segments: Arc<Segments>,
+    /// The directory of the mutexes that this run shares with others.
+    mutexes: PathBuf,
+    blockers: Blockers,
+    fault: HostFault,
+    notices: Receiver<String>,
+}
+
+impl Embedded {
+    pub fn open(place: &Place, opening: Opening) -> Result<Embedded, Error> {
+        let (handle, inputs) = Handle::new();
+        let directory = place.directory.join(LOG);
+        let log = match opening {
+            Opening::New => OpenLog::begin(&directory),
+            Opening::Resume | Opening::Cancel => {
+                interrupted::check_records(&place.directory)?;
+                OpenLog::open(&directory)
+            }
+        };
+        let mut log = log.map_err(|error| damage::of_opening(&place.directory, &error))?;
+        log.begins_with_command |= opening == Opening::Cancel;
+        let identity = identity(&log, live::jobs(&place.directory));
+        let (cpus, incarnation) = (identity.cpu_millis / 1_000, identity.incarnation.number);
+        tracing::debug!(?opening, cpus, incarnation, "its cluster opens");
+        // The supervisor re-executes this program, so it starts small whatever this process holds.
+        let mut config = Config::in_place(place.directory.clone(), place.project.clone());
+        // Beside all runs: `.dagmar/live/RUN` is the directory of this one.
+        let state = place.directory.ancestors().nth(2).unwrap_or(&place.directory);
+        let mutexes = state.join(MUTEXES);
+        config.mutexes = Some(mutexes.clone());
+        config.terminal = live::terminal(&place.directory);
+        let waker = handle.clone();
+        let wake = move || {
+            // Waking fails only if the driver has stopped.
+            let _ = waker.wake();
+        };
+        let blockers = Blockers::default();
+        let (stages, texts) = match &place.share {
+            None => {
+                let stages = stages_in_place(place, state, blockers.clone(), wake.clone());
+                let texts = stages.texts();
+                (stages, texts)
+            }
+            Some(Share { depot, secrets, .. }) => {
+                config.hide(&secrets.hidden);
+                let remote = Box::new(depot.clone());
+                let stages = Stages::apart(&place.directory, remote, None, wake.clone())?;
+                (stages, depot.texts())
+            }
+        };
+        let shell = Shell::start_with(identity.clone(), config, Some(stages), wake);
+        let shell = shell.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => damage::of_records(&place.directory, &error),
+            _ => cannot_start("start its supervisor process", &error),
+        })?;
+        let segments = shell.processes().logs().clone();
+        let held = shell.held();
+        let (sender, notices) = unbounded();
+        let fault = HostFault::default();
+        let mut links = InProcess::new(shell, sender, fault.clone());
+        links.share = place.share.clone();
+        let worker = introduction(identity, held);
+        // The owner archives the run, with the output of its steps.
+        let config = CoordinatorConfig {
+            begin: Begin::Log(Box::new(log)),
+            peers: None,
+            local_worker: Some(worker),
+            elect_after: None,
+            lost_after: None,
+            history: None,
+            mirror: None,
+            // For approvals: the process that owns the run notifies of its end.
+            messenger: Messenger::new(Destinations::unrestricted(), Default::default()),
+            texts,
+        };
+        let coordinator = Coordinator::start(config, (handle, inputs), links);
+        let coordinator = coordinator.map_err(|error| cannot_start("start a thread", &error))?;
+        Ok(Embedded { coordinator, segments, mutexes, blockers, fault, notices })
+    }
+
+    pub fn handle(&self) -> &Handle {
+        self.coordinator.handle()
+    }
+
+    /// Stops driver, disk thread and supervisor, in this order, and waits for each.
+    pub fn stop(&mut self) {
+        self.coordinator.stop();
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        self.coordinator.failure()
+    }
+
+    fn live_runs(&self) -> LiveRuns {
+        let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
+        let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
+        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
+    }
+}
+
+impl Engine for Embedded {
+    fn runs(&self) -> Arc<dyn RunService> {
+        Arc::new(self.live_runs())
+    }
+
+    fn import(
+        &self,
+        submission: &Submission,
+        generation: u32,
+        steps: &[u8],
+    ) -> Result<RunId, Error> {
+        self.live_runs().import(submission, generation, steps)
+    }
+
+    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error> {
+        self.live_runs().follow(detail)
+    }
+
+    fn notices(&self) -> Receiver<String> {
+        self.notices.clone()
+    }
+
+    fn lost_output(&self) -> Option<String> {
+        self.segments.lost()
+    }
+
+    fn kill(&self) {
+        // The worker stops with the driver, and its supervisor kills the tasks.
+        self.handle().stop();
+    }
+
+    fn close(mut self: Box<Self>) {
+        self.stop();
+    }
+}
+
+/// The stages of a run that shares its project and its `state` directory with other runs.
+fn stages_in_place(
+    place: &Place,
+    state: &Path,
+    blockers: Blockers,
+    wake: impl Fn() + Send + Sync + 'static,
+) -> Stages {
+    let (workspaces, blobs) = (place.directory.join(WORKSPACES), state.join(CATALOG));
+    let mut stages = Stages::in_place(&place.project, &workspaces, &blobs, wake);
+    let directories = lock_directories(&place.project, state);
+    stages.locks = Some(PathLocks::new(directories, place.directory.clone(), blockers));
+    stages
+}
+
+/// The worker's id is created with the log. Each start is a new incarnation, whose number becomes
+/// durable with the worker's hello.
+fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
+    let room = room(jobs);
+    Identity {
+        worker: WorkerId(log.owner.storage.0),
+        incarnation: Incarnation {
+            number: log.recovered.hard_state.term.0 + 1,
+            nonce: u64::from(std::process::id()),
+        },
+        name: "local".to_owned(),
+        cpu_millis: room.cpu_millis,
+        // No other machine could have the label or the resource that a step asks for.
+        labels: vec![(ANY.to_owned(), ANY.to_owned())],
+        program: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol: PROTOCOL,
+        resources: room.amounts,
+        lost_after: None,
+    }
+}
+
+/// Capacity of the local worker: that of this host, unless the user says otherwise.
+pub fn room(jobs: Option<u32>) -> Room {
+    let here = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
+    let cpu_millis = jobs.unwrap_or_else(here).saturating_mul(1_000);
+    let mut amounts = offer::amounts(&offer::gpus());
+    if !amounts.iter().any(|(name, _)| name == GPUS) {
+        // Else a step could ask for gpus as for a resource with a name of its own.
+        amounts.insert(0, (GPUS.to_owned(), 0));
+    }
+    amounts.insert(0, (ANY.to_owned(), u64::MAX));
+    Room { cpu_millis, amounts }
+}
+
+/// The reason why this host cannot start steps at the moment.
+type HostFault = Arc<Mutex<Option<String>>>;
+
+/// The stream between the leader and the worker in this process.
+struct InProcess {
+    shell: Shell,
+    share: Option<Share>,
+    notices: Sender<String>,
+    fault: HostFault,
+    said: Vec<ShellOutput>,
+    opened: Vec<StreamNo>,
+    closed: Vec<StreamNo>,
+    /// The current stream.
+    stream: StreamNo,
+    next_stream: u64,
+    checkpoint: BootTime,
+}
+
+impl InProcess {
+    fn new(shell: Shell, notices: Sender<String>, fault: HostFault) -> InProcess {
+        InProcess {
+            shell,
+            share: None,
+            notices,
+            fault,
+            said: Vec::new(),
+            opened: Vec::new(),
+            closed: Vec::new(),
+            stream: StreamNo(SHELL_STREAMS_FROM),
+            next_stream: SHELL_STREAMS_FROM,
+            checkpoint: clock::boot() + CHECKPOINT_EVERY,
+        }
+    }
+
+    /// Opens a new stream after the agent or the leader closed the current one. If both closed it,
+    /// the second call is ignored: each new stream would replace the one before, for ever.
+    fn ended(&mut self, stream: StreamNo) {
+        if stream != self.stream {
+            return;
+        }
+        self.next_stream += 1;
+        self.stream = StreamNo(self.next_stream);
+        self.opened.push(self.stream);
+        self.shell.connected(self.stream, None);
+    }
+}
+
+/// The worker's hello for the first entry of each leadership. `held` lists the leases of an earlier
+/// process.
+fn introduction(identity: Identity, held: Vec<HeldFence>) -> WorkerHello {
+    WorkerHello {
+        worker: identity.worker,
+        incarnation: identity.incarnation,
+        name: identity.name,
+        cpu_millis: identity.cpu_millis,
+        labels: identity.labels,
+        program: identity.program,
+        protocol: identity.protocol,
+        resources: identity.resources,
+        held,
+        born_ready: None,
+        lost_after: None,
+        unhealthy: None,
+    }
+}
+
+impl Links for InProcess {
+    fn born_ready(&mut self, stream: StreamNo, session: Session) {
+        self.stream = stream;
+        self.shell.connected(stream, Some(session));
+    }
+
+    fn send(&mut self, stream: StreamNo, mut message: Numbered<ToWorker>) {
+        if let (Some(share), ToWorker::Start(starts)) = (&self.share, &mut message.message) {
+            share.choose(starts);
+        }
+        self.shell.received(stream, message);
+    }
+
+    fn close(&mut self, stream: StreamNo) {
+        self.shell.disconnected(stream);
+        self.ended(stream);
+    }
+
+    fn exchange(&mut self, arrived: &mut Vec<(StreamNo, FromStream)>) -> io::Result<()> {
+        let now = clock::now();
+        self.shell.turn(now, &mut self.said)?;
+        arrived.extend(self.opened.drain(..).map(|stream| (stream, FromStream::Opened)));
+        for said in std::mem::take(&mut self.said) {
+            match said {
+                ShellOutput::Message { stream, message } => {
+                    arrived.push((stream, FromStream::Message(message)));
+                }
+                ShellOutput::Closed { stream } => self.closed.push(stream),
+                // This worker lives and dies with its only coordinator.
+                ShellOutput::Unwelcome => {}
+                ShellOutput::HostFault(fault) => {
+                    let notice = match &fault {
+                        Some(why) => format!("no step can start now: {why}; trying again"),
+                        None => "steps can start again".to_owned(),
+                    };
+                    let _ = self.notices.send(notice);
+                    *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
+                }
+                ShellOutput::SupervisorLost => {
+                    // Sending fails if nobody follows the run.
+                    let _ = self.notices.send(SUPERVISOR_LOST.to_owned());
+                }
+            }
+        }
+        for stream in std::mem::take(&mut self.closed) {
+            arrived.push((stream, FromStream::Closed));
+            self.ended(stream);
+        }
+        if now.boot >= self.checkpoint {
+            self.checkpoint = now.boot + CHECKPOINT_EVERY;
+            self.shell.checkpoint();
+        }
+        Ok(())
+    }
+
+    fn wakes_at(&self) -> Option<BootTime> {
+        Some(self.shell.wakes_at().map_or(self.checkpoint, |at| at.min(self.checkpoint)))
+    }
+}
+
+/// The output of attempts, from the segments of the worker in this process.
+struct WorkerLogs {
+    segments: Arc<Segments>,
+    mutexes: PathBuf,
+    blockers: Blockers,
+    fault: HostFault,
+}
+
+impl Logs for WorkerLogs {
+    fn host_faults(&self) -> Vec<(Option<WorkerId>, String)> {
+        let fault = self.fault.lock().unwrap_or_else(PoisonError::into_inner);
+        fault.iter().map(|why| (None, why.clone())).collect()
+    }
+
+    fn read(
+        &self,
+        place: &LogPlace,
+        take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
+    ) -> Result<(), Error> {
+        crate::logs::read(&self.segments.directory(), place, take)
+    }
+
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
+        let live = self.segments.read_live(fence, from, crate::logs::PIECE_BYTES);
+        let live =
+            live.map_err(|error| crate::logs::unreadable(&self.segments.directory(), &error))?;
+        Ok(live.map(|live| Live { pieces: live.pieces, next: live.next }))
+    }
+
+    fn holder(&self, mutex: &str) -> Option<String> {
+        mutexes::holder(&self.mutexes, mutex)
+    }
+
+    fn path_holder(&self, step: &str) -> Option<(String, String)> {
+        self.blockers.of(step).map(|blocker| (blocker.step, blocker.pattern))
+    }
+}
+
+const FEWER_PROCESSES: &str = "fewer processes of this user, or a higher `ulimit -u`";
+
+fn cannot_start(what: &str, cause: &io::Error) -> Error {
+    let error = Error::new(Code::Storage, format!("this process cannot {what}"))
+        .with_detail(cause.to_string());
+    match cause.kind() {
+        io::ErrorKind::WouldBlock => error.with_help(FEWER_PROCESSES),
+        // The process exited before its first message.
+        io::ErrorKind::BrokenPipe | io::ErrorKind::UnexpectedEof => {
+            error.with_detail("it ended at once").with_help(FEWER_PROCESSES)
+        }
+        _ => error,
+    }
+}

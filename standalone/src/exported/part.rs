@@ -1,0 +1,70 @@
+//! The part of an exported run that one process has: the engine, with the records of the others.
+
+use std::sync::Arc;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::lease::TrialName;
+use dagmar_common::record::Submission;
+use dagmar_common::record::follow::{Change, Detail};
+
+use super::{Depot, Records};
+use crate::Project;
+use crate::embedded::{SecretVariables, Share};
+use crate::engine::{Engine, Opening};
+use crate::live::Live;
+
+/// Steps of other processes take no cpus here, but the scheduler counts them.
+const JOBS: u32 = 1_000_000;
+
+pub struct Part {
+    pub live: Live,
+    pub engine: Box<dyn Engine>,
+    pub changes: Receiver<Change>,
+    /// Paths of steps that could run now, and belong to other processes.
+    pub others: Receiver<Arc<str>>,
+}
+
+impl Part {
+    /// Begins the run with the records of all steps that have ended. Only trials for which `has`
+    /// is true run here. For an archive, the output of all steps is brought, too.
+    pub fn begin(
+        (project, depot, secrets): (&Project, &Depot, &SecretVariables),
+        submission: &Submission,
+        (records, is_for_archive): (&mut Records, bool),
+        has: impl Fn(&TrialName) -> bool + Send + Sync + 'static,
+    ) -> Result<Part, Error> {
+        let live = Live::claim(project, &submission.run)?.ok_or_else(|| {
+            let message = format!("another process works on {} in this directory", submission.run);
+            Error::new(Code::RunIdTaken, message)
+        })?;
+        live.note_jobs(Some(JOBS))?;
+        if is_for_archive {
+            records.place_logs(depot, &live.logs())?;
+        }
+        let (sender, others): (Sender<Arc<str>>, _) = unbounded();
+        let share = Share {
+            depot: depot.clone(),
+            has: Arc::new(has),
+            others: sender,
+            secrets: secrets.clone(),
+        };
+        let engine = crate::engine::open(&live, Opening::New, Some(share))?;
+        let begun = engine.follow(Detail::Everything).and_then(|changes| {
+            engine.import(submission, 0, &records.to_import()?).map(|_| changes)
+        });
+        match begun {
+            Ok(changes) => Ok(Part { live, engine, changes, others }),
+            Err(error) => {
+                engine.close();
+                live.remove().and(Err(error))
+            }
+        }
+    }
+
+    /// Ends this part, and leaves nothing of it here.
+    pub fn end(self) -> Result<(), Error> {
+        self.engine.close();
+        self.live.remove()
+    }
+}

@@ -1,0 +1,40 @@
+//! The plan of an exported run: its graph, its files and its configuration, in the shared store.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::CodeIdentity;
+use serde_json::{Value as Json, json};
+
+use super::Depot;
+use crate::git;
+
+/// All that the processes of an exported run have in common, besides its name.
+pub struct Plan {
+    /// A graph as `dagmar compile` writes it.
+    pub graph: Digest,
+    /// The configuration that the run log shows, with the hash of the project's files.
+    pub context: Json,
+    pub code: CodeIdentity,
+}
+
+impl Plan {
+    /// Stores the plan and returns its hash, by which the exported steps name it.
+    pub fn send(&self, depot: &Depot) -> Result<Digest, Error> {
+        let graph = self.graph.to_string();
+        let code = git::to_json(&self.code);
+        let plan = json!({ "graph": graph, "context": self.context, "code": code });
+        depot.keep(plan.to_string().as_bytes())
+    }
+
+    pub fn fetch(depot: &Depot, name: &str) -> Result<Plan, Error> {
+        let bad = || {
+            Error::new(Code::Usage, format!("{name} is no plan of an exported run"))
+                .with_help("dagmar compile FILE --to argo    writes a workflow with a new plan")
+        };
+        let digest = Digest::from_hex(name).ok_or_else(bad)?;
+        let plan: Json = serde_json::from_slice(&depot.content(digest)?).map_err(|_| bad())?;
+        let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(bad)?;
+        let code = git::from_json(&plan["code"]).ok_or_else(bad)?;
+        Ok(Plan { graph, context: plan["context"].clone(), code })
+    }
+}

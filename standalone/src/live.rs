@@ -1,0 +1,481 @@
+//! Live runs: a directory claimed by `mkdir`, and a lock that its owner holds for life.
+
+use std::fs::{self, File, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_coordinator::store::LocalStore;
+use dagmar_storage::files;
+
+use super::{Project, private, sent};
+use dagmar_common::ids::check_run_id;
+
+/// A live run that this process owns. Dropping it, or the end of the process, frees the lock.
+#[derive(Debug)]
+pub struct Live {
+    run: RunId,
+    /// Directory in which its steps run.
+    project: PathBuf,
+    dir: PathBuf,
+    /// Held, never read.
+    _lock: File,
+}
+
+/// Owner of a run, as written in `owner.json`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Owner {
+    pub pid: u32,
+    pub socket: PathBuf,
+    /// RFC 3339.
+    pub started: String,
+    pub version: String,
+}
+
+impl Owner {
+    pub fn connect(&self, run: &RunId) -> Result<dagmar_client::Client, Error> {
+        dagmar_client::Client::connect(run, self.pid, &self.socket)
+    }
+
+    /// Whether the owner has no socket: not yet, or no longer because its run has just ended.
+    pub fn is_starting(&self) -> bool {
+        !self.socket.exists() && !dagmar_client::is_stopped(self.pid)
+    }
+}
+
+/// State of a run in this directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The run has a live owner process; reach it over its socket.
+    Owned(Owner),
+    /// The owner process is gone; `resume` continues the run.
+    Interrupted,
+    /// Only the archive is left.
+    Ended,
+}
+
+impl Live {
+    /// Claims a name; None if a live run or an archive has it.
+    pub fn claim(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
+        project.prepare()?;
+        let _claims = claims(project, LockMode::Exclusive)?;
+        let dir = project.live().join(run.as_str());
+        if project.history().contains(run)? {
+            return Ok(None);
+        }
+        if !make(&dir)? {
+            return Ok(None);
+        }
+        // The claim must survive a power loss as soon as a submission is acknowledged.
+        files::sync_dir(&project.live())?;
+        take(project, run)
+    }
+
+    /// Claims the next generation of an archived run; None if another process was faster.
+    pub fn claim_next(
+        project: &Project,
+        run: &RunId,
+        generation: u32,
+    ) -> Result<Option<Live>, Error> {
+        let _claims = claims(project, LockMode::Exclusive)?;
+        let dir = project.live().join(run.as_str());
+        sent::check_is_here(project, run)?;
+        let archive = project.history().runs().join(run.as_str()).join(generation.to_string());
+        let is_archived = archive.try_exists();
+        let is_archived = is_archived.map_err(|it| Error::storage("look for", &archive, &it))?;
+        if is_archived || !make(&dir)? {
+            return Ok(None);
+        }
+        files::replace(&dir.join(GENERATION), generation.to_string().as_bytes())?;
+        if let Some(aside) = kept(&dir, run) {
+            move_folder(&aside, &dir.join(KEPT));
+        }
+        files::sync_dir(&project.live())?;
+        take(project, run)
+    }
+
+    /// Takes over an interrupted run, waiting for readers; None if the run has an owner.
+    pub fn adopt(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
+        let started = Instant::now();
+        loop {
+            let claims = claims(project, LockMode::Exclusive)?;
+            if let Some(live) = take(project, run)? {
+                return Ok(Some(live));
+            }
+            let is_owned =
+                matches!(lock_to_read(&project.live().join(run.as_str()))?, ReadLock::Denied);
+            if is_owned || started.elapsed() >= READERS_PATIENCE {
+                return Ok(None);
+            }
+            drop(claims);
+            std::thread::sleep(BETWEEN_TRIES);
+        }
+    }
+
+    pub fn run(&self) -> &RunId {
+        &self.run
+    }
+
+    /// Directory in which its steps run.
+    pub fn project(&self) -> &Path {
+        &self.project
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Directory of the worker's log segments.
+    pub fn logs(&self) -> PathBuf {
+        self.dir.join(LOGS)
+    }
+
+    /// The owner's socket: reachable for whoever may read the run.
+    pub fn socket(&self) -> PathBuf {
+        self.dir.join(SOCKET)
+    }
+
+    /// Whether the run continues an archived one.
+    pub fn is_retry(&self) -> bool {
+        self.dir.join(GENERATION).exists()
+    }
+
+    /// Writes the pipeline's name down for `ls`, which does not read logs.
+    pub fn note_pipeline(&self, name: &str) -> Result<(), Error> {
+        files::replace(&self.dir.join(PIPELINE), name.as_bytes())
+    }
+
+    /// Writes down how many cpus the run may use, for this process and for those that resume it.
+    pub fn note_jobs(&self, jobs: Option<u32>) -> Result<(), Error> {
+        jobs.map_or(Ok(()), |jobs| {
+            files::replace(&self.dir.join(JOBS), jobs.to_string().as_bytes())
+        })
+    }
+
+    /// Writes down the terminal to which the run's only step is connected, or the folder in which
+    /// it meets a shell.
+    pub fn note_terminal(&self, terminal: Option<&Path>) -> Result<(), Error> {
+        terminal.map_or(Ok(()), |terminal| {
+            files::replace(&self.dir.join(TERMINAL), terminal.as_os_str().as_encoded_bytes())
+        })
+    }
+
+    /// Removes the live directory, once the archive is durable.
+    pub fn remove(self) -> Result<(), Error> {
+        // Folders that steps keep for their next attempts wait for the next generation.
+        if let Some(aside) = kept(&self.dir, &self.run) {
+            move_folder(&self.dir.join(KEPT), &aside);
+        }
+        // Rename first, so that no other process finds a half-removed run. The process id keeps the
+        // name free of what an earlier removal may have left.
+        let aside = format!("{ENDED}{}.{}", self.run, std::process::id());
+        let aside = self.dir.with_file_name(aside);
+        let renamed = fs::rename(&self.dir, &aside);
+        renamed.map_err(|error| Error::storage("remove", &self.dir, &error))?;
+        clear_if_possible(&aside);
+        Ok(())
+    }
+}
+
+/// The place of what the steps of an ended run keep for their next attempts.
+fn kept(live: &Path, run: &RunId) -> Option<PathBuf> {
+    Some(live.ancestors().nth(2)?.join(KEPT).join(run.as_str()))
+}
+
+/// Forgets what the steps of a removed run have kept.
+pub fn forget_kept(project: &Project, run: &RunId) {
+    let _ = fs::remove_dir_all(project.dagmar().join(KEPT).join(run.as_str()));
+}
+
+/// The lists of files that the steps of a run keep for their next attempts, each behind its key.
+pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
+    let ended = project.dagmar().join(KEPT).join(run.as_str());
+    let live = project.live().join(run.as_str()).join(KEPT);
+    let files = [ended, live].into_iter().filter_map(|it| fs::read_dir(it).ok());
+    let read = |file: fs::DirEntry| {
+        let list = Digest::from_hex(&fs::read_to_string(file.path()).ok()?);
+        Digest::from_hex(file.file_name().to_str()?).zip(list)
+    };
+    files.flatten().flatten().filter_map(read).collect()
+}
+
+/// Moves a folder if it holds anything. Without it, steps start anew.
+fn move_folder(from: &Path, to: &Path) {
+    if !fs::read_dir(from).is_ok_and(|mut entries| entries.next().is_some()) {
+        return;
+    }
+    let _ = fs::remove_dir_all(to);
+    let made = to.parent().map_or(Ok(()), fs::create_dir_all);
+    if let Err(error) = made.and_then(|()| fs::rename(from, to)) {
+        tracing::warn!("{} is not kept: {error}", from.display());
+    }
+}
+
+/// Makes a live directory; false if it belongs to a run.
+fn make(dir: &Path) -> Result<bool, Error> {
+    match fs::create_dir(dir) {
+        Ok(()) => return Ok(true),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+        Err(error) => return Err(Error::storage("make", dir, &error)),
+    }
+    if look_at(dir)?.is_some() {
+        return Ok(false);
+    }
+    clear(dir)?;
+    fs::create_dir(dir).map_err(|error| Error::storage("make", dir, &error))?;
+    Ok(true)
+}
+
+/// Longest wait for readers, who hold the lock for a moment only.
+const READERS_PATIENCE: Duration = Duration::from_secs(10);
+const BETWEEN_TRIES: Duration = Duration::from_millis(5);
+
+/// The coordinator's log in a live directory.
+pub const LOG: &str = "log";
+/// The owner's socket in a live directory.
+const SOCKET: &str = "socket";
+/// File with the pipeline's name in a live directory.
+const PIPELINE: &str = "pipeline";
+/// File with the number of cpus that the run may use in a live directory.
+const JOBS: &str = "jobs";
+/// File with the path of the terminal of a step in a live directory.
+const TERMINAL: &str = "terminal";
+/// File with the generation of a retried run in a live directory.
+const GENERATION: &str = "generation";
+/// Folder with what steps keep for their next attempts, in a live directory, and beside all of them
+/// for ended runs.
+const KEPT: &str = "kept";
+/// Prefix of a live directory that is being removed.
+const ENDED: &str = ".ended-";
+/// The log segments in a live directory and in an archive.
+pub const LOGS: &str = "logs";
+
+/// Returns the state of one run; None if there is no such run here.
+pub fn look(project: &Project, run: &RunId) -> Result<Option<Standing>, Error> {
+    let dir = project.live().join(run.as_str());
+    if dir.is_dir() {
+        let _claims = claims(project, LockMode::Shared)?;
+        if let Some(standing) = look_at(&dir)? {
+            return Ok(Some(standing));
+        }
+    }
+    Ok(project.history().contains(run)?.then_some(Standing::Ended))
+}
+
+/// Calls `look` on an interrupted run under a shared lock, which delays a new owner until it
+/// returns. None if the run has an owner.
+pub fn look_into<T>(
+    project: &Project,
+    run: &RunId,
+    look: impl FnOnce(&Path) -> Result<T, Error>,
+) -> Result<Option<T>, Error> {
+    let dir = project.live().join(run.as_str());
+    match lock_to_read(&dir)? {
+        ReadLock::Denied => Ok(None),
+        _shared => look(&dir).map(Some),
+    }
+}
+
+/// Reads the current or last owner of a run.
+pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
+    let dir = project.live().join(run.as_str());
+    let owner = files::read_if_there(&dir.join("owner.json"))?;
+    owner.map(|owner| parse_owner(&dir, &owner)).transpose()
+}
+
+/// Reads how many cpus the run in this live directory may use; None: as many as there are.
+pub fn jobs(dir: &Path) -> Option<u32> {
+    fs::read_to_string(dir.join(JOBS)).ok()?.parse().ok()
+}
+
+/// Reads the terminal to which steps of the run in this live directory are connected.
+pub fn terminal(dir: &Path) -> Option<PathBuf> {
+    fs::read_to_string(dir.join(TERMINAL)).ok().map(PathBuf::from)
+}
+
+/// Reads the name of a live run's pipeline; empty if it was not written down.
+pub fn pipeline(project: &Project, run: &RunId) -> String {
+    let path = project.live().join(run.as_str()).join(PIPELINE);
+    fs::read_to_string(path).unwrap_or_default()
+}
+
+/// Reads the generation of a live run; 0 unless it is being retried.
+pub fn generation(project: &Project, run: &RunId) -> u32 {
+    let path = project.live().join(run.as_str()).join(GENERATION);
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => 0,
+        // Newer than any archive, so that nobody takes the run for one that has ended.
+        text => text.ok().and_then(|text| text.parse().ok()).unwrap_or(u32::MAX),
+    }
+}
+
+/// A listed run with its state, or the reason why that run alone cannot be read.
+pub type Listed = (RunId, Result<Standing, Error>);
+
+/// Lists all live and interrupted runs, by name.
+pub fn list(project: &Project) -> Result<Vec<Listed>, Error> {
+    let live = project.live();
+    let entries = match fs::read_dir(&live) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(Error::storage("read", &live, &error)),
+    };
+    let _claims = claims(project, LockMode::Shared)?;
+    let mut found = Vec::new();
+    for entry in entries.flatten() {
+        let Some(run) = entry.file_name().to_str().and_then(|name| check_run_id(name).ok()) else {
+            continue;
+        };
+        if let Some(standing) = look_at(&entry.path()).transpose() {
+            found.push((run, standing));
+        }
+    }
+    found.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(found)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LockMode {
+    Exclusive,
+    Shared,
+}
+
+/// Locks all claims of a directory: no reader may look between `mkdir` and the owner's lock.
+fn claims(project: &Project, mode: LockMode) -> Result<Option<File>, Error> {
+    let path = project.live().join(".claims");
+    let opened = match mode {
+        LockMode::Exclusive => private::open(&path),
+        LockMode::Shared => File::open(&path),
+    };
+    let file = match (opened, mode) {
+        (Ok(file), _) => file,
+        // Without the file nothing was claimed yet; if it is only readable, we cannot claim either.
+        (Err(_), LockMode::Shared) => return Ok(None),
+        (Err(error), LockMode::Exclusive) => return Err(Error::storage("open", &path, &error)),
+    };
+    let locked = match mode {
+        LockMode::Exclusive => file.lock(),
+        LockMode::Shared => file.lock_shared(),
+    };
+    locked.map_err(|error| Error::storage("lock", &path, &error))?;
+    Ok(Some(file))
+}
+
+/// Locks a live directory and writes `owner.json`; None if another process holds the lock.
+fn take(project: &Project, run: &RunId) -> Result<Option<Live>, Error> {
+    let dir = project.live().join(run.as_str());
+    let path = dir.join("lock");
+    let lock = private::open(&path).map_err(|error| Error::storage("open", &path, &error))?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Ok(None),
+        Err(TryLockError::Error(error)) => return Err(Error::storage("lock", &path, &error)),
+    }
+    let (run, project) = (run.clone(), project.root().to_owned());
+    let live = Live { run, project, dir, _lock: lock };
+    tracing::debug!(run = %live.run, "this process owns it");
+    let owner = serde_json::json!({
+        "run": live.run.as_str(),
+        "pid": std::process::id(),
+        "socket": SOCKET,
+        "started": jiff::Timestamp::now().to_string(),
+        "version": env!("CARGO_PKG_VERSION"),
+    });
+    files::replace(&live.dir.join("owner.json"), format!("{owner:#}\n").as_bytes())?;
+    Ok(Some(live))
+}
+
+/// A reader's lock on a live directory.
+enum ReadLock {
+    /// Held as long as the directory is read.
+    Held(#[expect(dead_code, reason = "held, never read")] File),
+    /// There is no lock file, so no owner.
+    NotNeeded,
+    /// The run has an owner.
+    Denied,
+}
+
+fn lock_to_read(dir: &Path) -> Result<ReadLock, Error> {
+    let path = dir.join("lock");
+    let file = match File::open(&path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(ReadLock::NotNeeded),
+        Err(error) => return Err(Error::storage("open", &path, &error)),
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(ReadLock::Held(file)),
+        Err(TryLockError::WouldBlock) => Ok(ReadLock::Denied),
+        Err(TryLockError::Error(error)) => Err(Error::storage("lock", &path, &error)),
+    }
+}
+
+/// Removes claims whose processes died before the submission was acknowledged, and directories
+/// whose removal was interrupted.
+pub fn tidy(project: &Project) -> Result<(), Error> {
+    let Ok(entries) = fs::read_dir(project.live()) else { return Ok(()) };
+    let _claims = claims(project, LockMode::Exclusive)?;
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let is_run = name.to_str().is_some_and(|name| check_run_id(name).is_ok());
+        let has_ended = name.to_str().is_some_and(|name| name.starts_with(ENDED));
+        if has_ended && !matches!(lock_to_read(&entry.path()), Ok(ReadLock::Denied)) {
+            clear_if_possible(&entry.path());
+        }
+        if is_run && entry.path().is_dir() && look_at(&entry.path()) == Ok(None) {
+            clear_if_possible(&entry.path());
+        }
+    }
+    Ok(())
+}
+
+/// Leftovers that cannot be removed, perhaps another user's, must not block other runs.
+fn clear_if_possible(dir: &Path) {
+    if let Err(error) = clear(dir) {
+        tracing::warn!(%error, "a leftover stays");
+    }
+}
+
+fn clear(dir: &Path) -> Result<(), Error> {
+    match fs::remove_dir_all(dir) {
+        // Another process may have removed it first.
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::storage("remove", dir, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Reads the state of a directory; None if its process died before the submission was acknowledged.
+fn look_at(dir: &Path) -> Result<Option<Standing>, Error> {
+    let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
+    let owner = files::read_if_there(&dir.join("owner.json"))?;
+    Ok(match (owner, is_held) {
+        (Some(owner), true) => Some(Standing::Owned(parse_owner(dir, &owner)?)),
+        // Only the log shows whether a submission was acknowledged; the owner file can be missing.
+        (_, false) if !LocalStore::never_began(&dir.join(LOG)) => Some(Standing::Interrupted),
+        _ => None,
+    })
+}
+
+fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Error> {
+    let json: serde_json::Value = serde_json::from_slice(owner).unwrap_or_default();
+    let text = |key: &str| json[key].as_str().map(str::to_owned);
+    let pid = json["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
+    match (pid, text("socket"), text("started"), text("version")) {
+        (Some(pid), Some(socket), Some(started), Some(version)) => {
+            // An absolute path replaces the directory: older versions had their sockets elsewhere.
+            Ok(Owner { pid, socket: dir.join(socket), started, version })
+        }
+        _ => Err(Error::new(
+            Code::Damaged,
+            format!("{} does not say who owns the run", dir.join("owner.json").display()),
+        )
+        .with_detail("its owner is alive, and cannot be reached without this file")
+        .with_help(format!("fuser {}    shows the process", dir.join("lock").display()))),
+    }
+}
+
+#[cfg(test)]
+mod tests;

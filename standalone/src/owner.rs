@@ -1,0 +1,166 @@
+//! The socket of a live run's owner, which serves `dagmar.v1` to the user's other terminals.
+
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+
+use dagmar_api::RunService;
+use dagmar_common::error::Error;
+use dagmar_coordinator::services::RunGrpc;
+
+use super::live::Live;
+use dagmar_client::socket::Address;
+
+/// Time for followers to read the last messages after the run has ended.
+const FAREWELL: Duration = Duration::from_secs(1);
+/// How often the socket is looked for.
+const LOOKS_EVERY: Duration = Duration::from_secs(1);
+
+/// A socket that is served until this value is dropped.
+pub struct OwnerSocket {
+    path: PathBuf,
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl OwnerSocket {
+    /// Binds the socket and serves it on a thread of its own.
+    pub fn open(live: &Live, runs: Arc<dyn RunService>) -> Result<Self, Error> {
+        let path = live.socket();
+        let fault = |error| Error::storage("listen on", &path, &error);
+        let listener = bind(&path).map_err(fault)?;
+        tracing::debug!(path = %path.display(), "other terminals can ask");
+        let (stop, stopped) = oneshot::channel();
+        let place = path.clone();
+        let serve = move || serve(listener, place, runs, stopped);
+        let builder = std::thread::Builder::new().name("owner-socket".to_owned());
+        let thread = builder.spawn(serve).map_err(fault)?;
+        Ok(OwnerSocket { path, stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+impl Drop for OwnerSocket {
+    fn drop(&mut self) {
+        // The socket or its thread may be gone already.
+        let _ = std::fs::remove_file(&self.path);
+        let _ = self.stop.take().map(|stop| stop.send(()));
+        let _ = self.thread.take().map(JoinHandle::join);
+        // The thread may have bound it again meanwhile.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Binds a socket, and names it when it is ready: who deletes it then disturbs nobody.
+///
+/// We hold the run's lock, so existing sockets were left by a dead owner, and are replaced.
+fn bind(path: &Path) -> std::io::Result<UnixListener> {
+    let unnamed = path.with_extension("new");
+    match std::fs::remove_file(&unnamed) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let listener = UnixListener::bind(Address::of(&unnamed)?.path())?;
+    std::fs::set_permissions(&unnamed, Permissions::from_mode(0o600))?;
+    listener.set_nonblocking(true)?;
+    std::fs::rename(&unnamed, path)?;
+    Ok(listener)
+}
+
+/// Hands on connections, and binds the socket again if somebody has deleted it.
+async fn accept(
+    mut listener: tokio::net::UnixListener,
+    path: PathBuf,
+    accepted: mpsc::Sender<std::io::Result<UnixStream>>,
+) {
+    let mut look = tokio::time::interval(LOOKS_EVERY);
+    loop {
+        tokio::select! {
+            stream = listener.accept() => {
+                if accepted.send(stream.map(|(stream, _)| stream)).await.is_err() {
+                    return;
+                }
+            }
+            _ = look.tick() => {
+                if path.exists() {
+                    continue;
+                }
+                // Without its directory the run is lost to others until that is back.
+                if let Ok(bound) = bind(&path).and_then(tokio::net::UnixListener::from_std) {
+                    tracing::warn!(path = %path.display(), "the socket was deleted; it is back");
+                    listener = bound;
+                }
+            }
+        }
+    }
+}
+
+fn serve(
+    listener: UnixListener,
+    path: PathBuf,
+    runs: Arc<dyn RunService>,
+    stopped: oneshot::Receiver<()>,
+) {
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            tracing::warn!(%error, "other terminals cannot reach this run");
+            return;
+        }
+    };
+    runtime.block_on(async move {
+        let listener = match tokio::net::UnixListener::from_std(listener) {
+            Ok(listener) => listener,
+            Err(error) => {
+                tracing::warn!(%error, "other terminals cannot reach this run");
+                return;
+            }
+        };
+        let (accepted, connections) = mpsc::channel(1);
+        tokio::spawn(accept(listener, path, accepted));
+        let (farewell, said) = oneshot::channel::<()>();
+        let server = tonic::transport::Server::builder()
+            .add_service(RunGrpc::server(runs.clone(), None))
+            .add_service(RunGrpc::pictures(runs))
+            .serve_with_incoming_shutdown(
+                ReceiverStream::new(connections).filter_map(of_this_user),
+                async move {
+                    // Both a message and a dropped sender mean that the run is over.
+                    let _ = stopped.await;
+                    drop(farewell);
+                },
+            );
+        let patience = async move {
+            let _ = said.await;
+            tokio::time::sleep(FAREWELL).await;
+        };
+        tokio::select! {
+            ended = server => if let Err(error) = ended {
+                tracing::warn!(%error, "the owner's socket ended");
+            },
+            () = patience => {}
+        }
+    });
+    runtime.shutdown_background();
+}
+
+/// Accepts this user and root only, even if the directory was opened to others.
+fn of_this_user(stream: std::io::Result<UnixStream>) -> Option<std::io::Result<UnixStream>> {
+    let Ok(stream) = stream else { return Some(stream) };
+    let us = rustix::process::geteuid().as_raw();
+    match stream.peer_cred() {
+        Ok(peer) if peer.uid() == us || peer.uid() == 0 => Some(Ok(stream)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

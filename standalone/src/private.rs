@@ -1,0 +1,110 @@
+//! Files and directories of one user alone, whatever the umask.
+
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+
+/// Creates a directory with mode 0700; an existing one is left as it is.
+pub fn make_directory(path: &Path) -> Result<(), Error> {
+    let made = match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
+        made => made,
+    };
+    made.map_err(|error| Error::storage("make", path, &error))
+}
+
+/// Opens a file to append to it, and creates it with mode 0600 if necessary.
+pub fn open(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.create(true).read(true).append(true).mode(0o600).open(path)
+}
+
+/// Refuses a state directory of another user: `resume` executes what is written there, so its
+/// owner could run commands as this user. Other users' access to a directory of ours is removed.
+pub fn check_owner(directory: &Path) -> Result<(), Error> {
+    // The owner of a link counts as much as that of its target.
+    for found in [fs::symlink_metadata(directory), fs::metadata(directory)] {
+        let found = match found {
+            Ok(found) => found,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(Error::storage("look at", directory, &error)),
+        };
+        let us = rustix::process::geteuid().as_raw();
+        if found.uid() != us && sudo_caller() != Some(found.uid()) {
+            return Err(anothers(directory, found.uid(), us));
+        }
+        if found.is_dir() && found.mode() & 0o077 != 0 {
+            // Some file systems have no modes, and some are read-only.
+            let _ = fs::set_permissions(directory, Permissions::from_mode(0o700));
+        }
+    }
+    Ok(())
+}
+
+fn anothers(directory: &Path, owner: u32, us: u32) -> Error {
+    let message = format!("{} belongs to user {owner}, and you are user {us}", directory.display());
+    Error::new(Code::Forbidden, message)
+        .with_detail("runs of another user are not read, and never continued")
+        .with_help(format!("sudo -u '#{owner}' dagmar …    to use that user's runs"))
+        .with_help(format!("docker run --user {owner} …    the same in a container"))
+        .with_help(format!(
+            "export DAGMAR_DIR=.dagmar-{us}    for runs of your own in a shared directory"
+        ))
+}
+
+/// The user who called `sudo`, if this process is root by it.
+fn sudo_caller() -> Option<u32> {
+    let caller = std::env::var("SUDO_UID").ok()?.parse().ok()?;
+    rustix::process::geteuid().is_root().then_some(caller)
+}
+
+/// Lets the files that this process makes belong to the user who called `sudo`, if `directory` is
+/// that user's: otherwise one `sudo dagmar run` would lock the user out. Call it before any thread
+/// exists. Tasks run as root, and this process reads what root can read.
+pub fn make_files_for_caller(directory: &Path) {
+    let (Some(caller), Ok(found)) = (sudo_caller(), fs::metadata(directory)) else { return };
+    if found.uid() != caller {
+        return;
+    }
+    // SAFETY: the calls take numbers, and change only the identity that this thread and its later
+    // children have for files.
+    unsafe {
+        libc::setfsgid(found.gid());
+        libc::setfsuid(caller);
+    }
+    // That has dropped the rights of root over files.
+    if let Ok(mut sets) = rustix::thread::capabilities(None) {
+        sets.effective = sets.permitted;
+        let _ = rustix::thread::set_capabilities(None, sets);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dagmar_fixtures::Scratch;
+
+    #[test]
+    fn only_the_owner_has_access() {
+        let scratch = Scratch::new();
+        let (dir, file) = (scratch.path().join("d"), scratch.path().join("d/f"));
+        assert_eq!(check_owner(&dir), Ok(()));
+        make_directory(&dir).unwrap();
+        drop(open(&file).unwrap());
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        assert_eq!((mode(&dir), mode(&file)), (0o700, 0o600));
+        fs::set_permissions(&dir, Permissions::from_mode(0o775)).unwrap();
+        assert_eq!((check_owner(&dir), mode(&dir)), (Ok(()), 0o700));
+    }
+
+    #[test]
+    fn a_directory_of_another_user_is_refused_with_a_way_out() {
+        // Every file in /proc/1 is root's, and every user can look at them.
+        let error = anothers(Path::new("/srv/x/.dagmar"), 1_000, 0);
+        assert_eq!(error.code, Code::Forbidden);
+        assert!(error.help.iter().any(|help| help.contains("DAGMAR_DIR=.dagmar-0")));
+    }
+}

@@ -1,0 +1,164 @@
+//! A project directory and its state directory, `.dagmar`.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use dagmar_common::error::{Code, Error, shown};
+use dagmar_runs::History;
+use dagmar_storage::files;
+use dagmar_worker::path_locks::LockDirectories;
+
+use crate::{private, state_directory};
+
+/// Name of the catalog in the state directory.
+pub(crate) const CATALOG: &str = "catalog";
+
+/// Name of the directory of mutexes in the state directory.
+pub(crate) const MUTEXES: &str = "mutexes";
+
+/// Name of the directory of path locks in the state directory.
+const PATH_LOCKS: &str = "path-locks";
+
+/// Name of the state directory, and beginning of every other name that it may have.
+pub(crate) const DAGMAR: &str = ".dagmar";
+
+/// A directory with pipelines and its `.dagmar`.
+#[derive(Clone, Debug)]
+pub struct Project {
+    root: PathBuf,
+    /// Holds everything that is stored of runs.
+    dagmar: PathBuf,
+    /// Set once the state directory has passed its checks, which read the git index.
+    checked: Arc<OnceLock<()>>,
+}
+
+impl Project {
+    pub fn at(root: impl Into<PathBuf>) -> Self {
+        Project::with_state(&root.into(), None)
+    }
+
+    /// Opens the working directory. `DAGMAR_DIR` can give the state directory another name, so that
+    /// several users can work in one directory.
+    pub fn here() -> Result<Self, Error> {
+        let root = std::env::current_dir().map_err(|error| {
+            let message = format!("the working directory cannot be found: {error}");
+            Error::new(Code::Storage, message).with_help("cd to an existing directory")
+        })?;
+        match std::env::var_os("DAGMAR_DIR").filter(|name| !name.is_empty()) {
+            Some(name) => Ok(Project::with_state(&root, check_name(name)?.to_str())),
+            None => Ok(Project::at(root)),
+        }
+    }
+
+    /// Opens another directory, whose state directory can have another name, too.
+    pub fn with_state(root: &Path, name: Option<&str>) -> Self {
+        let dagmar = root.join(name.unwrap_or(DAGMAR));
+        Project { root: root.to_owned(), dagmar, checked: Arc::default() }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub fn dagmar(&self) -> &Path {
+        &self.dagmar
+    }
+
+    pub fn live(&self) -> PathBuf {
+        self.dagmar().join("live")
+    }
+
+    /// The files that steps hand on, shared by all runs of this directory.
+    pub fn catalog(&self) -> PathBuf {
+        self.dagmar().join(CATALOG)
+    }
+
+    /// The locks of the mutexes that all runs of this directory share.
+    pub fn mutexes(&self) -> PathBuf {
+        self.dagmar().join(MUTEXES)
+    }
+
+    pub fn lock_directories(&self) -> LockDirectories {
+        lock_directories(&self.root, &self.dagmar)
+    }
+
+    /// Archives and index of ended runs.
+    pub fn history(&self) -> History {
+        History::at(self.dagmar())
+    }
+
+    /// Refuses a state directory that is not safe to use, and closes our own to other users.
+    pub fn check_state(&self) -> Result<(), Error> {
+        if self.checked.get().is_none() {
+            // The check of the owner changes permissions, so it comes last.
+            state_directory::check(self)?;
+            private::check_owner(&self.dagmar)?;
+            let _ = self.checked.set(());
+        }
+        Ok(())
+    }
+
+    /// Under `sudo`, lets what is written here belong to the caller, if the directory does.
+    pub fn make_files_for_caller(&self) {
+        let directory = if self.dagmar.exists() { &self.dagmar } else { &self.root };
+        private::make_files_for_caller(directory);
+    }
+
+    /// Creates the directories and excludes them from git.
+    pub fn prepare(&self) -> Result<(), Error> {
+        let is_new = !self.dagmar.exists();
+        self.check_state()?;
+        private::make_directory(&self.dagmar)?;
+        // Another user may have created it since the check.
+        private::check_owner(&self.dagmar)?;
+        // The index comes first: it marks the directory as Dagmar's.
+        let index = self.history().index();
+        private::open(&index).map_err(|error| Error::storage("open", &index, &error))?;
+        private::make_directory(&self.live())?;
+        private::make_directory(&self.history().runs())?;
+        let ignore = self.dagmar().join(".gitignore");
+        if !ignore.exists() {
+            std::fs::write(&ignore, "*\n").map_err(|e| Error::storage("write", &ignore, &e))?;
+            // Once, so that no power failure takes the directory of the first run.
+            files::sync_all(&[self.root.clone(), self.dagmar.clone()])?;
+        }
+        if is_new {
+            // Else a power failure could take the first run that is acknowledged here.
+            files::sync_all(&[self.dagmar.clone(), self.root.clone()])?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn lock_directories(project: &Path, state: &Path) -> LockDirectories {
+    let (claims, mutexes) = (state.join(PATH_LOCKS), state.join(MUTEXES));
+    LockDirectories { project: project.to_owned(), claims, mutexes }
+}
+
+/// Checks a name from `DAGMAR_DIR`. The beginning keeps it from meaning a directory of the user's.
+fn check_name(name: OsString) -> Result<OsString, Error> {
+    match name.to_str() {
+        Some(text) if text.starts_with(DAGMAR) && !text.contains('/') => Ok(name),
+        _ => {
+            let name = shown(&name.to_string_lossy());
+            let message = format!("DAGMAR_DIR is \"{name}\", not a name that begins with {DAGMAR}");
+            Err(Error::new(Code::Usage, message).with_help("export DAGMAR_DIR=.dagmar-mine"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_state_directory_lies_beside_the_pipelines() {
+        for good in [".dagmar", ".dagmar-anna"] {
+            assert_eq!(check_name(good.into()), Ok(good.into()));
+        }
+        for bad in ["src", "..", "/tmp/x", ".dagmar/x", ".dagmar/../src"] {
+            assert_eq!(check_name(bad.into()).map_err(|error| error.code), Err(Code::Usage));
+        }
+    }
+}

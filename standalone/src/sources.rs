@@ -1,0 +1,102 @@
+//! Files and secrets that the steps of a local run read, noted when it begins and when it ends.
+
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+
+use dagmar_common::error::Error;
+use dagmar_common::graph::Graph;
+use dagmar_common::record::RunRecord;
+use dagmar_common::value::Value;
+use dagmar_runs::blobs;
+use dagmar_storage::files;
+use dagmar_storage::{Given, Sources};
+use dagmar_worker::task::outside;
+use dagmar_worker::task::vault::SecretCache;
+
+use super::live::Live;
+use super::private;
+
+/// The name of the note in a live directory.
+const NOTE: &str = "sources";
+/// The file in the state directory with the bytes that are hashed with each secret.
+const SALT: &str = "salt";
+const SALT_BYTES: usize = 32;
+
+/// Notes what is there while the first steps begin. An earlier process of the run, or an earlier
+/// generation, may have noted some.
+pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error> {
+    let earlier = noted(live.dir())?;
+    let given = of_record([live.project(), live.dir()], graph, record)?;
+    let mut sources = Sources::read(live.project(), graph.tasks.iter(), &given, &earlier);
+    sources.after(earlier);
+    files::replace(&live.dir().join(NOTE), &sources.encode())
+}
+
+/// The files that the steps of a run have read until now; those that changed meanwhile are marked.
+/// Of steps with copies of the project: all that they may have found beside the copies.
+pub fn end([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Sources, Error> {
+    let given = of_record([root, live], graph, record)?;
+    if blobs::manifest_of(&record.context.to_json()).is_some() {
+        return Ok(Sources::default().with_facts(&given));
+    }
+    let began = noted(live)?;
+    let ended = Sources::read(root, graph.tasks.iter(), &given, &began);
+    Ok(began.until(ended, graph.tasks.iter()))
+}
+
+fn of_record([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Given, Error> {
+    let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
+    // The state directory has a folder for all live runs.
+    let state = live.ancestors().nth(2).unwrap_or(live);
+    given([root, state], graph, &record.context, values)
+}
+
+/// Gives the next generation of a run what the last one has noted.
+pub fn hand_on(live: &Live, sources: &Sources) -> Result<(), Error> {
+    files::replace(&live.dir().join(NOTE), &sources.encode())
+}
+
+fn noted(live: &Path) -> Result<Sources, Error> {
+    let bytes = files::read_if_there(&live.join(NOTE))?.unwrap_or_default();
+    // Without a note that can be read, no file counts as known.
+    Ok(Sources::decode(&bytes).unwrap_or_default())
+}
+
+/// Everything that steps get besides the graph: `values`, the environment of this process, and
+/// secrets.
+pub fn given<'v>(
+    [root, state]: [&Path; 2],
+    graph: &Graph,
+    context: &Value,
+    values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
+) -> Result<Given, Error> {
+    // A program is not asked only to compare, so its secrets always count as changed.
+    let vault = SecretCache::default();
+    let environment: Vec<_> = std::env::vars_os().collect();
+    let facts = outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?);
+    let context = context.to_json();
+    let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
+    Ok(Given::new(pipeline, values).through(graph).beside(facts))
+}
+
+/// The bytes that are hashed with each secret, so that nobody can guess it from an archive.
+fn salt(state: &Path) -> Result<Vec<u8>, Error> {
+    let path = state.join(SALT);
+    let read = || -> io::Result<Vec<u8>> {
+        let mut file = private::open(&path)?;
+        let mut salt = Vec::new();
+        file.read_to_end(&mut salt)?;
+        if salt.len() < SALT_BYTES {
+            let mut new = [0; SALT_BYTES];
+            getrandom::fill(&mut new).map_err(io::Error::other)?;
+            file.write_all(&new)?;
+            // Another process may have been faster: the first bytes count.
+            salt = fs::read(&path)?;
+        }
+        salt.truncate(SALT_BYTES);
+        Ok(salt)
+    };
+    read().map_err(|error| Error::storage("read", &path, &error))
+}

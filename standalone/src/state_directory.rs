@@ -1,0 +1,46 @@
+//! Checks of a state directory that may have arrived with a cloned or unpacked project.
+
+use std::fs;
+
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_storage::files;
+
+use super::{Project, git};
+use crate::project::CATALOG;
+
+/// Refuses a state directory that git tracks, or that contains symbolic links.
+pub fn check(project: &Project) -> Result<(), Error> {
+    let state = project.dagmar();
+    let name = shell_word(&state.file_name().unwrap_or_default().to_string_lossy());
+    if git::tracks(project.root(), state) {
+        return Err(Error::new(Code::Forbidden, format!("git tracks {name}"))
+            .with_detail("Dagmar executes and deletes what it finds there, so it must be your own")
+            .with_help(format!("git rm -r {name}    if it came with the repository"))
+            .with_help(format!("git rm -r --cached {name}    if you added it yourself")));
+    }
+    if !state.is_symlink() {
+        return files::refuse_links(state, is_searched);
+    }
+    // Users may keep the whole directory on another disk.
+    let is_empty = fs::read_dir(state).is_ok_and(|mut entries| entries.next().is_none());
+    if !is_empty && !project.history().index().is_file() {
+        let message = format!("{name} is a symbolic link, and its target is no state directory");
+        return Err(Error::new(Code::Forbidden, message)
+            .with_detail("Dagmar deletes files in its state directory")
+            .with_help(format!("rm {name}    removes only the link"))
+            .with_help(format!("ln -sfn EMPTY_DIRECTORY {name}    keeps runs on another disk")));
+    }
+    let target = state.canonicalize().map_err(|error| Error::storage("open", state, &error))?;
+    files::refuse_links(&target, is_searched)
+}
+
+/// Whether a subdirectory is searched for links before every command.
+fn is_searched(names: &[&str]) -> bool {
+    match names {
+        // These grow without bound. They are checked when a run or the catalog is opened.
+        ["runs" | CATALOG] => false,
+        // Files of steps and their virtual environments, which may contain links.
+        [_, _, .., "workspaces" | "tasks" | "dagmar"] | ["dev", _, _] => false,
+        _ => true,
+    }
+}
