@@ -12,6 +12,7 @@ pub mod limits;
 pub mod member;
 pub mod metrics;
 pub mod parameter;
+pub mod plugin;
 pub mod record;
 pub mod schedule;
 pub mod time;

@@ -4,10 +4,9 @@
 use std::io;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_common::graph::{self, SecretSource};
+use dagmar_common::graph::{self, Graph};
 use dagmar_common::large;
 use dagmar_common::limits::WRITTEN_SECTION_BYTES_MAX;
-use dagmar_common::value::Value;
 use dagmar_compiler::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{Asked, Question, approvals};
@@ -166,8 +165,11 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> V
                 })
             })
         }
-        Asked::Section { value, secrets, data_folder } => large::whole(value, read)
-            .and_then(|value| section(&value, secrets.clone(), data_folder.clone())),
+        Asked::Section { value, secrets, data_folder, executor } => large::whole(value, read)
+            .and_then(|value| {
+                compile_section(&value, secrets.clone(), data_folder.clone(), executor.clone())
+            })
+            .and_then(|graph| section(&graph)),
         Asked::List { text } => {
             texts(*text).map(|list| Verdict::List(Payload::Inline(list.into_bytes())))
         }
@@ -175,12 +177,8 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> V
     verdict.unwrap_or_else(|why| Verdict::Fault(why.into()))
 }
 
-fn section(
-    value: &Value,
-    secrets: SecretSource,
-    data_folder: Option<String>,
-) -> Result<Verdict, String> {
-    let graph = graph::encode(&compile_section(value, secrets, data_folder)?);
+fn section(graph: &Graph) -> Result<Verdict, String> {
+    let graph = graph::encode(graph);
     match graph.len() {
         ..=WRITTEN_SECTION_BYTES_MAX => Ok(Verdict::Section(graph)),
         bytes => Err(format!("it takes {bytes} bytes; limit {WRITTEN_SECTION_BYTES_MAX}")),
@@ -191,7 +189,9 @@ fn section(
 mod tests {
     use std::sync::Arc;
 
+    use dagmar_common::graph::SecretSource;
     use dagmar_common::ids::{Digest, RunNo};
+    use dagmar_common::value::Value;
     use dagmar_common::view::Scope;
 
     use super::*;
@@ -217,7 +217,12 @@ mod tests {
             states: Vec::new(),
             fails: false,
         };
-        let section = Asked::Section { value, secrets: SecretSource::default(), data_folder: None };
+        let section = Asked::Section {
+            value,
+            secrets: SecretSource::default(),
+            data_folder: None,
+            executor: None,
+        };
         for asked in [condition("params.large == 1"), section, Asked::List { text }] {
             assert_eq!(ask(asked), Verdict::Fault("internal error: a bug".into()));
             assert_eq!(ask(condition("1 < 2")), Verdict::True);

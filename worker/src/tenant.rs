@@ -1,7 +1,7 @@
 //! The task user: the only way for a worker to start a process or use a path of a submitter.
 //!
 //! A daemon that runs as root [installs](Tenant::install) one task user for the whole process, so
-//! that no caller has to pass it along or can forget to. [`command`] and [`run`] start programs as
+//! that no caller has to pass it along or can forget to. [`command`] starts programs as
 //! that user (`clippy.toml` forbids other ways), and [`act`] and [`crate::regular`] use files with
 //! its rights. Without a task user, all of them use the rights of this process.
 
@@ -17,7 +17,6 @@ use std::process::Command;
 use std::sync::OnceLock;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_daemon::program;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
 use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
@@ -42,13 +41,14 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Runs a helper program from [`command`] with a deadline, and returns what it prints.
-#[allow(clippy::disallowed_methods)]
-pub fn run(command: &mut Command, directory: &Path, input: &[u8]) -> Result<Vec<u8>, String> {
-    match current() {
-        Some(_) => program::run_leader(command, directory, input),
-        None => program::run(command, directory, input),
+/// A [`command`] in a process group of its own, which `program::run` kills at its time limit.
+pub fn helper(program: impl AsRef<OsStr>) -> Command {
+    let mut command = command(program);
+    // The task user starts a session, which a process that leads a group cannot do.
+    if current().is_none() {
+        command.process_group(0);
     }
+    command
 }
 
 /// Does work on this thread with the rights of the task user, so that no link leads to a file that

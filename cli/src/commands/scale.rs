@@ -139,10 +139,9 @@ impl Scale<'_> {
             true
         });
         for job in jobs {
-            let Call { words, variables, input } =
+            let Call { words, input } =
                 self.manager().submission(&job, &self.worker, &self.arguments.more);
-            let variables = variables.iter().map(|(name, value)| format!("{name}={value}"));
-            let words: Vec<_> = variables.chain(words.iter().map(|it| shell_word(it))).collect();
+            let words: Vec<_> = words.iter().map(|it| shell_word(it)).collect();
             writeln!(out, "{} <<'END'\n{}\nEND", words.join(" "), input.trim_end())?;
         }
         out.flush()?;

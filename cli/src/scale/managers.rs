@@ -1,13 +1,13 @@
 //! The programs with which other schedulers take jobs and list them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
-use std::process::Command;
 use std::str::FromStr;
 
 use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::plugin::Plugin;
 use dagmar_daemon::program;
-use serde_json::Value as Json;
+use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
+use serde_json::{Value as Json, json};
 
 use super::{Job, Worker, documents, is_of_pool};
 
@@ -17,8 +17,7 @@ pub enum Manager {
     Slurm,
     Nomad,
     Kubernetes,
-    /// The program `dagmar-NAME` of the user.
-    Own(String),
+    Plugin(Plugin),
 }
 
 impl FromStr for Manager {
@@ -29,10 +28,10 @@ impl FromStr for Manager {
             "slurm" => Ok(Manager::Slurm),
             "nomad" => Ok(Manager::Nomad),
             "k8s" => Ok(Manager::Kubernetes),
-            _ => match text.strip_prefix("exec:").filter(|name| !name.is_empty()) {
-                Some(name) if !name.contains('/') => Ok(Manager::Own(name.to_owned())),
-                _ => Err("one of slurm, nomad, k8s, exec:NAME".to_owned()),
-            },
+            _ if text.starts_with(Plugin::PREFIX) => {
+                text.parse::<Plugin>().map(Manager::Plugin).map_err(|error| error.to_string())
+            }
+            _ => Err("one of slurm, nomad, k8s, exec:NAME".to_owned()),
         }
     }
 }
@@ -68,48 +67,60 @@ const SLURM_LEFT: &str = r#" $(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     pub words: Vec<String>,
-    pub variables: Vec<(&'static str, String)>,
     pub input: String,
 }
 
 impl Manager {
     /// Submits a job that runs one worker. `more` are the user's own arguments.
     pub fn submit(&self, job: &Job, worker: &Worker, more: &[String]) -> Result<(), Error> {
-        run(&self.submission(job, worker, more)).map(|_| ())
+        if let Manager::Plugin(plugin) = self {
+            return Ok(submit_call(plugin, job, worker, more).send(program::command).map(drop)?);
+        }
+        let Call { words, input } = self.submission(job, worker, more);
+        run(&words, &input).map(drop)
     }
 
     /// Ends a job that has not begun.
     pub fn give_back(&self, job: &str, more: &[String]) -> Result<(), Error> {
-        let mut words = match self {
+        let words = match self {
             // The worker may begin at this moment, and then it is wanted.
             Manager::Slurm => words(&["scancel", "--state=PENDING", &format!("--name={job}")]),
             Manager::Nomad => words(&["nomad", "job", "stop", "-detach", "-yes", job]),
-            Manager::Kubernetes => words(&["kubectl", "delete", "job", job, "--wait=false"]),
-            Manager::Own(name) => vec![format!("dagmar-{name}"), "cancel".into(), job.into()],
+            Manager::Kubernetes => kubectl(&["delete", "job", job, "--wait=false"], more),
+            Manager::Plugin(plugin) => {
+                let params = json!({ "name": job, "arguments": more });
+                let call = PluginCall { plugin, operation: PluginOperation::CancelJob, params };
+                return Ok(call.send(program::command).map(drop)?);
+            }
         };
-        if *self == Manager::Kubernetes {
-            words.extend(more.iter().cloned());
-        }
-        run(&Call { words, variables: Vec::new(), input: String::new() }).map(|_| ())
+        run(&words, "").map(drop)
     }
 
     /// A pool's jobs that wait or run, each with the reason if it can never start.
     pub fn jobs(&self, pool: &str, more: &[String]) -> Result<Jobs, Error> {
-        let call = self.listing(pool, more);
-        let text = run(&call)?;
         let named = |names: BTreeSet<String>| names.into_iter().map(|name| (name, None)).collect();
         let jobs: Jobs = match self {
-            Manager::Slurm => text.lines().filter_map(slurm_job).collect(),
-            Manager::Own(_) => named(text.lines().map(|it| it.trim().into()).collect()),
-            Manager::Nomad | Manager::Kubernetes => {
-                let listed: Json = serde_json::from_str(&text).map_err(|error| {
-                    let program = &call.words[0];
-                    Error::new(Code::Internal, format!("`{program}` prints no JSON: {error}"))
-                })?;
-                named(match self {
-                    Manager::Nomad => documents::nomad_names(&listed),
-                    _ => documents::kubernetes_names(&listed),
-                })
+            Manager::Slurm => {
+                let listed = run(&words(&["squeue", "--me", "--noheader", "--format=%j|%r"]), "")?;
+                listed.lines().filter_map(slurm_job).collect()
+            }
+            Manager::Nomad => {
+                // With a pipe on its standard input, it would send a POST.
+                let path = format!("/v1/jobs?prefix={pool}-");
+                let listed = run_json(&words(&["nomad", "operator", "api", "-X", "GET", &path]))?;
+                named(documents::nomad_names(&listed))
+            }
+            Manager::Kubernetes => {
+                let selector = "--selector=app.kubernetes.io/name=dagmar-worker";
+                let listed = run_json(&kubectl(&["get", "jobs", selector, "--output=json"], more))?;
+                named(documents::kubernetes_names(&listed))
+            }
+            Manager::Plugin(plugin) => {
+                let params = json!({ "pool": pool, "arguments": more });
+                let call = PluginCall { plugin, operation: PluginOperation::ListJobs, params };
+                let names = strings(&call.send(program::command)?["jobs"])
+                    .ok_or_else(|| call.invalid_result("a list of strings in `result.jobs`"))?;
+                named(names.into_iter().collect())
             }
         };
         Ok(jobs.into_iter().filter(|(name, _)| is_of_pool(pool, name)).collect())
@@ -117,75 +128,68 @@ impl Manager {
 
     /// The call that submits a job. No secret is in it: a worker reads its token from a file.
     pub fn submission(&self, job: &Job, worker: &Worker, more: &[String]) -> Call {
-        let (words, input) = match self {
-            Manager::Slurm => {
-                let unlimited = Job { time_limit: None, ..job.clone() };
-                (slurm(job, &worker.secrets), script(&unlimited, worker, SLURM_LEFT))
-            }
-            Manager::Nomad => (
-                words(&["nomad", "job", "run", "-detach", "-json"]),
-                format!("{:#}", documents::nomad(job, worker)),
-            ),
-            Manager::Kubernetes => (
-                words(&["kubectl", "create", "--filename=-"]),
-                format!("{:#}", documents::kubernetes(job, worker)),
-            ),
-            Manager::Own(name) => {
-                (vec![format!("dagmar-{name}"), "submit".to_owned()], script(job, worker, ""))
-            }
-        };
-        let mut call = Call { words, input, variables: Vec::new() };
-        call.words.extend(more.iter().cloned());
-        if *self == Manager::Nomad {
-            // The file comes last, and `-` is standard input.
-            call.words.push("-".to_owned());
-        }
-        if let Manager::Own(_) = self {
-            let seconds = job.time_limit.map(|limit| (limit.0 / 1_000_000).to_string());
-            call.variables = vec![
-                ("DAGMAR_JOB", job.name.clone()),
-                ("DAGMAR_JOB_CPUS", job.cpus.to_string()),
-                ("DAGMAR_JOB_MEMORY_MIB", job.memory_mib.to_string()),
-                ("DAGMAR_JOB_GPUS", job.gpus.to_string()),
-                ("DAGMAR_JOB_SECONDS", seconds.unwrap_or_default()),
-            ];
-        }
-        call
-    }
-
-    fn listing(&self, pool: &str, more: &[String]) -> Call {
-        let mut words: Vec<String> = match self {
-            Manager::Slurm => words(&["squeue", "--me", "--noheader", "--format=%j|%r"]),
+        match self {
+            Manager::Slurm => Call {
+                words: [&slurm(job, &worker.secrets), more].concat(),
+                input: script(&Job { time_limit: None, ..job.clone() }, worker, SLURM_LEFT),
+            },
             Manager::Nomad => {
-                // With a pipe on its standard input, it would send a POST.
-                let path = format!("/v1/jobs?prefix={pool}-");
-                words(&["nomad", "operator", "api", "-X", "GET", &path])
+                let run = words(&["nomad", "job", "run", "-detach", "-json"]);
+                // The file comes last, and `-` is standard input.
+                let words = [&run, more, &words(&["-"])].concat();
+                Call { words, input: format!("{:#}", documents::nomad(job, worker)) }
             }
-            Manager::Kubernetes => {
-                let selector = "--selector=app.kubernetes.io/name=dagmar-worker";
-                words(&["kubectl", "get", "jobs", selector, "--output=json"])
-            }
-            Manager::Own(name) => vec![format!("dagmar-{name}"), "list".into(), pool.into()],
-        };
-        if *self == Manager::Kubernetes {
-            // The namespace is among them.
-            words.extend(more.iter().cloned());
+            Manager::Kubernetes => Call {
+                words: kubectl(&["create", "--filename=-"], more),
+                input: format!("{:#}", documents::kubernetes(job, worker)),
+            },
+            Manager::Plugin(plugin) => Call {
+                words: vec![plugin.program()],
+                input: submit_call(plugin, job, worker, more).request(),
+            },
         }
-        Call { words, variables: Vec::new(), input: String::new() }
     }
+}
+
+fn submit_call<'a>(
+    plugin: &'a Plugin,
+    job: &Job,
+    worker: &Worker,
+    more: &[String],
+) -> PluginCall<'a> {
+    let params = json!({
+        "name": job.name,
+        "script": script(job, worker, ""),
+        "cpus": job.cpus,
+        "memory_mib": job.memory_mib,
+        "gpus": job.gpus,
+        "time_limit_seconds": job.time_limit.map(|limit| limit.0 / 1_000_000),
+        "secrets": worker.secrets,
+        "arguments": more,
+    });
+    PluginCall { plugin, operation: PluginOperation::SubmitJob, params }
 }
 
 fn words(all: &[&str]) -> Vec<String> {
     all.iter().map(|word| (*word).to_owned()).collect()
 }
 
-fn run(call: &Call) -> Result<String, Error> {
-    let mut command = Command::new(&call.words[0]);
-    command.args(&call.words[1..]).envs(call.variables.iter().map(|(name, it)| (name, it)));
-    let answer = program::run(&mut command, Path::new("."), call.input.as_bytes());
-    let answer = answer
-        .map_err(|why| Error::new(Code::Unreachable, format!("`{}` {why}", call.words[0])))?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+/// Every call gets the user's arguments, since the namespace is among them.
+fn kubectl(arguments: &[&str], more: &[String]) -> Vec<String> {
+    [&words(&["kubectl"]), &words(arguments), more].concat()
+}
+
+fn run(words: &[String], input: &str) -> Result<String, Error> {
+    let mut command = program::command(&words[0]);
+    let stdout = program::run(command.args(&words[1..]), input.as_bytes(), program::TIMEOUT)
+        .map_err(|why| Error::new(Code::Unreachable, format!("`{}` {why}", words[0])))?;
+    Ok(String::from_utf8_lossy(&stdout).into_owned())
+}
+
+fn run_json(words: &[String]) -> Result<Json, Error> {
+    serde_json::from_str(&run(words, "")?).map_err(|error| {
+        Error::new(Code::Internal, format!("`{}` prints no JSON: {error}", words[0]))
+    })
 }
 
 fn slurm(job: &Job, secrets: &[String]) -> Vec<String> {
@@ -297,11 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn an_own_program_gets_the_script_and_the_requirements_as_variables() {
+    fn a_plugin_gets_the_script_and_the_requirements() {
         let own: Manager = "exec:pbs".parse().expect("it is one");
         let call = own.submission(&job(), &worker(), &[]);
-        assert_eq!(call.words, ["dagmar-pbs", "submit"]);
-        assert_eq!(call.variables[4], ("DAGMAR_JOB_SECONDS", "3601".to_owned()));
+        assert_eq!(call.words, ["dagmar-pbs"]);
+        let request: Json = serde_json::from_str(&call.input).expect("it is JSON");
+        assert_eq!(request["params"]["time_limit_seconds"], 3601);
+        assert_eq!(request["params"]["script"], script(&job(), &worker(), ""));
         for wrong in ["exec:", "exec:a/b", "pbs"] {
             assert!(wrong.parse::<Manager>().is_err(), "{wrong}");
         }

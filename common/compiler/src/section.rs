@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::graph::{Graph, SecretSource};
+use dagmar_common::plugin::Plugin;
 use dagmar_common::value::Value;
 
 use crate::configuration::Configuration;
@@ -11,18 +12,19 @@ use crate::finish;
 use crate::source::Source;
 
 /// Compiles a section from the value of a parameter: an object, or a text in YAML, with the keys of
-/// a pipeline. Its secrets are looked up in `secrets`, and names of files are relative to
-/// `data_folder`. The error names the first mistake.
+/// a pipeline. The other arguments are what it inherits from the configuration of its run. The
+/// result names the first error.
 pub fn compile_section(
     value: &Value,
     secrets: SecretSource,
     data_folder: Option<String>,
+    executor: Option<Plugin>,
 ) -> Result<Graph, String> {
     // JSON writes some characters as two escapes, which YAML does not read.
     let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
     let source = Source::new("the section", &text);
     let mut report = Report::new(&source);
-    report.configuration = Arc::new(Configuration::of_section(secrets, data_folder));
+    report.configuration = Arc::new(Configuration::of_section(secrets, data_folder, executor));
     report.is_written = true;
     let compiled = finish(&source, report);
     let Some(mut graph) = compiled.graph else {
@@ -58,7 +60,7 @@ mod tests {
     #[test]
     fn a_section_has_the_source_of_secrets_that_its_pipeline_names() {
         let source = SecretSource::Dotenv { file: "prod.env".to_owned() };
-        let compiled = |text: &str| compile_section(&Value::text(text), source.clone(), None);
+        let compiled = |text: &str| compile_section(&Value::text(text), source.clone(), None, None);
         let graph = compiled("steps: {a: {command: x, secrets: [K]}, b: {type: section, from: y}}");
         let graph = graph.unwrap();
         assert_eq!(graph.tasks[0].secrets.source, source);

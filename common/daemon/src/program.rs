@@ -4,61 +4,78 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionbio};
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// The time in which a program has to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// The longest answer of a program.
+/// The usual time limit of a helper program.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit on each of its stdout and stderr.
 pub const ANSWER_BYTES_MAX: u64 = 1 << 20;
 /// The interval of checks whether a program that has closed its pipes has exited.
 const CHECKED_EVERY: Duration = Duration::from_millis(1);
 
-/// Runs a program to its end, and returns what it prints. Its last words say why it failed.
-pub fn run(command: &mut Command, directory: &Path, input: &[u8]) -> Result<Vec<u8>, String> {
-    run_leader(command.process_group(0), directory, input)
+/// Why a program gave no result. The message continues a sentence that starts with its name.
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    #[error("is not in PATH")]
+    NotFound,
+    #[error("cannot be run: {0}")]
+    Io(io::Error),
+    #[error("did not answer within {} s", .0.as_secs())]
+    TimedOut(Duration),
+    #[error("prints more than {} KiB", ANSWER_BYTES_MAX >> 10)]
+    TooMuchOutput,
+    #[error("failed with {}", describe_failure(.0))]
+    Failed(Output),
 }
 
-/// Like [`run`], for a command that already creates a process group or a session of its own.
-pub fn run_leader(
+/// A command in a process group of its own, which [`run`] can kill as a whole.
+pub fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.process_group(0);
+    command
+}
+
+/// Runs a program to its end, and returns its stdout. At a limit, it is killed together with the
+/// process group that it leads.
+pub fn run(
     command: &mut Command,
-    directory: &Path,
     input: &[u8],
-) -> Result<Vec<u8>, String> {
-    run_within(command.current_dir(directory), input, ANSWER_WITHIN)
-}
-
-fn run_within(command: &mut Command, input: &[u8], limit: Duration) -> Result<Vec<u8>, String> {
+    timeout: Duration,
+) -> Result<Vec<u8>, ProgramError> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => "is not in PATH".to_owned(),
-        _ => format!("cannot be started: {error}"),
-    })?;
-    let ended = communicate(&mut child, input, Instant::now() + limit);
-    let (status, [answer, errors]) = ended.map_err(|error| {
+    let classify = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => ProgramError::NotFound,
+        io::ErrorKind::TimedOut => ProgramError::TimedOut(timeout),
+        io::ErrorKind::FileTooLarge => ProgramError::TooMuchOutput,
+        _ => ProgramError::Io(error),
+    };
+    let mut child = command.spawn().map_err(classify)?;
+    let ended = communicate(&mut child, input, Instant::now() + timeout);
+    let (status, [stdout, stderr]) = ended.map_err(|error| {
         // Each of these fails only if there is nothing left to kill.
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
         let _ = child.kill().and_then(|()| child.wait());
-        match error.kind() {
-            io::ErrorKind::TimedOut => format!("did not answer within {} s", limit.as_secs()),
-            io::ErrorKind::FileTooLarge => {
-                format!("prints more than {} KiB", ANSWER_BYTES_MAX >> 10)
-            }
-            _ => format!("cannot be waited for: {error}"),
-        }
+        classify(error)
     })?;
     if status.success() {
-        return Ok(answer);
+        Ok(stdout)
+    } else {
+        Err(ProgramError::Failed(Output { status, stdout, stderr }))
     }
-    let errors = String::from_utf8_lossy(&errors);
-    let last = errors.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
-    let status = status.code().map_or("a signal".to_owned(), |code| format!("exit {code}"));
-    Err(format!("failed with {status}: {last}").trim_end_matches(": ").to_owned())
+}
+
+/// The exit status, and the last line of stderr.
+fn describe_failure(output: &Output) -> String {
+    let status = output.status.code().map_or("a signal".to_owned(), |code| format!("exit {code}"));
+    match String::from_utf8_lossy(&output.stderr).lines().rfind(|line| !line.trim().is_empty()) {
+        Some(last) => format!("{status}: {last}"),
+        None => status,
+    }
 }
 
 /// Writes the input, and returns the exit status with stdout and stderr. No call blocks beyond the
@@ -129,13 +146,13 @@ mod tests {
     use super::*;
 
     fn shell(script: &str, input: &[u8], limit: Duration) -> Result<Vec<u8>, String> {
-        run_within(Command::new("/bin/sh").args(["-c", script]).process_group(0), input, limit)
+        run(command("/bin/sh").args(["-c", script]), input, limit).map_err(|it| it.to_string())
     }
 
     #[test]
     fn input_and_output_may_be_larger_than_a_pipe() {
         let text = vec![b'x'; 500_000];
-        assert_eq!(shell("cat", &text, ANSWER_WITHIN), Ok(text));
+        assert_eq!(shell("cat", &text, TIMEOUT), Ok(text));
     }
 
     #[test]

@@ -80,6 +80,9 @@ pub trait Exporter {
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
                 let limitation = match section.kind(node) {
+                    NodeKind::Task(it) if graph.task(it).surroundings.executor.is_some() => {
+                        Some(EXECUTOR)
+                    }
                     NodeKind::Task(task) => self.check_task(graph.task(task)),
                     NodeKind::Composite(it) if graph.composite(it).is_written() => Some(GENERATED),
                     NodeKind::Composite(it) => {
@@ -112,6 +115,10 @@ const PARAMETER_NAME: Limitation = Limitation {
 const APPROVAL: Limitation = Limitation {
     why: "waits for an approval",
     help: "two pipelines, and start the second one after a look at the first",
+};
+const EXECUTOR: Limitation = Limitation {
+    why: "was compiled for an executor plugin",
+    help: "the pipeline file itself, in place of its compiled graph",
 };
 const GENERATED: Limitation = Limitation {
     why: "runs steps that another step writes",

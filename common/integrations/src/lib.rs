@@ -6,7 +6,8 @@
 
 mod http;
 pub mod mlflow;
-pub mod secrets_manager;
+pub mod plugin;
+pub mod secrets;
 pub mod sql;
 mod web_url;
 pub mod webhook;

@@ -13,6 +13,7 @@ use super::{
     ReturnKind, Section, Shell, Task, TaskCommand,
 };
 use crate::ids::Digest;
+use crate::plugin::Plugin;
 use crate::time::Span;
 use crate::value::Value;
 
@@ -69,6 +70,10 @@ pub fn decode_at(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
     assembly.push(bytes)?;
     assembly.check_level(level)?;
     assembly.finish().map(|(graph, _)| graph)
+}
+
+pub(super) fn plugin_from_wire(text: String) -> Result<Plugin, DecodeError> {
+    text.parse().map_err(|_| malformed("a plugin has an invalid name or invalid settings"))
 }
 
 pub(super) fn malformed(what: &str) -> DecodeError {
@@ -195,6 +200,7 @@ fn task_to_wire(task: &Task) -> wire::Task {
         env: task.surroundings.env.iter().cloned().map(variable_to_wire).collect(),
         working_dir: task.surroundings.working_dir.clone().unwrap_or_default(),
         container: task.surroundings.container.clone().unwrap_or_default(),
+        executor: task.surroundings.executor.as_ref().map(Plugin::to_string),
         python_environment: task.surroundings.python.clone().map(|python| {
             let PythonEnvironment { version, packages, requirements, lockfile } = python;
             wire::PythonEnvironment { version, packages, requirements, lockfile }
@@ -328,6 +334,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             env: message.env.into_iter().map(|one| (one.name, one.value)).collect(),
             working_dir: Some(message.working_dir).filter(|path| !path.is_empty()),
             container: Some(message.container).filter(|image| !image.is_empty()),
+            executor: message.executor.map(plugin_from_wire).transpose()?,
             python: message.python_environment.map(|python| {
                 let wire::PythonEnvironment { version, packages, requirements, lockfile } = python;
                 PythonEnvironment { version, packages, requirements, lockfile }

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use super::SecretSource;
 use crate::ids::{Digest, SectionNo};
+use crate::plugin::Plugin;
 use crate::value::Value;
 
 /// A node that runs sections instead of a task.
@@ -42,6 +43,7 @@ pub enum CompositeMode {
         data_folder: Option<String>,
         /// Where the secrets of the section are looked up.
         secrets: SecretSource,
+        executor: Option<Plugin>,
         sections: Vec<WrittenSection>,
     },
     /// One frame: the branch named like the value of `parameter`. The last branch is the default if

@@ -1,6 +1,6 @@
 //! The wire form of composites.
 
-use super::codec::{malformed, wire};
+use super::codec::{malformed, plugin_from_wire, wire};
 use super::{Branch, Composite, CompositeMode, DecodeError, Given, WrittenSection, secrets};
 use crate::ids::{Digest, SectionNo};
 use crate::value::Value;
@@ -26,12 +26,13 @@ pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
             body: body.0,
             with: with.iter().map(given_to_wire).collect(),
         }),
-        CompositeMode::Written { parameter, with, data_folder, secrets, sections } => {
+        CompositeMode::Written { parameter, with, data_folder, secrets, executor, sections } => {
             Mode::Written(wire::Written {
                 parameter: parameter.clone(),
                 with: with.iter().map(given_to_wire).collect(),
                 sections: sections.iter().map(written_to_wire).collect(),
                 data_folder: data_folder.clone(),
+                executor: executor.as_ref().map(ToString::to_string),
                 secrets: secrets::source_to_wire(secrets),
             })
         }
@@ -76,6 +77,7 @@ pub(super) fn composite_from_wire(message: wire::Composite) -> Result<Composite,
         Some(Mode::Written(written)) => CompositeMode::Written {
             parameter: written.parameter,
             data_folder: written.data_folder,
+            executor: written.executor.map(plugin_from_wire).transpose()?,
             secrets: {
                 let secrets = written.secrets.map(secrets::from_wire).transpose()?;
                 secrets.unwrap_or_default().source

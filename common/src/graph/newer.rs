@@ -53,7 +53,7 @@ pub(super) fn of_task(task: &Task) -> Newest {
         keep,
         reads,
     } = task;
-    let Environment { env, working_dir: _, container, python } = surroundings;
+    let Environment { env, working_dir: _, container, python, executor: _ } = surroundings;
     let is_lambda = matches!(
         function,
         Function::Process(TaskCommand::Python(PythonFunction { path, reduces: false, .. }))
@@ -89,9 +89,7 @@ pub(super) fn of_condition(condition: &Condition) -> Newest {
 }
 
 pub(super) fn of_composite(composite: &Composite) -> Newest {
-    let CompositeMode::Written { data_folder, secrets, parameter: _, with: _, sections: _ } =
-        &composite.mode
-    else {
+    let CompositeMode::Written { data_folder, secrets, .. } = &composite.mode else {
         return Newest::default();
     };
     let parts = [

@@ -1,6 +1,7 @@
 //! The nodes of a graph: kinds, functions, policies.
 
 use crate::ids::{CompositeNo, TaskNo};
+use crate::plugin::Plugin;
 use crate::time::Span;
 
 use super::{ParameterKind, Placement, SecretPlace};
@@ -148,17 +149,29 @@ impl Secrets {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SecretSource {
     /// In variables of the worker's environment, between `prefix` and `suffix`.
-    Environment { prefix: String, suffix: String },
+    Environment {
+        prefix: String,
+        suffix: String,
+    },
     /// In a file with lines `NAME=value`.
-    Dotenv { file: String },
+    Dotenv {
+        file: String,
+    },
     /// In a folder with a file for each. Empty: the folder that systemd names, or `/run/secrets`.
-    Files { folder: String },
+    Files {
+        folder: String,
+    },
     /// A command for `/bin/sh` prints the secret that `$DAGMAR_SECRET` names.
-    Command { text: String },
-    /// The program `dagmar-NAME` answers in JSON lines.
-    Program { name: String },
+    Command {
+        text: String,
+    },
+    Plugin(Plugin),
     /// In AWS Secrets Manager. With a `location`, that one secret holds all others as JSON.
-    Aws { region: String, prefix: String, location: String },
+    Aws {
+        region: String,
+        prefix: String,
+        location: String,
+    },
 }
 
 impl SecretSource {
@@ -166,14 +179,8 @@ impl SecretSource {
     pub fn is_asked(&self) -> bool {
         matches!(
             self,
-            SecretSource::Command { .. } | SecretSource::Program { .. } | SecretSource::Aws { .. }
+            SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. }
         )
-    }
-
-    /// Whether `dagmar-NAME` is the name of a program, and not a path.
-    pub fn is_program(name: &str) -> bool {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-        !name.is_empty() && name.bytes().all(is_allowed)
     }
 }
 
@@ -233,6 +240,8 @@ pub struct Environment {
     pub container: Option<String>,
     /// The environment in which a Python function runs; None: an interpreter that is there.
     pub python: Option<PythonEnvironment>,
+    /// The plugin that decides how the process starts. It is then in charge of `container`, too.
+    pub executor: Option<Plugin>,
 }
 
 /// A virtual environment, which the worker builds.

@@ -1,6 +1,6 @@
 //! Secrets of a task in the graph's message, and their rules.
 
-use super::codec::{DecodeError, malformed, wire};
+use super::codec::{DecodeError, malformed, plugin_from_wire, wire};
 use super::{SecretSource, Secrets, is_env_name};
 
 /// None for a task without secrets, so that its bytes stay as they were.
@@ -31,7 +31,7 @@ fn source(source: &SecretSource) -> wire::secrets::Source {
         SecretSource::Dotenv { file } => Source::Dotenv(file),
         SecretSource::Files { folder } => Source::Files(folder),
         SecretSource::Command { text } => Source::Command(text),
-        SecretSource::Program { name } => Source::Program(name),
+        SecretSource::Plugin(plugin) => Source::Plugin(plugin.to_string()),
         SecretSource::Aws { region, prefix, location } => {
             Source::Aws(wire::SecretsManager { region, prefix, location })
         }
@@ -47,7 +47,7 @@ pub(super) fn from_wire(message: wire::Secrets) -> Result<Secrets, DecodeError> 
         Some(Source::Dotenv(file)) => SecretSource::Dotenv { file },
         Some(Source::Files(folder)) => SecretSource::Files { folder },
         Some(Source::Command(text)) => SecretSource::Command { text },
-        Some(Source::Program(name)) => SecretSource::Program { name },
+        Some(Source::Plugin(text)) => SecretSource::Plugin(plugin_from_wire(text)?),
         Some(Source::Aws(wire::SecretsManager { region, prefix, location })) => {
             SecretSource::Aws { region, prefix, location }
         }
@@ -72,11 +72,10 @@ pub(super) fn verify(secrets: &Secrets) -> Result<(), &'static str> {
 fn is_source(source: &SecretSource) -> bool {
     let texts = match source {
         SecretSource::Environment { prefix, suffix } => vec![prefix, suffix],
-        SecretSource::Program { name } if !SecretSource::is_program(name) => return false,
+        SecretSource::Plugin(_) => Vec::new(),
         SecretSource::Dotenv { file: text }
         | SecretSource::Files { folder: text }
-        | SecretSource::Command { text }
-        | SecretSource::Program { name: text } => vec![text],
+        | SecretSource::Command { text } => vec![text],
         SecretSource::Aws { region, prefix, location } => vec![region, prefix, location],
     };
     texts.iter().all(|text| !text.contains('\0'))

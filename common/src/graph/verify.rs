@@ -253,7 +253,7 @@ fn verify_words(words: &[String]) -> Result<(), &'static str> {
 }
 
 fn verify_surroundings(surroundings: &Environment) -> Result<(), &'static str> {
-    let Environment { env, working_dir, container, python } = surroundings;
+    let Environment { env, working_dir, container, python, executor: _ } = surroundings;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
         return Err("a variable of its `env` is not allowed");

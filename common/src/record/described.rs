@@ -107,6 +107,7 @@ fn task(task: &Task, add: &mut impl FnMut(&str, String)) {
     function(&task.function, add);
     let around = &task.surroundings;
     add("image", around.container.clone().unwrap_or_default());
+    add("executor", around.executor.as_ref().map(ToString::to_string).unwrap_or_default());
     add("working_dir", around.working_dir.clone().unwrap_or_default());
     for (name, value) in &around.env {
         add(&format!("variable {name}"), format!("{value:?}"));

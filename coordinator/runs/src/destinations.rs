@@ -8,7 +8,7 @@ use std::env;
 use std::fmt::{self, Display};
 
 use dagmar_common::error::{Code, Error, shown};
-use dagmar_common::graph::SecretSource;
+use dagmar_common::plugin::Plugin;
 use dagmar_integrations::WebUrl;
 use dagmar_integrations::sql::Database;
 use serde_json::Value as Json;
@@ -175,7 +175,9 @@ impl Target for Notifier {
 
     fn parse(text: &str) -> Result<Self, Invalid> {
         match text.strip_prefix(EXEC) {
-            Some(name) if SecretSource::is_program(name) => Ok(Notifier::Program(name.to_owned())),
+            Some(name) if text.parse::<Plugin>().is_ok() && !name.contains(' ') => {
+                Ok(Notifier::Program(name.to_owned()))
+            }
             Some(_) => Err(Invalid::Program),
             None => Ok(Notifier::Webhook(WebUrl::parse(text)?)),
         }

@@ -1,8 +1,5 @@
 //! Notifications: their messages, and one attempt to deliver them to a webhook or a program.
 
-use std::path::Path;
-use std::process::Command;
-
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::json::{JsonWriter, write_summary};
@@ -10,6 +7,7 @@ use dagmar_common::record::{
     NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, spread, words,
 };
 use dagmar_daemon::program;
+use dagmar_integrations::plugin::{PluginCall, PluginOperation};
 use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
@@ -45,9 +43,12 @@ pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Resul
 pub fn send(notifier: &Notifier, message: &Json) -> Result<(), Error> {
     let sent = match notifier {
         Notifier::Program(name) => {
-            let (program, message) = (format!("dagmar-{name}"), format!("{message}\n"));
-            let ran = program::run(&mut Command::new(&program), Path::new("/"), message.as_bytes());
-            ran.map(drop).map_err(|why| format!("`{program}` {why}"))
+            let plugin = &format!("exec:{name}")
+                .parse()
+                .map_err(|_| Error::new(Code::Usage, "invalid plugin"))?;
+            let call =
+                PluginCall { plugin, operation: PluginOperation::Notify, params: message.clone() };
+            call.send(program::command).map(drop).map_err(|why| why.to_string())
         }
         // The address can be a secret, so the reason does not name it.
         Notifier::Webhook(url) => webhook::tell(url.as_str(), &[], message)

@@ -166,7 +166,7 @@ fn next_spans(bodies: &Receiver<Json>) -> Vec<Json> {
 #[test]
 fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
     let project = TestProject::with(FAILS);
-    let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\n";
+    let program = "#!/bin/sh\ncat > \"$ROOM/notice\"\necho '{\"protocol\": 1, \"result\": {}}'";
     project.write("dagmar-mail", program);
     fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
     let tracker = "experiment_tracker: {type: mlflow, server_url: 'http://127.0.0.1:1'}";
@@ -177,7 +177,7 @@ fn a_program_gets_the_notice_of_every_run_even_if_the_tracker_is_away() {
     let said = command.env("PATH", path).env("ROOM", project.path("")).output();
     assert_eq!(said.expect("the program starts").status.code(), Some(1));
     let told: Json = serde_json::from_str(&project.read("notice")).expect("it is JSON");
-    assert_eq!(told["run"]["run_id"], "r");
+    assert_eq!(told["params"]["run"]["run_id"], "r");
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn python_is_asked_for_its_packages_as_the_task_user() {
 fn a_secret_program_runs_as_the_task_user() {
     let variables = [("PRIVATE", "private"), ("SHARED", "shared")];
     let Some(cluster) = cluster_with_task_user(&["--secret", "SHARED"], &variables) else { return };
-    let answer = r#"echo '{"name": "KEY", "value": "a canary"}'"#;
+    let answer = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
     let leads_session = "[ $(cut -d ' ' -f 6 /proc/$$/stat) = $$ ] || exit";
     let script = format!("{IDENTITY} >HOST/ran; {leads_session}; {answer}");
     install(&cluster, "dagmar-test", &script);
@@ -218,7 +218,8 @@ fn a_region_sends_the_credentials_of_a_worker_nowhere() {
 #[test]
 fn each_project_gets_its_own_secrets() {
     let cluster = cluster(&[], &[]);
-    install(&cluster, "dagmar-test", r#"printf '{"name": "KEY", "value": "%s"}' "$(cat key)""#);
+    let response = r#"{"protocol": 1, "result": {"secrets": {"KEY": "%s"}}}"#;
+    install(&cluster, "dagmar-test", &format!("printf '{response}' \"$(cat key)\""));
     let command = "{type: command, command: 'echo >>HOST/asked; cat key'}";
     let step = "{secrets: [KEY], command: 'test $KEY = $(cat key)'}";
     for source in [command, "{type: 'exec:test'}"] {

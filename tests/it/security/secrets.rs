@@ -210,7 +210,7 @@ fn a_program_is_asked_for_secrets() {
     project.write("of-KEY", "a canary\n");
     check_given(&project, &[]);
     let project = TestProject::with(&wants("{type: 'exec:test'}", "KEY"));
-    let answer = r#"echo '{"name": "KEY", "value": "a canary"}'"#;
+    let answer = r#"echo '{"protocol": 1, "result": {"secrets": {"KEY": "a canary"}}}'"#;
     project.write("dagmar-test", &format!("#!/bin/sh\nread question\n{answer}\n"));
     fs::set_permissions(project.path("dagmar-test"), fs::Permissions::from_mode(0o755))
         .expect("it is ours");

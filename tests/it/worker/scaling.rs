@@ -6,20 +6,27 @@ use std::os::unix::fs::PermissionsExt;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{RunningCommand, TestProject, until};
+use crate::support::project::{RunningCommand, TestProject, example, until};
 
-/// The program `dagmar-here`. Its jobs lie in the directory `jobs`.
-const HERE: &str = r#"#!/bin/sh
-case $1 in
-submit)
-  mkdir -p jobs
-  cat >"jobs/$DAGMAR_JOB"
-  echo "$DAGMAR_JOB_CPUS cpus, $DAGMAR_JOB_GPUS gpus, $DAGMAR_JOB_SECONDS s, $2" >>asked
-  (sh "jobs/$DAGMAR_JOB"; rm "jobs/$DAGMAR_JOB") >log 2>&1 &
-  ;;
-list) mkdir -p jobs; ls jobs ;;
-cancel) rm "jobs/$2"; echo "$2" >>ended ;;
-esac
+/// The plugin `dagmar-here`, which records requests and passes them on to the example plugin.
+/// With `full`, its jobs never start. With `brief`, it refuses long jobs and shortens the others.
+const HERE: &str = r#"#!/usr/bin/env python3
+import json, os, re, subprocess, sys
+request = json.load(sys.stdin)
+operation, config, job = request["operation"], request["config"], request["params"]
+if operation == "submit":
+    if "brief" in config:
+        if job["time_limit_seconds"] >= 9000:
+            sys.exit(1)
+        job["script"] = re.sub(r"--ends-in \d+s", "--ends-in 900s", job["script"])
+    if "full" in config:
+        job["script"] = "exec sleep 20"
+    line = "{cpus} cpus, {gpus} gpus, {time_limit_seconds} s,".format(**job)
+    print(line, " ".join(job["arguments"]), file=open("asked", "a"))
+status = subprocess.run(os.environ["EXAMPLE"], input=json.dumps(request), text=True).returncode
+if operation == "cancel" and status == 0:
+    print(job["name"], file=open("ended", "a"))
+sys.exit(status)
 "#;
 
 const ASKS: &str = "
@@ -39,27 +46,28 @@ fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
         cluster.project.command(&[&["scale", "--on", &cluster.address], more].concat());
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{path}", cluster.project.path("").display()));
+    command.env("EXAMPLE", example("plugins/dagmar-background"));
     RunningCommand::start(command)
 }
 
-/// A scheduler whose jobs never begin.
-const FULL: &str = r#"#!/bin/sh
-case $1 in submit) mkdir -p jobs; : >"jobs/$DAGMAR_JOB" ;; *) exec ./dagmar-here "$@" ;; esac
-"#;
+fn has_jobs(project: &TestProject) -> bool {
+    project.names("jobs").iter().any(|name| name.ends_with(".sh"))
+}
 
 #[test]
 fn a_job_that_does_not_begin_is_given_back() {
     let project = TestProject::with("steps: {one: {command: 'true'}}");
     program(&project, "dagmar-here", HERE);
-    program(&project, "dagmar-full", FULL);
     let mut cluster = Cluster::within(project);
     Cluster::kill(&mut cluster.worker);
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    let full = ["--with", "exec:full", "--every", "100ms", "--start-within", "300ms"];
+    let full =
+        ["--with", r#"exec:here {"full": true}"#, "--every", "100ms", "--start-within", "300ms"];
     let scaler = scale(&cluster, &full);
     until("the job is given back", || {
         (cluster.project.read("ended").lines().count() == 1).then_some(())
     });
+    until("its process has ended", || (!has_jobs(&cluster.project)).then_some(()));
     scaler.signal(Signal::TERM);
     let said = scaler.end();
     assert!(said.err.contains("is given back, since it has not started within 0.3s"), "{said:?}");
@@ -81,7 +89,7 @@ fn workers_come_for_what_waits_and_go_when_it_is_done() {
         let shown = cluster.dagmar(&["show", "r/one"]).out;
         shown.contains("✓ done").then_some(())
     });
-    until("its worker has gone", || cluster.project.names("jobs").is_empty().then_some(()));
+    until("its worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
     let scaler = scale(&["--label", "zone=a", "--every", "100ms"]);
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     until("no worker is left", || {
@@ -91,13 +99,6 @@ fn workers_come_for_what_waits_and_go_when_it_is_done() {
     scaler.signal(Signal::TERM);
     assert_eq!(scaler.end().code, Some(0));
 }
-
-/// A scheduler that refuses long jobs, and gives the others less time than they ask for.
-const BRIEF: &str = r#"#!/bin/sh
-[ "$1" = submit ] || exec ./dagmar-here "$@"
-[ "$DAGMAR_JOB_SECONDS" -lt 9000 ] || exit 1
-sed 's/--ends-in [0-9]*s/--ends-in 900s/' | ./dagmar-here "$@"
-"#;
 
 const LONG_AND_SHORT: &str = "
 steps:
@@ -110,7 +111,6 @@ steps:
 fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
     let project = TestProject::with(LONG_AND_SHORT);
     program(&project, "dagmar-here", HERE);
-    program(&project, "dagmar-brief", BRIEF);
     let mut cluster = Cluster::within(project);
     Cluster::kill(&mut cluster.worker);
     until("the worker is missed", || {
@@ -125,7 +125,15 @@ fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
         "noted",
         &format!("#!/bin/sh\necho $$ >pid\nexec '{dagmar}' \"$@\"\n"),
     );
-    let once = ["--with", "exec:brief", "--once", "--max-workers", "2", "--program", "./noted"];
+    let once = [
+        "--with",
+        r#"exec:here {"brief": true}"#,
+        "--once",
+        "--max-workers",
+        "2",
+        "--program",
+        "./noted",
+    ];
     let said = scale(&cluster, &once).end();
     assert!(said.err.contains("a job with 1 cpu for 10h02m is refused"), "{said:?}");
     assert_ne!(said.code, Some(0));
@@ -136,7 +144,7 @@ fn a_refused_job_stops_no_other_and_a_useless_worker_gets_no_second() {
     let worker = cluster.project.read("pid").trim().parse().ok().and_then(Pid::from_raw);
     kill_process(worker.expect("the worker has begun"), Signal::TERM).expect("the worker is ours");
     assert_eq!(cluster.project.read("asked"), "1 cpus, 0 gpus, 7320 s, \n");
-    until("the worker has gone", || cluster.project.names("jobs").is_empty().then_some(()));
+    until("the worker has gone", || (!has_jobs(&cluster.project)).then_some(()));
 }
 
 fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {

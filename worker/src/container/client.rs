@@ -1,6 +1,5 @@
 //! The client of one container, from its image to its exit code.
 
-use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::env;
 use std::fs::{self, OpenOptions};
@@ -17,8 +16,7 @@ use super::images;
 use super::keeper::Keeper;
 use super::order::Order;
 use super::terminal::{Terminal, pass_on};
-use crate::task::variables::is_for_steps;
-use crate::task::{exports, outputs};
+use crate::task::{exports, outputs, variables};
 
 /// Files of a trial that its container reads, by their variables.
 const READ: [&str; 3] = ["DAGMAR_PARAMETERS", "DAGMAR_LISTS", "DAGMAR_FAILURES"];
@@ -124,7 +122,11 @@ fn body(
         image: Some(image.to_owned()),
         // The command replaces whatever the image would run.
         entrypoint: Some(words),
-        env: Some(variables(order)),
+        env: Some(
+            variables::of_step(&order.variables)
+                .map(|(name, value)| format!("{name}={value}"))
+                .collect(),
+        ),
         user: Some(user.to_owned()),
         working_dir: Some(order.working_dir.to_string_lossy().into_owned()),
         labels: Some(HashMap::from([
@@ -172,18 +174,4 @@ fn mounts(order: &Order) -> std::io::Result<Vec<Mount>> {
         mounts.push(bind(&output, false));
     }
     Ok(mounts)
-}
-
-/// The variables of the step: those that it sets, its parameters, and ours.
-fn variables(order: &Order) -> Vec<String> {
-    let parameters = env::var_os(READ[0]).and_then(|path| fs::read(path).ok());
-    let parameters: serde_json::Map<String, serde_json::Value> =
-        parameters.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    let parameters: BTreeSet<&String> = parameters.keys().collect();
-    let all = env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let all = all.filter(|(name, _)| {
-        is_for_steps(name) || order.variables.contains(name) || parameters.contains(name)
-    });
-    all.map(|(name, value)| format!("{name}={value}")).collect()
 }

@@ -17,13 +17,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 pub use images::{EARLIER_IMAGE, digests_here};
-pub use order::Order;
+pub use order::{ContainerExecutor, Order};
+
+use crate::executor::NOT_STARTED;
 
 /// The first argument that makes a program the client of a container.
 pub const ARGUMENT: &str = "__container";
-
-/// The exit code of a step whose container could not run; Docker's own client has the same.
-const NOT_RUN: u8 = 125;
 
 /// Starts the best shell of an image. `$0` is the folder of the program `step`.
 const SHELL: &str = r#"
@@ -68,5 +67,5 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 fn refuse(why: &str) -> ExitCode {
     eprintln!("dagmar: no container for this step: {why}");
-    ExitCode::from(NOT_RUN)
+    ExitCode::from(NOT_STARTED)
 }

@@ -9,7 +9,9 @@ use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use serde::{Deserialize, Serialize};
 
 use super::{ARGUMENT, EARLIER_IMAGE};
+use crate::executor::{Executor, TaskLaunch};
 use crate::stages::directory_of;
+use crate::task::variables;
 
 /// The beginning of the names of state directories.
 const STATE: &str = ".dagmar";
@@ -37,26 +39,31 @@ pub struct Order {
     pub memory: u64,
 }
 
+/// Runs a task in a container of Docker or Podman.
+pub struct ContainerExecutor;
+
+impl Executor for ContainerExecutor {
+    fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String> {
+        Order::of(launch).words().into()
+    }
+}
+
 impl Order {
-    /// The container of a task of the project in `project`; None if it runs on the worker itself.
-    pub fn of(task: &Task, project: &Path, library: &Path) -> Option<Order> {
-        let image = task.surroundings.container.clone()?;
-        let set = task.surroundings.env.iter().map(|(name, _)| name);
-        let set = set.filter(|name| *name != EARLIER_IMAGE);
+    fn of(TaskLaunch { task, project, library }: TaskLaunch<'_>) -> Order {
         let earlier = task.surroundings.env.iter().find(|(name, _)| name == EARLIER_IMAGE);
-        Some(Order {
-            image,
+        Order {
+            image: task.surroundings.container.clone().unwrap_or_default(),
             earlier_image: earlier.map(|(_, digest)| digest.clone()),
             project: project.to_owned(),
             working_dir: directory_of(task, project),
             hidden: hidden(task, project),
             library: library.to_owned(),
             tools: None,
-            variables: set.chain(task.secrets.given()).cloned().collect(),
+            variables: variables::declared_by(task),
             puts_objects: task.catalog.put.iter().any(|pattern| is_object(pattern)),
             cpu_millis: task.resources.cpu_millis,
             memory: amount_of(&task.placement.amounts, MEMORY),
-        })
+        }
     }
 
     /// The first words of the client's command line; those of the task follow.

@@ -1,14 +1,78 @@
 //! Executors: they turn leased trials into processes, and their exits into outcomes.
+//!
+//! The supervisor starts one process for each trial, as the task user. It enforces the time limit,
+//! delivers cancellation, and captures and masks the output. An [`Executor`] only decides which
+//! process that is, so these guarantees hold for all of them.
 
 pub mod gpus;
 mod kept;
 mod kills;
 mod listen;
+pub(crate) mod plugin;
 pub mod process;
 mod trials;
 mod unread;
 mod words;
 
+use std::path::Path;
+
+use dagmar_common::graph::Task;
+
+use crate::container::ContainerExecutor;
+
 pub use trials::Report;
 pub(crate) use trials::not_started;
 pub(crate) use unread::wait_for_writer;
+
+/// The exit code of a step that its executor could not start. Docker's client has the same.
+pub(crate) const NOT_STARTED: u8 = 125;
+
+/// A task that is about to start.
+#[derive(Clone, Copy)]
+pub struct TaskLaunch<'a> {
+    pub task: &'a Task,
+    /// The project, or the trial's copy of it.
+    pub project: &'a Path,
+    /// The folder of the Python package `dagmar`.
+    pub library: &'a Path,
+}
+
+/// A way to run the command of a task.
+pub trait Executor {
+    /// The program and arguments that are put in front of the command.
+    ///
+    /// This is called on the agent's thread and must not block. Slow work belongs in the launcher,
+    /// which passes on output, exit code and SIGTERM for as long as the command runs.
+    fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String>;
+
+    /// Whether the supervisor sees every process of the task. Only then can the task be forked from
+    /// a warm interpreter, and its workspace be reused.
+    fn is_direct(&self) -> bool {
+        false
+    }
+}
+
+/// Runs the command itself.
+struct ProcessExecutor;
+
+impl Executor for ProcessExecutor {
+    fn launcher(&self, _: TaskLaunch<'_>) -> Vec<String> {
+        Vec::new()
+    }
+
+    fn is_direct(&self) -> bool {
+        true
+    }
+}
+
+/// The executor that a task selects.
+pub fn of(task: &Task) -> &dyn Executor {
+    match &task.surroundings.executor {
+        Some(plugin) => plugin,
+        None => built_in(task),
+    }
+}
+
+fn built_in(task: &Task) -> &'static dyn Executor {
+    if task.surroundings.container.is_some() { &ContainerExecutor } else { &ProcessExecutor }
+}

@@ -7,7 +7,7 @@ use std::path::Path;
 use dagmar_common::graph::{Shell, Task, TaskCommand};
 use dagmar_supervisor::packed::Packed;
 
-use crate::container::Order;
+use super::TaskLaunch;
 use crate::task::exports;
 use crate::task::python::Python;
 use crate::virtual_environment::VirtualEnvironment;
@@ -41,8 +41,12 @@ pub(super) fn command_line(
     terminal: Option<&Path>,
 ) -> Result<Words, String> {
     let mut words = words_of(command, task, (python, environment.as_ref()), directory);
-    if let Some(order) = Order::of(task, directory, python.library()) {
-        words = words.and_then(|words| words.behind(&order.words()));
+    // A plugin may run the step on another host, which cannot reach the terminal.
+    let executor = if terminal.is_some() { super::built_in(task) } else { super::of(task) };
+    let launcher =
+        executor.launcher(TaskLaunch { task, project: directory, library: python.library() });
+    if !launcher.is_empty() {
+        words = words.and_then(|words| words.behind(&launcher));
     }
     if let Some(terminal) = terminal {
         words = words.and_then(|words| words.on_terminal(terminal));

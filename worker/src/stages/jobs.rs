@@ -118,8 +118,7 @@ pub(super) fn perform(site: &Workspaces, job: Job) -> Option<Done> {
             }
             site.keep(&mut outcome, &ended);
             drop(lock);
-            // The processes of a container belong to its engine.
-            let is_free = has_succeeded && ended.task.surroundings.container.is_none();
+            let is_free = has_succeeded && crate::executor::of(&ended.task).is_direct();
             ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);
             Some(Done::Published(outcome, ended))
         }

@@ -35,6 +35,9 @@ pub fn recipe(
     let Task { function, surroundings, catalog, returns, .. } = &*start.task;
     add("command".to_owned(), &format!("{function:?}"));
     add("image".to_owned(), &format!("{:?}", surroundings.container));
+    if let Some(executor) = &surroundings.executor {
+        add("executor".to_owned(), &executor.to_string());
+    }
     add("Python environment".to_owned(), &format!("{:?}", surroundings.python));
     add("directory".to_owned(), &format!("{:?}", surroundings.working_dir));
     add("what it returns".to_owned(), &format!("{returns:?}"));

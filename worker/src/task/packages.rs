@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Digest;
+use dagmar_daemon::program;
 use dagmar_storage::hash;
 
 use crate::{regular, tenant};
@@ -68,7 +69,7 @@ fn ask(program: &Path, environment: &[(OsString, OsString)]) -> Option<Answer> {
         return answer.clone();
     }
     // The interpreter runs whatever steps have left in their home directory.
-    let mut question = tenant::command(program);
+    let mut question = tenant::helper(program);
     let directory = match tenant::current() {
         Some(_) => Path::new("/"),
         None => {
@@ -76,7 +77,9 @@ fn ask(program: &Path, environment: &[(OsString, OsString)]) -> Option<Answer> {
             Path::new(".")
         }
     };
-    let said = tenant::run(question.args(["-c", QUESTION]), directory, b"").ok();
+    let said =
+        program::run(question.args(["-c", QUESTION]).current_dir(directory), b"", program::TIMEOUT)
+            .ok();
     let said = said.and_then(|said| String::from_utf8(said).ok()).unwrap_or_default();
     let mut lines = said.lines().filter(|line| !line.is_empty());
     let answer = lines.next().map(|version| (version.to_owned(), lines.map(Into::into).collect()));

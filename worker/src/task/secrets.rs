@@ -10,12 +10,13 @@ use dagmar_common::graph::{SecretPlace, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::value::Value;
 use dagmar_daemon::program::ANSWER_BYTES_MAX;
+use dagmar_integrations::secrets::without_line_end;
 use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::Packed;
 use serde_json::Value as Json;
 
 use super::dotenv;
-use super::vault::{SecretCache, without_line_end};
+use super::vault::SecretCache;
 use crate::{regular, tenant};
 
 /// The folder of secrets that systemd gives to a service.
@@ -220,9 +221,9 @@ impl<'a> Source<'a> {
                 Source::Files(folder_of_owner(variables))
             }
             SecretSource::Files { folder } => Source::NamedFiles(path(folder)),
-            SecretSource::Command { .. }
-            | SecretSource::Program { .. }
-            | SecretSource::Aws { .. } => Source::Asked(vault, source),
+            SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. } => {
+                Source::Asked(vault, source)
+            }
         }
     }
 

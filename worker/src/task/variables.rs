@@ -1,6 +1,13 @@
 //! Environment variables that Dagmar sets for every task.
 
+use std::collections::BTreeSet;
+use std::{env, fs};
+
+use dagmar_common::graph::Task;
 use dagmar_common::{metrics, parameter};
+use serde_json::{Map, Value as Json};
+
+use crate::container::EARLIER_IMAGE;
 
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
@@ -43,4 +50,23 @@ pub fn is_ours(name: &str) -> bool {
 /// Whether a step needs a variable wherever it runs: in a container, too.
 pub fn is_for_steps(name: &str) -> bool {
     is_ours(name) || name == PYTHON_UNBUFFERED
+}
+
+/// The names of a task's `env` and of its secrets.
+pub fn declared_by(task: &Task) -> BTreeSet<String> {
+    let set = task.surroundings.env.iter().map(|(name, _)| name);
+    set.filter(|name| *name != EARLIER_IMAGE).chain(task.secrets.given()).cloned().collect()
+}
+
+/// In the launcher of a step: the variables that belong to the step and not to its host. These are
+/// the `declared` ones, its parameters, and ours.
+pub fn of_step(declared: &BTreeSet<String>) -> impl Iterator<Item = (String, String)> {
+    let parameters = env::var_os("DAGMAR_PARAMETERS").and_then(|path| fs::read(path).ok());
+    let parameters: Map<String, Json> =
+        parameters.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    let all = env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    all.filter(move |(name, _)| {
+        is_for_steps(name) || declared.contains(name) || parameters.contains_key(name)
+    })
 }

@@ -11,8 +11,7 @@ use dagmar_common::data::{DataFile, Pattern, is_object};
 use dagmar_common::graph::{SecretSource, Task};
 use dagmar_common::ids::{Digest, RunNo};
 use dagmar_common::lease::Start;
-use dagmar_integrations::secrets_manager::SecretsManager;
-use serde_json::{Value as Json, json};
+use dagmar_integrations::secrets::{self, SecretLookup};
 
 use crate::tenant;
 
@@ -20,11 +19,6 @@ use crate::tenant;
 const FRESH_FOR: Duration = Duration::from_secs(60);
 /// Beyond this number of vaults, the least recently used one is dropped.
 const VAULTS_MAX: usize = 4_096;
-/// The variable with the name of the secret that a command has to print.
-const NAME: &str = "DAGMAR_SECRET";
-
-/// A secret, or the reason why there is none.
-pub type Found = Result<Vec<u8>, String>;
 
 /// The variables that a command for secrets gets: those of steps, and those that steps can name.
 type Variables = [(OsString, OsString)];
@@ -89,7 +83,7 @@ pub struct SecretCache {
 
 #[derive(Debug)]
 struct Kept {
-    found: Found,
+    found: SecretLookup,
     at: Instant,
 }
 
@@ -102,19 +96,15 @@ impl SecretCache {
     /// Asks for the secrets that are not known, or no longer fresh. A task that runs in `directory`
     /// is the reason.
     pub fn ask(&self, task: &Task, directory: &Path, variables: &Variables) {
+        // A submitter chose the program, so it never gets the daemon's own variables, not even on
+        // a worker without a task user.
+        let command = |program: &str| {
+            let mut command = tenant::helper(program);
+            command.env_clear().envs(variables.iter().cloned()).current_dir(directory);
+            command
+        };
         for (source, names) in self.wanted(task) {
-            let found = match source {
-                SecretSource::Command { text } => {
-                    names.iter().map(|name| print(text, name, directory, variables)).collect()
-                }
-                SecretSource::Program { name } => {
-                    ask_program(&format!("dagmar-{name}"), &names, directory, variables)
-                }
-                SecretSource::Aws { region, prefix, location } => {
-                    ask_aws(region, prefix, location, &names)
-                }
-                _ => continue,
-            };
+            let Some(found) = secrets::fetch(source, &names, command) else { continue };
             let at = Instant::now();
             let names = names.into_iter().map(str::to_owned);
             let kept = names.zip(found).map(|(name, found)| (name, Kept { found, at }));
@@ -123,7 +113,7 @@ impl SecretCache {
     }
 
     /// The answer for a secret; None if it was never asked for.
-    pub fn find(&self, source: &SecretSource, name: &str) -> Option<Found> {
+    pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
         Some(self.lock().get(source)?.get(name)?.found.clone())
     }
 
@@ -149,77 +139,6 @@ impl SecretCache {
         // Every change is whole before anything can panic.
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Runs a command that prints one secret. A submitter wrote it, so it never gets the daemon's own
-/// variables, not even on a worker without a task user.
-fn print(text: &str, name: &str, directory: &Path, variables: &Variables) -> Found {
-    let mut command = tenant::command("/bin/sh");
-    command.args(["-c", text]).env_clear().envs(variables.iter().cloned()).env(NAME, name);
-    let value = tenant::run(&mut command, directory, b"");
-    match without_line_end(value.map_err(|why| format!("`{text}` {why}"))?) {
-        value if value.is_empty() => Err(format!("`{text}` prints nothing")),
-        value => Ok(value),
-    }
-}
-
-/// Editors and `echo` end a secret with a line break that is no part of it.
-pub fn without_line_end(mut value: Vec<u8>) -> Vec<u8> {
-    while value.last().is_some_and(|last| b"\r\n".contains(last)) {
-        value.pop();
-    }
-    value
-}
-
-/// Runs a program that gets a line of JSON for each secret, and answers each.
-fn ask_program(
-    program: &str,
-    names: &[&str],
-    directory: &Path,
-    variables: &Variables,
-) -> Vec<Found> {
-    let questions = names.iter().map(|name| json!({"version": 1, "get": "secret", "name": name}));
-    let questions: String = questions.map(|question| format!("{question}\n")).collect();
-    let mut command = tenant::command(program);
-    command.envs(variables.iter().cloned());
-    let said = match tenant::run(&mut command, directory, questions.as_bytes()) {
-        Ok(said) => said,
-        Err(why) => return vec![Err(format!("`{program}` {why}")); names.len()],
-    };
-    let lines = said.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-    let answers: Vec<Json> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
-    let answer = |name: &&str| {
-        let answer = answers.iter().find(|answer| answer["name"] == **name);
-        let answer = answer.ok_or_else(|| format!("`{program}` says nothing about it"))?;
-        match (answer["value"].as_str(), answer["error"].as_str()) {
-            (Some(value), _) => Ok(value.as_bytes().to_vec()),
-            (None, Some(why)) => Err(format!("`{program}` says: {why}")),
-            (None, None) => Err(format!("`{program}` answers without `value` and `error`")),
-        }
-    };
-    names.iter().map(answer).collect()
-}
-
-fn ask_aws(region: &str, prefix: &str, location: &str, names: &[&str]) -> Vec<Found> {
-    let manager = match SecretsManager::open(region) {
-        Ok(manager) => manager,
-        Err(why) => return vec![Err(why); names.len()],
-    };
-    if location.is_empty() {
-        let get = |name: &&str| manager.get(&format!("{prefix}{name}")).map(String::into_bytes);
-        return names.iter().map(get).collect();
-    }
-    let all = manager.get(location).and_then(|text| {
-        serde_json::from_str::<Json>(&text)
-            .map_err(|_| format!("the secret `{location}` is no JSON object"))
-    });
-    let get = |name: &&str| match all.as_ref().map(|all| &all[format!("{prefix}{name}")]) {
-        Ok(Json::String(value)) => Ok(value.clone().into_bytes()),
-        Ok(Json::Null) => Err(format!("the secret `{location}` has no key `{prefix}{name}`")),
-        Ok(other) => Ok(other.to_string().into_bytes()),
-        Err(why) => Err(why.clone()),
-    };
-    names.iter().map(get).collect()
 }
 
 #[cfg(test)]
@@ -265,20 +184,19 @@ mod tests {
     }
 
     #[test]
-    fn a_program_answers_in_lines() {
-        let directory = Directory::new();
+    fn a_plugin_is_asked_for_all_secrets_at_once() {
+        let (vault, directory) = (SecretCache::default(), Directory::new());
         let program = directory.path().join("dagmar-test");
-        let text = "#!/bin/sh\nread line; read line\n\
-                    echo '{\"name\": \"B\", \"error\": \"sealed\"}'\n\
-                    echo '{\"name\": \"A\", \"value\": \"a b\"}'\n";
-        fs::write(&program, text).unwrap();
+        let response = r#"{"protocol": 1, "result": {"secrets": {"A": "a b", "B": 7}}}"#;
+        fs::write(&program, format!("#!/bin/sh\necho >>calls\necho '{response}'\n")).unwrap();
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let program = program.display().to_string();
-        let found = ask_program(&program, &["A", "B", "C"], directory.path(), &[]);
-        let sealed = Err(format!("`{program}` says: sealed"));
-        let silent = Err(format!("`{program}` says nothing about it"));
-        assert_eq!(found, [Ok(b"a b".to_vec()), sealed, silent]);
-        let found = ask_program("dagmar-not-there", &["A"], directory.path(), &[]);
-        assert_eq!(found, [Err("`dagmar-not-there` is not in PATH".to_owned())]);
+        let source = SecretSource::Plugin("exec:test".parse().unwrap());
+        let variables = [("PATH".into(), directory.path().into())];
+        vault.ask(&task(source.clone(), &["A", "B", "C"]), directory.path(), &variables);
+        let found = |name| vault.find(&source, name).unwrap();
+        assert_eq!(found("A"), Ok(b"a b".to_vec()));
+        assert!(found("B").unwrap_err().contains("expected an object of strings"));
+        assert_eq!(found("C"), Err("the plugin `dagmar-test` does not have it".to_owned()));
+        assert_eq!(fs::read_to_string(directory.path().join("calls")).unwrap(), "\n");
     }
 }

@@ -47,8 +47,8 @@ impl Cold {
         };
         let step = step_of(&start.name);
         // Another worker may have seen what ended the last attempt.
-        let is_inside = start.task.surroundings.container.is_some();
-        if function.is_cold || is_inside || start.name.attempt > 1 || self.0.contains(&step) {
+        let is_direct = crate::executor::of(&start.task).is_direct();
+        if function.is_cold || !is_direct || start.name.attempt > 1 || self.0.contains(&step) {
             return None;
         }
         if environment.is_some_and(|environment| !environment.is_built) {

@@ -177,9 +177,9 @@ fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
         }
         ModeSpec::Parallel { max_parallel } => CompositeMode::Parallel { branches, max_parallel },
         ModeSpec::Nested { with } => CompositeMode::Nested { body, with },
-        ModeSpec::Written { parameter, with, data_folder, secrets } => {
+        ModeSpec::Written { parameter, with, data_folder, secrets, executor } => {
             let sections = Vec::new();
-            CompositeMode::Written { parameter, with, data_folder, secrets, sections }
+            CompositeMode::Written { parameter, with, data_folder, secrets, executor, sections }
         }
         ModeSpec::Conditional { parameter, has_default } => {
             CompositeMode::Conditional { parameter, branches, has_default }

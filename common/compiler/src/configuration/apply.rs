@@ -6,6 +6,7 @@ use dagmar_common::graph::{
     Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Section, Shell, Task,
     TaskCommand,
 };
+use dagmar_common::plugin::Plugin;
 
 use super::{Configuration, DO_NOTHING, Executor, ExportTarget, Local, Patch, PatchCommand};
 use crate::diagnostic::{Code, Finding, Report, shown};
@@ -17,8 +18,20 @@ use crate::yaml::View;
 
 impl Configuration {
     /// The part of a configuration that counts for sections which steps write.
-    pub(crate) fn of_section(secrets: SecretSource, data_folder: Option<String>) -> Self {
-        Configuration { secrets: Some(secrets), data_folder, ..Configuration::default() }
+    pub(crate) fn of_section(
+        secrets: SecretSource,
+        data_folder: Option<String>,
+        executor: Option<Plugin>,
+    ) -> Self {
+        let (secrets, executor) = (Some(secrets), executor.map(Executor::Plugin));
+        Configuration { executor, secrets, data_folder, ..Configuration::default() }
+    }
+
+    pub(crate) fn executor_plugin(&self) -> Option<&Plugin> {
+        match &self.executor {
+            Some(Executor::Plugin(plugin)) => Some(plugin),
+            _ => None,
+        }
     }
 
     /// The source of secrets, which comes before that of the pipeline.
@@ -58,6 +71,7 @@ impl Configuration {
     ) {
         match kind {
             StepKind::Task(task) => {
+                task.surroundings.executor = self.executor_plugin().cloned();
                 if let Some(Executor::Mocked(patches)) = &self.executor {
                     mock(task, patches.get(name));
                 }

@@ -14,6 +14,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use dagmar_common::graph::{Return, SecretSource};
+use dagmar_common::plugin::Plugin;
 use serde_json::{Value as Json, json};
 
 use crate::diagnostic::{Diagnostics, Report};
@@ -44,6 +45,7 @@ enum Executor {
     ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
     Mocked(BTreeMap<String, Patch>),
+    Plugin(Plugin),
 }
 
 /// An engine that a configuration selects, with its settings.
@@ -200,6 +202,10 @@ impl Configuration {
                     executor["docker_image"] = containers.image.clone().into();
                 }
             }
+            Some(Executor::Plugin(plugin)) => {
+                executor["service_name"] = plugin.type_name().into();
+                executor["config"] = plugin.config();
+            }
             Some(Executor::Mocked(patches)) => {
                 executor["service_name"] = "mocked".into();
                 executor["patches"] = patches.keys().cloned().collect();
@@ -233,7 +239,7 @@ impl Configuration {
             SecretSource::Dotenv { file } => ("dotenv", Some(file)),
             SecretSource::Files { folder } => ("files", Some(folder)),
             SecretSource::Command { text } => ("command", Some(text)),
-            SecretSource::Program { name } => ("exec", Some(name)),
+            SecretSource::Plugin(plugin) => ("exec", Some(plugin.type_name())),
             SecretSource::Aws { location, .. } => ("aws-secrets-manager", Some(location)),
         };
         let mut secrets = service("secrets", kind);
@@ -282,6 +288,9 @@ impl Configuration {
                 let file = engine.output_file();
                 format!("{}: `dagmar run` writes the pipeline to {file}", engine.name())
             }
+            Some(Executor::Plugin(plugin)) => {
+                format!("the plugin {} decides how each task starts", plugin.program())
+            }
             Some(Executor::Mocked(patches)) if patches.is_empty() => {
                 "mocked: no step runs, all succeed".to_owned()
             }
@@ -311,7 +320,7 @@ impl Configuration {
             }
             Some(SecretSource::Files { folder }) => format!("in the files of {folder}"),
             Some(SecretSource::Command { text }) => format!("printed by `{text}`"),
-            Some(SecretSource::Program { name }) => format!("told by the program dagmar-{name}"),
+            Some(SecretSource::Plugin(plugin)) => format!("from the plugin {}", plugin.program()),
             Some(SecretSource::Aws { .. }) => "in AWS Secrets Manager".to_owned(),
         };
         let metrics = match &self.tracker {

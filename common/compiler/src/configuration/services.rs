@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::graph::SecretSource;
+use dagmar_common::plugin::Plugin;
 
 use super::template::{fill, first_name};
 use super::{
@@ -13,7 +13,7 @@ use super::{
 use crate::diagnostic::{Code, Finding, Report, shown};
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
-use crate::spec::{keys, returns, secrets};
+use crate::spec::{keys, plugin, returns, secrets};
 use crate::suggest::did_you_mean;
 use crate::yaml::{self, Map, View};
 
@@ -154,6 +154,10 @@ impl<'t> Service<'t> {
 }
 
 fn executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> {
+    if plugin::is_plugin(service.kind) {
+        let options = plugin::options(service.block, report);
+        return plugin::read(service.kind, &options, report).map(Executor::Plugin);
+    }
     // An `emulator` runs each step as a process of its own, as Dagmar always does.
     let kinds = ["local", containers::NAME, "mocked", "emulator", "argo", "step-functions"];
     match service.check_kind(&kinds, report)? {
@@ -307,8 +311,11 @@ fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
 }
 
 fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
-    let program =
-        service.kind.value.strip_prefix("exec:").filter(|name| SecretSource::is_program(name));
+    let program = service
+        .kind
+        .value
+        .strip_prefix("exec:")
+        .filter(|_| service.kind.value.parse::<Plugin>().is_ok());
     if program.is_none() && service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
     }

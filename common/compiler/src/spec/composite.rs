@@ -123,7 +123,8 @@ impl<'t> Reading<'_, 't> {
             let parameter = read_parameter_name(from, report)?.value.to_owned();
             let data_folder = report.configuration.data_folder.clone();
             let secrets = self.defaults.secrets.clone();
-            let mode = ModeSpec::Written { parameter, with, data_folder, secrets };
+            let executor = report.configuration.executor_plugin().cloned();
+            let mode = ModeSpec::Written { parameter, with, data_folder, secrets, executor };
             return Some((mode, Vec::new()));
         }
         let name = self.required("use", report)?.text(report)?;

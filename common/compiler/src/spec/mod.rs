@@ -12,6 +12,7 @@ mod notebook;
 mod parameter;
 mod pipeline;
 mod placement;
+pub(crate) mod plugin;
 mod policy;
 mod python;
 pub(crate) mod returns;
@@ -24,6 +25,7 @@ pub(crate) use parameter::{ParameterSpec, kind_word, read_typed};
 pub(crate) use pipeline::{read, report_empty};
 
 use dagmar_common::graph::{Given, Graph, SecretSource, Task};
+use dagmar_common::plugin::Plugin;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time;
 
@@ -133,6 +135,7 @@ pub(crate) enum ModeSpec<'t> {
         parameter: String,
         with: Vec<Given>,
         data_folder: Option<String>,
+        executor: Option<Plugin>,
         secrets: SecretSource,
     },
     Conditional {

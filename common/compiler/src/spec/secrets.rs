@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::fields::{Field, Fields};
-use super::keys;
+use super::{keys, plugin};
 use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
@@ -61,7 +62,16 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         report.add(finding.help("names of secrets stand in the steps that need them"));
         return None;
     }
-    let outer = Fields::read(field.map(report)?, keys::SECRETS, "`secrets`", report);
+    let map = field.map(report)?;
+    if let Some((_, value)) = map.iter().find(|(key, _)| key.value == "type")
+        && let View::Scalar(scalar) = value.view()
+        && let kind = (Spanned { value: scalar.text, span: scalar.span })
+        && plugin::is_plugin(kind)
+    {
+        let options = plugin::options(field, report);
+        return plugin::read(kind, &options, report).map(SecretSource::Plugin);
+    }
+    let outer = Fields::read(map, keys::SECRETS, "`secrets`", report);
     let inner = match outer.get("config") {
         Some(config) => Fields::read(config.map(report)?, keys::SECRETS, "`config`", report),
         None => outer,
@@ -76,15 +86,6 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         let field = inner.get(key).or(outer.get(key));
         field.and_then(|field| field.text(report)).map(|text| text.value.to_owned())
     };
-    if let Some(name) = kind.value.strip_prefix("exec:") {
-        if SecretSource::is_program(name) {
-            return Some(SecretSource::Program { name: name.to_owned() });
-        }
-        let message = format!("`{}` names no program", shown(kind.value));
-        let finding = Finding::error(Code::UnknownType, kind.span, message);
-        report.add(finding.help("`exec:vault` asks the program `dagmar-vault`"));
-        return None;
-    }
     match TYPES.iter().position(|names| names.contains(&kind.value)) {
         Some(0) => {
             let (prefix, suffix) = (text("prefix"), text("suffix"));

@@ -10,6 +10,7 @@ use crate::graph::{
     Shell, Task, TaskCommand,
 };
 use crate::ids::{NodeNo, SectionNo};
+use crate::plugin::Plugin;
 use crate::record::words;
 
 /// The keys in front of the `dag`, in the order of Magnus's run logs; other keys come last.
@@ -232,7 +233,8 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
 }
 
 fn surroundings<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Result<()> {
-    let Environment { env, working_dir, container, python } = own;
+    let Environment { env, working_dir, container, python, executor } = own;
+    let executor = &executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {
         json.object_field("env")?;
         for (name, value) in env {
@@ -240,7 +242,9 @@ fn surroundings<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Re
         }
         json.end_object()?;
     }
-    for (key, text) in [("working_dir", working_dir), ("container", container)] {
+    for (key, text) in
+        [("working_dir", working_dir), ("container", container), ("executor", executor)]
+    {
         if let Some(text) = text {
             json.text_field(key, text)?;
         }

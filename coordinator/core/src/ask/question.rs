@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::graph::{CompositeMode, SecretSource, Section};
 use dagmar_common::ids::{Digest, NodeNo, RunNo};
 use dagmar_common::large;
+use dagmar_common::plugin::Plugin;
 use dagmar_common::record::NodeStatus;
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
@@ -47,6 +48,7 @@ pub enum Asked {
         secrets: SecretSource,
         /// The folder to which the names of files in the section are relative.
         data_folder: Option<String>,
+        executor: Option<Plugin>,
     },
 }
 
@@ -66,7 +68,8 @@ impl State {
             return Some(question(Asked::List { text: large::text_of(&list)? }));
         }
         if row.unread.contains(&node) {
-            let CompositeMode::Written { secrets, data_folder, .. } = &row.composite_at(node)?.mode
+            let CompositeMode::Written { secrets, data_folder, executor, .. } =
+                &row.composite_at(node)?.mode
             else {
                 return None;
             };
@@ -74,6 +77,7 @@ impl State {
                 value: row.written_value(node)?,
                 secrets: secrets.clone(),
                 data_folder: data_folder.clone(),
+                executor: executor.clone(),
             }));
         }
         let condition = row.condition(node)?;

@@ -339,6 +339,7 @@ fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
                     parameter,
                     with: Vec::new(),
                     data_folder: None,
+                    executor: None,
                     secrets: SecretSource::default(),
                     sections: Vec::new(),
                 },

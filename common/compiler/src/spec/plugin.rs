@@ -1,0 +1,44 @@
+//! Services of `type: exec:NAME`.
+
+use dagmar_common::plugin::Plugin;
+use serde_json::Map;
+
+use super::fields::Field;
+use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::source::Spanned;
+use crate::yaml::to_value;
+
+pub(crate) fn is_plugin(kind: Spanned<&str>) -> bool {
+    kind.value.starts_with(Plugin::PREFIX)
+}
+
+/// The options of a plugin: those beside its type, then those under `config`.
+pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
+    let mut fields = |field: Field<'t>| {
+        let all = field.map(report).into_iter().flat_map(|map| map.iter());
+        all.map(|(key, value)| Field { key, value }).collect::<Vec<_>>()
+    };
+    let mut options = fields(block);
+    let config = options.iter().copied().find(|it| it.key.value == "config" && !it.is_empty());
+    options.retain(|field| !["type", "config"].contains(&field.key.value));
+    options.extend(config.into_iter().flat_map(fields));
+    options
+}
+
+/// Only the plugin knows which options it has, so it gets all of them unchecked.
+pub(crate) fn read(
+    kind: Spanned<&str>,
+    options: &[Field<'_>],
+    report: &mut Report<'_>,
+) -> Option<Plugin> {
+    let mut config = Map::new();
+    for Field { key, value } in options {
+        config.insert(key.value.to_owned(), to_value(*value, report)?.to_json());
+    }
+    let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
+    let refuse = |why: &_| {
+        let message = format!("`{}` is not a valid plugin", shown(kind.value));
+        report.add(Finding::error(Code::UnknownType, kind.span, message).help(format!("{why}")));
+    };
+    plugin.inspect_err(refuse).ok()
+}

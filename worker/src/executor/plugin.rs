@@ -1,0 +1,65 @@
+//! The plugin executor. Its launcher asks the plugin for a command line, and then becomes that
+//! command. The plugin thus runs as part of the step: with its user, environment and time limit.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::env;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::process::ExitCode;
+
+use dagmar_common::graph::{GPUS, MEMORY, amount_of};
+use dagmar_common::plugin::Plugin;
+use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
+use serde_json::{Value as Json, json};
+
+use super::{Executor, NOT_STARTED, TaskLaunch};
+use crate::stages::directory_of;
+use crate::task::variables;
+use crate::tenant;
+
+/// The first argument that makes this program the launcher.
+pub const ARGUMENT: &str = "__executor";
+
+impl Executor for Plugin {
+    fn launcher(&self, TaskLaunch { task, project, .. }: TaskLaunch<'_>) -> Vec<String> {
+        let amount = |name| amount_of(&task.placement.amounts, name);
+        let params = json!({
+            "directory": directory_of(task, project).to_string_lossy(),
+            "variables": variables::declared_by(task),
+            "image": task.surroundings.container,
+            "cpus": f64::from(task.resources.cpu_millis) / 1_000.0,
+            "memory_mib": amount(MEMORY).div_ceil(1 << 20),
+            "gpus": amount(GPUS),
+            "time_limit_seconds": task.time_limit.map(|limit| limit.0.div_ceil(1_000_000)),
+        });
+        vec!["/proc/self/exe".to_owned(), ARGUMENT.to_owned(), self.to_string(), params.to_string()]
+    }
+}
+
+/// Runs the launcher, which returns only if the step cannot start.
+pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    let arguments: Vec<_> = arguments.map(|word| word.to_string_lossy().into_owned()).collect();
+    let Err(error) = launch(&arguments);
+    eprintln!("dagmar: this step cannot start: {error}");
+    ExitCode::from(NOT_STARTED)
+}
+
+fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>> {
+    let [plugin, params, command @ ..] = arguments else { return Err("too few arguments".into()) };
+    let (plugin, mut params): (Plugin, Json) = (plugin.parse()?, serde_json::from_str(params)?);
+    let declared: BTreeSet<String> = serde_json::from_value(params["variables"].take())?;
+    params["variables"] = variables::of_step(&declared).map(|(name, _)| name).collect();
+    params["command"] = command.into();
+    params["run_id"] = env::var("DAGMAR_RUN")?.into();
+    params["step"] = env::var("DAGMAR_STEP")?.into();
+    let call = PluginCall { plugin: &plugin, operation: PluginOperation::PrepareCommand, params };
+    // In the process group of the step, so that a cancellation reaches the plugin too.
+    let result = call.send(|program| tenant::command(program))?;
+    let words = strings(&result["command"]).unwrap_or_default();
+    let [program, rest @ ..] = &words[..] else {
+        return Err(call.invalid_result("a list of strings in `result.command`").into());
+    };
+    let error = tenant::command(program).args(rest).exec();
+    Err(format!("`{program}`, which `{}` chose, cannot be run: {error}", plugin.program()).into())
+}
