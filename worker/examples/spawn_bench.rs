@@ -151,8 +151,8 @@ fn xargs(sizes: &Sizes) -> Result<()> {
 }
 
 fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
-    let root = std::env::temp_dir().join(format!("dagmar-spawn-bench-{}", std::process::id()));
-    let config = Config::in_place(root.clone(), std::env::current_dir()?);
+    let root = tempfile::tempdir()?;
+    let config = Config::in_place(root.path().to_owned(), std::env::current_dir()?);
     let (tell, reports) = channel();
     let cpu_millis = 1_000 * sizes.threads as u32;
     let processes = Processes::start(&config, cpu_millis, move |reports| {
@@ -196,7 +196,6 @@ fn supervised(sizes: &Sizes, function: &Function) -> Result<()> {
         }
     }
     processes.shut_down();
-    std::fs::remove_dir_all(root)?;
     Ok(())
 }
 

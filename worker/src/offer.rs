@@ -104,12 +104,13 @@ fn memory() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[test]
     fn gpus_are_devices_with_a_number() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         for name in ["nvidia10", "nvidia0", "nvidiactl", "nvidia-uvm", "null", "nvidia2"] {
             fs::write(directory.path().join(name), "").unwrap();
         }

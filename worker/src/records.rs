@@ -11,12 +11,13 @@ mod synced;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
+use dagmar_storage::files::{self, AtomicFile, Durability};
 
 use form::Record;
 pub use form::RecordedTrial;
@@ -95,7 +96,9 @@ impl Records {
         let is_named = !left.is_empty();
         let mut synced = Synced::new(path, mark.clone());
         synced.withdraw()?;
-        let file = write_new(path, &bytes, is_named)?;
+        // Open trials of an earlier daemon must survive a power failure.
+        let durability = if is_named { Durability::Full } else { Durability::None };
+        let file = AtomicFile::write(path, &bytes, durability)?;
         Ok(Records {
             path: path.to_owned(),
             file,
@@ -175,7 +178,7 @@ impl Records {
         }
         self.file.sync_data()?;
         if !std::mem::replace(&mut self.is_named, true) {
-            sync_directory_of(&self.path).inspect_err(|_| self.is_named = false)?;
+            files::sync_parent(&self.path).inspect_err(|_| self.is_named = false)?;
         }
         self.synced.note(self.length)
     }
@@ -194,7 +197,7 @@ impl Records {
         let mut bytes = self.head.clone();
         seal_all(&self.open, &mut bytes);
         self.synced.withdraw()?;
-        self.file = write_new(&self.path, &bytes, true)?;
+        self.file = AtomicFile::write(&self.path, &bytes, Durability::Full)?;
         self.is_named = true;
         self.length = bytes.len() as u64;
         Ok(())
@@ -207,26 +210,6 @@ fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
         process.iter().for_each(|process| Record::Began(*process).seal_into(out));
         outcome.iter().for_each(|outcome| Record::Finished(outcome.clone()).seal_into(out));
     }
-}
-
-/// Replaces a file atomically. `durably` if the old file may hold records that must survive a loss
-/// of power.
-fn write_new(path: &Path, bytes: &[u8], durably: bool) -> io::Result<File> {
-    let partial = path.with_extension("part");
-    let mut file = File::create(&partial)?;
-    file.write_all(bytes)?;
-    if durably {
-        file.sync_all()?;
-    }
-    fs::rename(&partial, path)?;
-    if durably {
-        sync_directory_of(path)?;
-    }
-    Ok(file)
-}
-
-fn sync_directory_of(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 /// Adds the path of a file to an error with it.

@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_directory_is_given_without_following_links() {
-        let directory = crate::testing::Directory::new();
+        let directory = tempfile::TempDir::new().unwrap();
         let path = |name: &str| directory.path().join(name);
         fs::create_dir_all(path("given/inner")).unwrap();
         fs::write(path("given/inner/file"), "").unwrap();

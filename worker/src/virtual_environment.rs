@@ -21,6 +21,7 @@ use std::sync::{Mutex, PoisonError};
 
 use dagmar_common::graph::{PythonEnvironment, Task};
 use dagmar_common::ids::Digest;
+use dagmar_storage::files::{AtomicFile, Durability};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
@@ -246,9 +247,7 @@ impl VirtualEnvironment {
             return Err(io::Error::other(String::from_utf8_lossy(&listed.stderr).into_owned()));
         }
         fs::write(self.place.join(HASHES), serde_json::to_vec(&hashes(&self.place))?)?;
-        let unfinished = self.place.join("unfinished");
-        fs::write(&unfinished, &listed.stdout)?;
-        fs::rename(unfinished, self.place.join(PACKAGES))
+        AtomicFile::write(&self.place.join(PACKAGES), &listed.stdout, Durability::None).map(drop)
     }
 }
 

@@ -64,11 +64,10 @@ mod tests {
 
     #[track_caller]
     fn check(bytes: &[u8], expected: &str) {
-        let name = format!("dagmar-read-{}-{}", std::process::id(), bytes.len());
-        let path = std::env::temp_dir().join(name);
-        std::fs::write(&path, bytes).expect("writes");
-        let outcome = read_file(&path);
-        std::fs::remove_file(&path).expect("removes");
+        let file = tempfile::NamedTempFile::new().expect("creates");
+        let path = file.path();
+        std::fs::write(path, bytes).expect("writes");
+        let outcome = read_file(path);
         let text = match outcome {
             Ok(text) => text,
             Err(found) => found.render(false).replace(&path.display().to_string(), "FILE"),

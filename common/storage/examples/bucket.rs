@@ -27,21 +27,18 @@ async fn main() -> Done {
     let mut arguments = std::env::args().skip(1);
     let bucket = arguments.next().ok_or("name a bucket")?;
     let files: u32 = arguments.next().map_or(Ok(10_000), |text| text.parse())?;
-    let room = std::env::temp_dir().join(format!("dagmar-bucket-{}", std::process::id()));
-    std::fs::create_dir_all(&room)?;
-    let measured = measure(&room, &bucket, files).await;
-    std::fs::remove_dir_all(&room)?;
-    measured
+    let dir = tempfile::tempdir()?;
+    measure(dir.path(), &bucket, files).await
 }
 
-async fn measure(room: &Path, bucket: &str, files: u32) -> Done {
+async fn measure(root: &Path, bucket: &str, files: u32) -> Done {
     let options = object_store::ClientOptions::new().with_allow_http(true);
     let bare = AmazonS3Builder::from_env().with_bucket_name(bucket).with_client_options(options);
     let bare: Arc<dyn ObjectStore> = Arc::new(bare.build()?);
     println!("{:>10} {:>10} {:>6}   {:>10} {:>10} {:>6}", "put", "bare", "", "get", "bare", "");
     for round in 0..ROUNDS {
         // In turn, so that whatever else the machine does falls on both.
-        let here = made(&room.join(format!("here-{round}")), files, round)?;
+        let here = made(&root.join(format!("here-{round}")), files, round)?;
         let shared = SharedStore::open(&format!("s3://{bucket}/ours-{round}"))?;
         let key = |blob: &Digest| Key::from(format!("bare-{round}/{blob}"));
         let (store, blobs) = &here;
@@ -53,11 +50,11 @@ async fn measure(room: &Path, bucket: &str, files: u32) -> Done {
         at_once(work, put_bare).await?;
         let bare_put = began.elapsed();
 
-        let there = Store::open(&directory(room, &format!("there-{round}"))?)?;
+        let there = Store::open(&directory(root, &format!("there-{round}"))?)?;
         let began = Instant::now();
         shared.fetch(&there, blobs).await?;
         let get = began.elapsed();
-        let copies = directory(room, &format!("copies-{round}"))?;
+        let copies = directory(root, &format!("copies-{round}"))?;
         let began = Instant::now();
         let work =
             blobs.iter().map(|blob| (bare.clone(), key(blob), copies.join(blob.to_string())));
@@ -77,8 +74,8 @@ async fn measure(room: &Path, bucket: &str, files: u32) -> Done {
     Ok(())
 }
 
-fn directory(room: &Path, name: &str) -> std::io::Result<PathBuf> {
-    let path = room.join(name);
+fn directory(root: &Path, name: &str) -> std::io::Result<PathBuf> {
+    let path = root.join(name);
     std::fs::create_dir_all(&path)?;
     Ok(path)
 }

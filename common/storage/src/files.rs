@@ -1,91 +1,275 @@
-//! File operations that leave a file whole or absent, and durable.
+//! Atomic and durable file writes.
+//!
+//! A file is written under a temporary name in its target directory and then renamed, so readers
+//! see the old content or the new one. A symbolic link at the target is replaced, never followed.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::thread::ScopedJoinHandle;
 
 use dagmar_common::error::Error;
+use tempfile::NamedTempFile;
+use walkdir::WalkDir;
 
-/// Fsyncs in parallel.
-const SYNCS_AT_ONCE: usize = 8;
+const TEMP_PREFIX: &str = ".dagmar-";
+const TEMP_SUFFIX: &str = ".tmp";
+const MAX_PARALLEL_SYNCS: usize = 8;
 
-/// Replaces a file atomically: readers see the old content or the new one.
-pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    let aside = path.with_extension(format!("new-{}", std::process::id()));
-    let written = fs::write(&aside, bytes).and_then(|()| fs::rename(&aside, path));
-    written.map_err(|error| Error::storage("write", path, &error))
+/// What an atomic write guarantees after a power failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// No fsync. The file may have its old content, its new content, or be empty.
+    None,
+    /// The file is synced before the rename. It has its old content or its new content.
+    Content,
+    /// The directory is also synced, after the rename. The file has its new content.
+    Full,
 }
 
-/// Fails if `root` is or contains a symbolic link. `enter` gets the names that lead from `root` to
-/// a directory, and decides whether that directory is searched.
+/// A file that appears at its path only when it is committed. Dropping it discards the content.
+#[derive(Debug)]
+pub struct AtomicFile {
+    temp: NamedTempFile,
+    target: PathBuf,
+}
+
+impl AtomicFile {
+    /// Starts a file with the permissions that [`File::create`] would give it.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        Self::with_mode(path, 0o666)
+    }
+
+    /// Starts a file that only its owner can access, even while it is being written.
+    pub fn create_private(path: &Path) -> io::Result<Self> {
+        Self::with_mode(path, 0o600)
+    }
+
+    fn with_mode(path: &Path, mode: u32) -> io::Result<Self> {
+        // `tempfile_in` would replace the OS error with one that names the temporary file.
+        let open = |temp: &Path| File::options().write(true).create_new(true).mode(mode).open(temp);
+        let temp = tempfile::Builder::new()
+            .prefix(TEMP_PREFIX)
+            .suffix(TEMP_SUFFIX)
+            .make_in(parent(path), open)?;
+        Ok(Self { temp, target: path.to_owned() })
+    }
+
+    /// Creates, fills and commits a file in one step, and returns it still open for writing.
+    pub fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<File> {
+        let file = Self::create(path)?;
+        file.as_file().write_all(bytes)?;
+        file.commit(durability)
+    }
+
+    pub fn as_file(&self) -> &File {
+        self.temp.as_file()
+    }
+
+    /// Where the content is until the commit.
+    pub fn temp_path(&self) -> &Path {
+        self.temp.path()
+    }
+
+    /// Moves the file to its path, replacing whatever is there.
+    pub fn commit(self, durability: Durability) -> io::Result<File> {
+        self.finish(durability, |temp, target| Ok(temp.persist(target)?))
+    }
+
+    /// Moves the file to its path, or fails with [`ErrorKind::AlreadyExists`].
+    pub fn commit_new(self, durability: Durability) -> io::Result<File> {
+        self.finish(durability, |temp, target| Ok(temp.persist_noclobber(target)?))
+    }
+
+    fn finish(
+        self,
+        durability: Durability,
+        rename: fn(NamedTempFile, &Path) -> io::Result<File>,
+    ) -> io::Result<File> {
+        if durability != Durability::None {
+            self.as_file().sync_all()?;
+        }
+        let file = rename(self.temp, &self.target)?;
+        if durability == Durability::Full {
+            sync_parent(&self.target)?;
+        }
+        Ok(file)
+    }
+}
+
+/// Replaces a file atomically, without an fsync.
+pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    AtomicFile::write(path, bytes, Durability::None).map(drop).map_err(write_error(path))
+}
+
+/// Replaces a file atomically, so that the new content survives a power failure.
+pub fn replace_durably(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    AtomicFile::write(path, bytes, Durability::Full).map(drop).map_err(write_error(path))
+}
+
+/// Writes a new file into a directory that has no readers yet. [`sync_all`] makes it durable.
+pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+    File::create_new(path).and_then(|mut file| file.write_all(bytes)).map_err(write_error(path))
+}
+
+fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::storage("write", path, &error)
+}
+
+/// Removes the temporary files that killed processes left in a directory. The caller must hold a
+/// lock that excludes other writers.
+pub fn remove_stale_temp_files(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        if is_temp_file(&entry.file_name().to_string_lossy()) {
+            // A file that stays only wastes space.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Whether a directory entry is an uncommitted [`AtomicFile`].
+pub fn is_temp_file(name: &str) -> bool {
+    name.starts_with(TEMP_PREFIX) && name.ends_with(TEMP_SUFFIX)
+}
+
+/// Makes the content of a file, or the entries of a directory, durable.
+pub fn sync(path: &Path) -> Result<(), Error> {
+    let synced = File::open(path).and_then(|file| file.sync_all());
+    synced.map_err(|error| Error::storage("sync", path, &error))
+}
+
+/// Syncs files and directories in parallel, since file systems combine concurrent fsyncs.
+pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
+    paths.chunks(MAX_PARALLEL_SYNCS).try_for_each(|chunk| {
+        std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for path in chunk {
+                match std::thread::Builder::new().spawn_scoped(scope, || sync(path)) {
+                    Ok(thread) => threads.push(thread),
+                    // The process is out of threads.
+                    Err(_) => sync(path)?,
+                }
+            }
+            threads.into_iter().try_for_each(|thread| {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
+        })
+    })
+}
+
+/// Makes the name of a file durable, which is stored in its directory.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?.sync_all()
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::storage("read", path, &error)),
+    }
+}
+
+/// Fails if `root` is or contains a symbolic link. `enter` gets the path components of each
+/// directory below `root`, and decides whether it is searched.
 ///
 /// Dagmar creates no links in its own state, and following one could overwrite or delete files
 /// anywhere.
 pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), Error> {
-    if root.is_symlink() {
-        return Err(Error::link_in_state(root));
+    let entries = WalkDir::new(root).follow_root_links(false).into_iter().filter_entry(|entry| {
+        let relative = entry.path().strip_prefix(root).unwrap_or(entry.path());
+        let components = relative.iter().map(|name| name.to_str().unwrap_or_default());
+        entry.depth() == 0 || !entry.file_type().is_dir() || enter(&components.collect::<Vec<_>>())
+    });
+    // Errors are skipped, because other processes add and remove entries during the search.
+    let link = entries.flatten().find(|entry| entry.path_is_symlink());
+    link.map_or(Ok(()), |link| Err(Error::link_in_state(link.path())))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, symlink};
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn entry_count(dir: &TempDir) -> usize {
+        fs::read_dir(dir.path()).unwrap().count()
     }
-    let mut directories = vec![PathBuf::new()];
-    while let Some(directory) = directories.pop() {
-        // Other processes add and remove entries during the search.
-        for entry in fs::read_dir(root.join(&directory)).into_iter().flatten().flatten() {
-            let Ok(kind) = entry.file_type() else { continue };
-            if kind.is_symlink() {
-                return Err(Error::link_in_state(&entry.path()));
-            }
-            if kind.is_dir() {
-                let path = directory.join(entry.file_name());
-                let names: Vec<&str> = path.iter().map(|it| it.to_str().unwrap_or("")).collect();
-                if enter(&names) {
-                    directories.push(path);
-                }
-            }
-        }
+
+    #[test]
+    fn content_is_invisible_until_commit() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("file");
+        replace(&path, b"old").unwrap();
+        let [discarded, committed] = [(); 2].map(|()| AtomicFile::create(&path).unwrap());
+        discarded.as_file().write_all(b"discarded").unwrap();
+        committed.as_file().write_all(b"new").unwrap();
+        drop(discarded);
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        committed.commit(Durability::Full).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(entry_count(&dir), 1);
     }
-    Ok(())
-}
 
-/// Writes a new file; [`sync_all`] makes it durable.
-pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    let written = File::create_new(path).and_then(|mut file| file.write_all(bytes));
-    written.map_err(|error| Error::storage("write", path, &error))
-}
-
-/// Makes files and directories durable, in parallel: file systems combine concurrent fsyncs.
-pub fn sync_all(paths: &[PathBuf]) -> Result<(), Error> {
-    for some in paths.chunks(SYNCS_AT_ONCE) {
-        std::thread::scope(|scope| {
-            let syncs = some.iter().map(|path| {
-                let sync = || sync_dir(path);
-                // If no thread can be started, sync on this one.
-                std::thread::Builder::new().spawn_scoped(scope, sync).map_err(|_| sync())
-            });
-            let syncs = syncs.collect::<Vec<_>>();
-            syncs.into_iter().try_for_each(|sync| sync.map_or_else(|done| done, join))
-        })?;
+    #[test]
+    fn commit_new_keeps_an_existing_file() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("file");
+        replace(&path, b"first").unwrap();
+        let error = AtomicFile::create(&path).unwrap().commit_new(Durability::None).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        assert_eq!(entry_count(&dir), 1);
     }
-    Ok(())
-}
 
-fn join(sync: ScopedJoinHandle<'_, Result<(), Error>>) -> Result<(), Error> {
-    match sync.join() {
-        Ok(synced) => synced,
-        Err(panic) => std::panic::resume_unwind(panic),
+    #[test]
+    fn permissions_follow_the_umask_unless_private() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("file");
+        let mode = |file: &File| file.metadata().unwrap().mode() & 0o777;
+        let default = mode(&File::create(&path).unwrap());
+        assert_eq!(mode(AtomicFile::create(&path).unwrap().as_file()), default);
+        assert_eq!(mode(AtomicFile::create_private(&path).unwrap().as_file()), 0o600);
     }
-}
 
-/// Makes the entries of a directory durable.
-pub fn sync_dir(dir: &Path) -> Result<(), Error> {
-    let synced = File::open(dir).and_then(|file| file.sync_all());
-    synced.map_err(|error| Error::storage("sync", dir, &error))
-}
+    #[test]
+    fn a_link_at_the_target_is_replaced_not_followed() {
+        let dir = TempDir::new().unwrap();
+        let (link, victim) = (dir.path().join("link"), dir.path().join("victim"));
+        fs::write(&victim, "intact").unwrap();
+        symlink(&victim, &link).unwrap();
+        replace(&link, b"new").unwrap();
+        assert!(!link.is_symlink());
+        assert_eq!(fs::read(&victim).unwrap(), b"intact");
+    }
 
-/// Reads a file; None if it does not exist.
-pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, Error> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::storage("read", path, &error)),
+    #[test]
+    fn only_stale_temp_files_are_removed() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join(".dagmar-token");
+        replace(&path, b"").unwrap();
+        std::mem::forget(AtomicFile::create(&path).unwrap());
+        assert_eq!(entry_count(&dir), 2);
+        remove_stale_temp_files(dir.path());
+        assert!(path.exists() && entry_count(&dir) == 1);
+    }
+
+    #[test]
+    fn links_are_refused_in_searched_directories() {
+        let dir = TempDir::new().unwrap();
+        let link = dir.path().join("a/b/link");
+        fs::create_dir_all(dir.path().join("a/b")).unwrap();
+        symlink(dir.path(), &link).unwrap();
+        let refused = Err(Error::link_in_state(&link));
+        assert_eq!(refuse_links(dir.path(), |_| true), refused);
+        assert_eq!(refuse_links(&link, |_| false), refused);
+        assert_eq!(refuse_links(dir.path(), |path| path != ["a", "b"]), Ok(()));
+        assert_eq!(refuse_links(&dir.path().join("missing"), |_| true), Ok(()));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! # Threads
 //!
-//! This crate starts no thread, and one kind of task:
-//! * `shared.rs`: up to sixteen at a time, which each send or fetch one file
+//! * `files.rs`: up to eight scoped threads, each for one fsync
+//! * `shared.rs`: up to sixteen tasks, each for one upload or download
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -20,8 +20,6 @@ mod shared;
 mod sources;
 mod spelled;
 mod store;
-#[cfg(test)]
-mod testing;
 
 pub use comparison::{Change, Comparison, WRITTEN_MEANWHILE, concerns, interpreter};
 pub use handed::{HandedOn, writes};

@@ -280,8 +280,9 @@ fn copy(
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Scratch;
 
     fn file(path: &str, text: &str, is_program: bool) -> Entry {
         let (blob, size) = (Digest::of(text.as_bytes()), text.len() as u64);
@@ -294,8 +295,8 @@ mod tests {
 
     #[test]
     fn a_project_comes_back_as_it_was() {
-        let scratch = Scratch::new();
-        let store = Store::open(&scratch.path().join("blobs")).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(&dir.path().join("blobs")).unwrap();
         let mut intake = store.intake().unwrap();
         for text in ["echo hello\n", "1,2\n"] {
             intake.take(Digest::of(text.as_bytes()), text.as_bytes(), true).unwrap();
@@ -309,7 +310,7 @@ mod tests {
         let manifest = Manifest::new(entries).unwrap();
         let read = Manifest::decode(&manifest.encode()).unwrap();
         assert_eq!((&read, read.blobs().len()), (&manifest, 2));
-        let project = scratch.path().join("project");
+        let project = dir.path().join("project");
         read.unpack(&store, &project, SystemTime::now()).unwrap();
         assert_eq!(fs::read_to_string(project.join("data/latest")).unwrap(), "1,2\n");
         let mode = |name: &str| fs::metadata(project.join(name)).unwrap().permissions().mode();
@@ -324,18 +325,18 @@ mod tests {
 
     #[test]
     fn a_blob_that_was_changed_since_its_check_is_checked_again() {
-        let scratch = Scratch::new();
-        let store = Store::open(&scratch.path().join("blobs")).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(&dir.path().join("blobs")).unwrap();
         let mut intake = store.intake().unwrap();
         let blob = Digest::of(b"1,2\n");
         intake.take(blob, b"1,2\n", true).unwrap();
         intake.keep().unwrap();
         let manifest = Manifest::new(vec![file("a.csv", "1,2\n", false)]).unwrap();
         let long_ago = SystemTime::UNIX_EPOCH;
-        manifest.unpack(&store, &scratch.path().join("whole"), long_ago).unwrap();
+        manifest.unpack(&store, &dir.path().join("whole"), long_ago).unwrap();
         fs::remove_file(store.path(blob)).unwrap();
         fs::write(store.path(blob), "3,4\n").unwrap();
-        let damaged = manifest.unpack(&store, &scratch.path().join("other"), long_ago);
+        let damaged = manifest.unpack(&store, &dir.path().join("other"), long_ago);
         assert!(damaged.unwrap_err().message.contains("its blob is damaged"));
     }
 

@@ -1,12 +1,13 @@
 //! Notes on the results of steps, so that later runs can take them: small JSON files by name.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::ids::RunId;
 use serde::Deserialize;
+
+use crate::files::{AtomicFile, Durability};
 
 /// The name of their folder beside the catalog.
 const FOLDER: &str = "results";
@@ -42,18 +43,18 @@ impl Notes {
     /// The first salt stays, so that all who write one at once go on with the same. Other notes
     /// are replaced.
     pub fn write(&self, name: &str, text: &[u8]) -> io::Result<()> {
-        static WRITTEN: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(&self.folder)?;
-        let (process, nth) = (std::process::id(), WRITTEN.fetch_add(1, Ordering::Relaxed));
-        let unfinished = self.path(&format!("{name}.{process}.{nth}"));
-        fs::write(&unfinished, text)?;
         let path = self.path(name);
-        // A crash of the machine may have left an empty one.
-        let is_whole = || fs::metadata(&path).is_ok_and(|found| found.len() == text.len() as u64);
-        if name == SALT && (fs::hard_link(&unfinished, &path).is_ok() || is_whole()) {
-            return fs::remove_file(unfinished);
+        if name == SALT {
+            let file = AtomicFile::create(&path)?;
+            file.as_file().write_all(text)?;
+            // A power failure may have left an empty salt, which must be replaced.
+            let is_complete = || fs::metadata(&path).is_ok_and(|it| it.len() == text.len() as u64);
+            if file.commit_new(Durability::None).is_ok() || is_complete() {
+                return Ok(());
+            }
         }
-        fs::rename(unfinished, path)
+        AtomicFile::write(&path, text, Durability::None).map(drop)
     }
 
     /// Removes everything that these runs have left, and returns the names.
@@ -93,13 +94,14 @@ pub fn can_be_note(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Scratch;
 
     #[test]
     fn notes_go_with_their_run() {
-        let scratch = Scratch::new();
-        let notes = Notes::beside(&scratch.path().join("catalog"));
+        let dir = TempDir::new().unwrap();
+        let notes = Notes::beside(&dir.path().join("catalog"));
         assert_eq!(notes.forget(|_| true).unwrap(), [""; 0]);
         for run in ["one", "two"] {
             notes.write(run, format!("{{\"run\": \"{run}\"}}").as_bytes()).unwrap();
@@ -112,8 +114,8 @@ mod tests {
     #[test]
     fn all_who_write_a_salt_at_once_get_the_same() {
         for _ in 0..100 {
-            let scratch = Scratch::new();
-            let notes = Notes::beside(&scratch.path().join("catalog"));
+            let dir = TempDir::new().unwrap();
+            let notes = Notes::beside(&dir.path().join("catalog"));
             let found = std::thread::scope(|scope| {
                 let write = |own: &'static str| {
                     let notes = notes.clone();

@@ -29,19 +29,20 @@ pub fn leave_out(directory: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Scratch;
 
     #[test]
     fn only_a_directory_that_excludes_everything_is_left_out() {
-        let scratch = Scratch::new();
-        assert!(!is_left_out(scratch.path()));
-        leave_out(scratch.path()).unwrap();
-        assert!(is_left_out(scratch.path()));
+        let dir = TempDir::new().unwrap();
+        assert!(!is_left_out(dir.path()));
+        leave_out(dir.path()).unwrap();
+        assert!(is_left_out(dir.path()));
         for (text, expected) in [("# by a tool\n*\n", true), ("*\n!*.py\n", false), ("", false)] {
-            fs::write(scratch.path().join(FILE), text).unwrap();
-            leave_out(scratch.path()).unwrap();
-            assert_eq!(is_left_out(scratch.path()), expected, "{text:?}");
+            fs::write(dir.path().join(FILE), text).unwrap();
+            leave_out(dir.path()).unwrap();
+            assert_eq!(is_left_out(dir.path()), expected, "{text:?}");
         }
     }
 }

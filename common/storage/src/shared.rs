@@ -336,8 +336,9 @@ where
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Scratch;
 
     fn wait<T>(work: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -346,9 +347,9 @@ mod tests {
 
     #[test]
     fn blobs_of_any_size_come_back_from_a_shared_directory() {
-        let scratch = Scratch::new();
+        let dir = TempDir::new().unwrap();
         let directory = |name: &str| {
-            let path = scratch.path().join(name);
+            let path = dir.path().join(name);
             fs::create_dir_all(&path).unwrap();
             path
         };

@@ -262,10 +262,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use dagmar_common::graph::{Catalog, Function, Shell, TaskCommand};
+    use tempfile::TempDir;
 
     use super::*;
     use crate::Comparison;
-    use crate::testing::Scratch;
 
     fn script(text: &str) -> Task {
         let function = TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh };
@@ -282,8 +282,8 @@ mod tests {
 
     #[test]
     fn files_that_a_command_names_are_its_sources() {
-        let scratch = Scratch::new();
-        let root = scratch.path();
+        let dir = TempDir::new().unwrap();
+        let root = dir.path();
         fs::create_dir_all(root.join("data/.hidden")).unwrap();
         for name in ["a.txt", "b.txt", "data/c", "data/.hidden/d", "run.py", "other.py"] {
             fs::write(root.join(name), name).unwrap();
@@ -311,14 +311,14 @@ mod tests {
 
     #[test]
     fn files_count_wherever_they_lie_and_however_a_command_spells_them() {
-        let scratch = Scratch::new();
-        let root = scratch.path().join("project");
+        let dir = TempDir::new().unwrap();
+        let root = dir.path().join("project");
         fs::create_dir_all(root.join("sub/my dir")).unwrap();
         for name in ["my file.txt", "a(1).txt", "sub/my dir/a.txt", "sub/b.txt", "../out.txt"] {
             fs::write(root.join(name), name).unwrap();
         }
-        let outside = scratch.path().join("out.txt").to_str().unwrap().to_owned();
-        let folder = scratch.path().to_str().unwrap();
+        let outside = dir.path().join("out.txt").to_str().unwrap().to_owned();
+        let folder = dir.path().to_str().unwrap();
         let cases = [
             ("", "cat 'my file.txt'".to_owned(), "my file.txt"),
             ("", "cat my\\ file.txt".to_owned(), "my file.txt"),
@@ -351,8 +351,8 @@ mod tests {
 
     #[test]
     fn a_file_that_changed_during_its_run_is_never_the_same() {
-        let scratch = Scratch::new();
-        let root = scratch.path();
+        let dir = TempDir::new().unwrap();
+        let root = dir.path();
         let task = script("sort a.txt b.txt > c.txt");
         let read = || read(root, &task);
         let none = Vec::<String>::new();

@@ -6,14 +6,16 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use sha2::{Digest as _, Sha256};
+use tempfile::TempDir;
 
 use self::cache::Cache;
+use crate::files;
 
 /// The beginning of the names of directories with blobs that are still arriving.
 const ARRIVING: &str = "new-";
@@ -26,7 +28,6 @@ pub const OLD_AFTER: Duration = Duration::from_secs(8 * 24 * 3600);
 #[derive(Debug)]
 pub struct Store {
     root: PathBuf,
-    intakes: AtomicU64,
     cache: Option<Cache>,
 }
 
@@ -46,7 +47,7 @@ impl Store {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(Store { root: root.to_owned(), intakes: AtomicU64::new(0), cache: None })
+        Ok(Store { root: root.to_owned(), cache: None })
     }
 
     /// Opens a directory of copies. Beyond `bytes_max` those that were used longest ago are
@@ -142,16 +143,11 @@ impl Store {
     /// Begins to receive blobs.
     pub fn intake(&self) -> Result<Intake<'_>, Error> {
         loop {
-            let number = self.intakes.fetch_add(1, Ordering::Relaxed);
-            let directory = self.root.join(format!("{ARRIVING}{}-{number}", std::process::id()));
-            match fs::create_dir(&directory) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
-                Err(error) => return Err(Error::storage("make", &directory, &error)),
-            }
+            let directory = TempDir::with_prefix_in(ARRIVING, &self.root)
+                .map_err(|error| Error::storage("write into", &self.root, &error))?;
             // A process that opens the store right now may take the directory for a leftover.
-            if let Ok(Some(lock)) = lock(&directory)
-                && directory.exists()
+            if let Ok(Some(lock)) = lock(directory.path())
+                && directory.path().exists()
             {
                 let whole = BTreeSet::new();
                 return Ok(Intake { store: self, directory, open: None, whole, _lock: lock });
@@ -210,7 +206,7 @@ fn lock(directory: &Path) -> io::Result<Option<File>> {
 /// Blobs on their way into a store, piece by piece. Only [`keep`](Self::keep) stores them.
 pub struct Intake<'a> {
     store: &'a Store,
-    directory: PathBuf,
+    directory: TempDir,
     open: Option<Partial>,
     whole: BTreeSet<Digest>,
     _lock: File,
@@ -249,7 +245,7 @@ impl Intake<'_> {
     }
 
     fn begin(&self, blob: Digest) -> Result<Partial, Error> {
-        let path = self.directory.join(blob.to_string());
+        let path = self.directory.path().join(blob.to_string());
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
         Ok(Partial { blob, path, file, hash: Sha256::new() })
     }
@@ -267,12 +263,12 @@ impl Intake<'_> {
 
     /// The same for the open file `from`.
     pub fn take_open(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
-        let path = self.directory.join("file");
+        let path = self.directory.path().join("file");
         let fault = |error| Error::storage("copy into the catalog", from, &error);
         let mut copy = File::create(&path).map_err(fault)?;
         let blob = hash_into(source, &mut copy).map_err(fault)?;
         let size = copy.metadata().map_err(fault)?.len();
-        fs::rename(&path, self.directory.join(blob.to_string())).map_err(fault)?;
+        fs::rename(&path, self.directory.path().join(blob.to_string())).map_err(fault)?;
         self.whole.insert(blob);
         Ok((blob, size))
     }
@@ -284,21 +280,15 @@ impl Intake<'_> {
 
     /// Makes everything that has arrived durable, and keeps it.
     pub fn keep_durably(self) -> Result<(), Error> {
-        let sync = |path: &Path| {
-            let synced = File::open(path).and_then(|file| file.sync_all());
-            synced.map_err(|error| Error::storage("write", path, &error))
-        };
-        for path in self.files() {
-            sync(&path)?;
-        }
-        let root = self.store.root.clone();
+        self.files().iter().try_for_each(|path| files::sync(path))?;
+        let store = self.store;
         self.keep()?;
-        sync(&root)
+        files::sync(&store.root)
     }
 
     /// The files that have arrived. To survive a power failure they are synced before `keep`.
     pub fn files(&self) -> Vec<PathBuf> {
-        self.whole.iter().map(|blob| self.directory.join(blob.to_string())).collect()
+        self.whole.iter().map(|blob| self.directory.path().join(blob.to_string())).collect()
     }
 
     /// Moves all blobs into the store.
@@ -309,19 +299,13 @@ impl Intake<'_> {
         let mut bytes = 0;
         for blob in &self.whole {
             let path = self.store.path(*blob);
-            bytes += fs::metadata(self.directory.join(blob.to_string())).map_or(0, |it| it.len());
-            let moved = fs::rename(self.directory.join(blob.to_string()), &path);
+            bytes +=
+                fs::metadata(self.directory.path().join(blob.to_string())).map_or(0, |it| it.len());
+            let moved = fs::rename(self.directory.path().join(blob.to_string()), &path);
             moved.map_err(|error| Error::storage("write", &path, &error))?;
         }
         self.store.grew(bytes);
         Ok(())
-    }
-}
-
-impl Drop for Intake<'_> {
-    fn drop(&mut self) {
-        // Leftovers are removed when the store is opened again.
-        let _ = fs::remove_dir_all(&self.directory);
     }
 }
 
@@ -352,7 +336,6 @@ pub(crate) fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Scratch;
 
     fn content(store: &Store, blob: Digest) -> Result<String, Code> {
         let mut text = String::new();
@@ -363,8 +346,8 @@ mod tests {
 
     #[test]
     fn blobs_arrive_in_pieces_and_appear_together() {
-        let scratch = Scratch::new();
-        let store = Store::open(scratch.path()).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one and two"), Digest::of(b""));
         let mut intake = store.intake().unwrap();
         intake.take(one, b"one ", false).unwrap();
@@ -374,14 +357,14 @@ mod tests {
         intake.keep().unwrap();
         assert_eq!(content(&store, one), Ok("one and two".to_owned()));
         assert_eq!(content(&store, two), Ok(String::new()));
-        assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 
     #[test]
     fn files_are_copied_in_and_out_and_checked_on_the_way() {
-        let scratch = Scratch::new();
-        let store = Store::open(&scratch.path().join("store")).unwrap();
-        let (from, to) = (scratch.path().join("from"), scratch.path().join("to"));
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(&dir.path().join("store")).unwrap();
+        let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::write(&from, "text").unwrap();
         let mut intake = store.intake().unwrap();
         // Another process that opens the store leaves this intake alone.
@@ -402,8 +385,8 @@ mod tests {
 
     #[test]
     fn a_cache_forgets_what_was_used_longest_ago() {
-        let scratch = Scratch::new();
-        let store = Store::open_cache(scratch.path(), 100).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open_cache(dir.path(), 100).unwrap();
         let blobs = [1, 2, 3, 4].map(|number| {
             let bytes = [number; 40];
             let mut intake = store.intake().unwrap();
@@ -424,8 +407,8 @@ mod tests {
 
     #[test]
     fn a_blob_with_other_content_is_never_stored() {
-        let scratch = Scratch::new();
-        let store = Store::open(scratch.path()).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
         let mut intake = store.intake().unwrap();
         assert_eq!(intake.take(one, b"two", true).unwrap_err().code, Code::Damaged);
@@ -441,8 +424,8 @@ mod tests {
 
     #[test]
     fn a_blob_that_was_damaged_on_disk_is_never_read_and_can_be_stored_again() {
-        let scratch = Scratch::new();
-        let store = Store::open(scratch.path()).unwrap();
+        let dir = TempDir::new().unwrap();
+        let store = Store::open(dir.path()).unwrap();
         let blob = Digest::of(b"text");
         for _ in 0..2 {
             let mut intake = store.intake().unwrap();

@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const CALLS: &str = "trace=openat,mkdir,write,pwrite64,ftruncate,fsync,fdatasync,rename,linkat,\
-                     unlink,sendto,sendmsg";
+const CALLS: &str = "trace=openat,mkdir,write,pwrite64,ftruncate,fsync,fdatasync,rename,\
+                     renameat,renameat2,linkat,unlink,sendto,sendmsg";
 
 /// A system call that matters here.
 #[derive(Debug, PartialEq, Eq)]
@@ -100,14 +100,14 @@ fn parsed(call: &str) -> Option<Call> {
     let (name, arguments) = call.split_once('(')?;
     // `fsync(7</path>)`
     let opened = || Some(arguments.split_once('<')?.1.split_once('>')?.0.to_owned());
-    // `rename("/from", "/to")`
+    // `rename("/from", "/to")`, `renameat(AT_FDCWD</d>, "/from", AT_FDCWD</d>, "/to")`
     let quoted = |at: usize| Some(arguments.split('"').nth(2 * at + 1)?.to_owned());
     Some(match name {
         "write" | "pwrite64" | "ftruncate" => Call::Write { path: opened()? },
         "fsync" | "fdatasync" => Call::Sync { path: opened()? },
         "openat" if !arguments.contains("O_CREAT") => return None,
         "openat" | "mkdir" => Call::Create { path: quoted(0)? },
-        "rename" => Call::Rename { from: quoted(0)?, to: quoted(1)? },
+        "rename" | "renameat" | "renameat2" => Call::Rename { from: quoted(0)?, to: quoted(1)? },
         "linkat" => Call::Link { from: quoted(0)?, to: quoted(1)? },
         "unlink" => Call::Remove { path: quoted(0)? },
         "sendto" | "sendmsg" => Call::Send { text: arguments.to_owned() },

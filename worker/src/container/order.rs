@@ -98,12 +98,13 @@ fn hidden(task: &Task, project: &Path) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[test]
     fn a_container_finds_neither_the_state_of_dagmar_nor_secrets() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let project = directory.path();
         fs::create_dir_all(project.join(".dagmar/runs")).unwrap();
         for name in [".env", "a.txt"] {

@@ -8,6 +8,7 @@ use std::path::Path;
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Incarnation, WorkerId};
+use dagmar_storage::files;
 
 use crate::records;
 
@@ -24,6 +25,7 @@ pub fn next_life(
     lock: &File,
     certified: Option<WorkerId>,
 ) -> Result<(WorkerId, Incarnation), Error> {
+    files::remove_stale_temp_files(data);
     let path = data.join(FILE);
     let before = match fs::read(&path) {
         Ok(bytes) => read(&bytes).map_err(|why| damaged(&path, &why))?,
@@ -34,7 +36,7 @@ pub fn next_life(
     let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
     envelope::seal_into(Kind::WorkerIdentity, VERSION, &body, &mut bytes);
-    replace(&path, &bytes).map_err(|error| Error::storage("write", &path, &error))?;
+    files::replace_durably(&path, &bytes)?;
     let row = row_of_lives(data, lock, id);
     let row = row.map_err(|error| Error::storage("write into", data, &error))?;
     let nonce = u64::from(row) << 32 | u64::from(random()? as u32);
@@ -75,16 +77,6 @@ fn damaged(path: &Path, why: &str) -> Error {
         .with_help("another, empty --data: the worker then joins as a new one")
 }
 
-/// The new contents are durable before they get their name, and the name is durable after.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let file = File::create(&new)?;
-    io::Write::write_all(&mut &file, bytes)?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-}
-
 fn random() -> Result<u128, Error> {
     let mut bytes = [0; ID_BYTES];
     getrandom::fill(&mut bytes).map_err(|error| {
@@ -95,17 +87,18 @@ fn random() -> Result<u128, Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::Directory;
+    use tempfile::TempDir;
 
-    fn life(directory: &Directory, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
+    use super::*;
+
+    fn life(directory: &TempDir, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
         let lock = File::options().create(true).append(true).open(directory.path().join("lock"));
         next_life(directory.path(), &lock.unwrap(), certified).unwrap()
     }
 
     #[test]
     fn each_start_is_a_new_incarnation_of_one_worker() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let (id, first) = life(&directory, None);
         let (again, second) = life(&directory, None);
         assert_eq!((again, second.number), (id, first.number + 1));
@@ -115,8 +108,8 @@ mod tests {
 
     #[test]
     fn a_worker_remembers_its_earlier_lives_until_its_records_are_deleted_or_copied() {
-        let (directory, copy) = (Directory::new(), Directory::new());
-        let next = |directory: &Directory| life(directory, None).1;
+        let (directory, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let next = |directory: &TempDir| life(directory, None).1;
         let records = directory.path().join(records::FILE);
         let first = next(&directory);
         fs::write(&records, "").unwrap();
@@ -133,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_damaged_identity_is_refused() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         life(&directory, None);
         let path = directory.path().join(FILE);
         let mut bytes = fs::read(&path).unwrap();

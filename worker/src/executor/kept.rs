@@ -14,6 +14,7 @@ use dagmar_common::envelope::{self, EnvelopeError, Kind};
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Start;
 use dagmar_proto::convert::{StartDecoder, StartEncoder};
+use dagmar_storage::files::{AtomicFile, Durability};
 use tracing::warn;
 
 /// The name of the file in a worker's directory.
@@ -95,10 +96,8 @@ impl Kept {
         for kept in running.values() {
             seal(&mut encoder, std::slice::from_ref(kept), &mut bytes);
         }
-        let (length, new) = (bytes.len() as u64, path.with_extension("new"));
-        let file = File::create(&new)?;
-        file.write_all_at(&bytes, 0)?;
-        fs::rename(&new, path)?;
+        let file = AtomicFile::write(path, &bytes, Durability::None)?;
+        let length = bytes.len() as u64;
         let most = FILE_BYTES_MAX.max(2 * length);
         Ok(Kept { path: path.to_owned(), file, length, most, encoder, running })
     }
@@ -146,8 +145,10 @@ fn seal(encoder: &mut StartEncoder, all: &[KeptStart], out: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::{self, Directory};
+    use crate::testing;
 
     fn kept(fence: u64, segment: u32) -> KeptStart {
         KeptStart { start: testing::start(fence, "true"), segment, gpus: Vec::new() }
@@ -160,7 +161,7 @@ mod tests {
 
     #[test]
     fn trials_are_found_in_a_journal_cut_at_any_byte() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
         assert_eq!(fences(&path), []);
         let first = kept(1, 1);
@@ -185,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_long_journal_is_written_anew_with_what_runs() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
         let mut journal = Kept::create(&path, BTreeMap::new()).unwrap();
         for fence in 1..=3 {

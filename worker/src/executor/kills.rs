@@ -67,12 +67,13 @@ fn count(file: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[test]
     fn a_kill_explains_what_ends_soon_after() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let (cgroups, proc) = (directory.path().join("cgroup"), directory.path().join("proc"));
         let own = cgroups.join("system.slice/dagmar.service");
         fs::create_dir_all(&own).unwrap();

@@ -76,8 +76,9 @@ fn resolve(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[track_caller]
     fn overlap(one: (&Path, &str), other: (&Path, &str)) -> bool {
@@ -89,7 +90,7 @@ mod tests {
 
     #[test]
     fn patterns_overlap_unless_they_are_clearly_disjoint() {
-        let root = Directory::new();
+        let root = TempDir::new().unwrap();
         let check = |pair: &str| {
             let (one, other) = pair.split_once(' ').unwrap();
             overlap((root.path(), one), (root.path(), other))
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn working_directories_and_links_are_resolved() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let root = directory.path();
         std::fs::create_dir(root.join("data")).unwrap();
         std::os::unix::fs::symlink("data", root.join("link")).unwrap();

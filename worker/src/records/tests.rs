@@ -3,18 +3,18 @@
 use dagmar_common::ids::RunNo;
 use dagmar_common::lease::Ending;
 use dagmar_common::time::{Span, WallTime};
+use tempfile::TempDir;
 
 use super::*;
-use crate::testing::Directory;
 
 struct Written {
-    directory: Directory,
+    directory: TempDir,
     records: Records,
 }
 
 impl Written {
     fn new() -> Self {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let path = directory.path().join(FILE);
         let records = Records::create(&path, &mark(), BTreeMap::new()).unwrap();
         Written { directory, records }
@@ -179,7 +179,7 @@ fn compacted_records_are_not_taken_for_cut_ones() {
 
 #[test]
 fn records_of_a_living_supervisor_may_shrink_twice() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let (path, mark) = (directory.path().join(FILE), mark());
     let mut records = Records::create(&path, &mark, BTreeMap::new()).unwrap();
     (1..=20).for_each(|fence| records.asked(Fence(fence), trial(fence)));

@@ -129,9 +129,9 @@ mod tests {
     use std::process::Command;
 
     use dagmar_storage::{Content, Entry, Store};
+    use tempfile::TempDir;
 
     use super::*;
-    use crate::testing::Directory;
 
     /// A copy with two files of one name and size, after a step has run this script in it.
     fn after(script: &str, directory: &Path) -> ProjectCopy {
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn what_a_step_has_added_is_removed() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let script = "mkdir -p a/x/y ../kept; touch .z a/x/y/z b/z ../kept/z; ln -s ../kept link";
         let copy = after(script, directory.path());
         assert!(copy.restore());
@@ -179,13 +179,13 @@ mod tests {
             "cd ..; mv step other; ln -s other step",
         ];
         for script in scripts {
-            assert!(!after(script, Directory::new().path()).restore(), "{script}");
+            assert!(!after(script, TempDir::new().unwrap().path()).restore(), "{script}");
         }
     }
 
     #[test]
     fn a_change_within_one_step_of_the_clock_is_noticed() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let mut copy = after("cp -p b/f a/f", directory.path());
         // As if the file had had its time before the change.
         copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
-use dagmar_common::ids::Fence;
 use dagmar_common::large;
 use dagmar_common::view::Scope;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{Store, hash, stays_inside};
 
 use crate::regular;
@@ -91,7 +91,7 @@ fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Error {
 }
 
 /// Copies a file to its place in `directory`, unless it is there already.
-pub fn place(store: &Store, file: &DataFile, directory: &Path, fence: Fence) -> Result<(), Error> {
+pub fn place(store: &Store, file: &DataFile, directory: &Path) -> Result<(), Error> {
     let path = directory.join(&*file.path);
     if is_there(file, &path) {
         return Ok(());
@@ -108,17 +108,15 @@ pub fn place(store: &Store, file: &DataFile, directory: &Path, fence: Fence) -> 
             .with_detail("one is a file and the other a folder")
             .with_help("another name for one of them, or remove what is in the way"));
     }
-    let parent = make_parent(directory, &file.path)?;
+    make_parent(directory, &file.path)?;
     let fault = |error| Error::storage("write", &path, &error);
-    // A step that runs beside this one never sees half of a file.
-    let new = parent.join(format!(".dagmar-{fence}"));
-    let copied = store.copy(file.blob, &new).and_then(|()| {
-        if file.is_program {
-            fs::set_permissions(&new, Permissions::from_mode(PROGRAM_MODE)).map_err(fault)?;
-        }
-        fs::rename(&new, &path).map_err(fault)
-    });
-    copied.inspect_err(|_| _ = fs::remove_file(&new))
+    // A concurrent step must never see a partial file.
+    let copy = AtomicFile::create(&path).map_err(fault)?;
+    store.copy(file.blob, copy.temp_path())?;
+    if file.is_program {
+        copy.as_file().set_permissions(Permissions::from_mode(PROGRAM_MODE)).map_err(fault)?;
+    }
+    copy.commit(Durability::None).map(drop).map_err(fault)
 }
 
 /// Makes a symbolic link in `directory`, in place of one that the project has there.

@@ -14,6 +14,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, Start};
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{Comparison, Given, Sources, Store, text_of};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -52,10 +53,7 @@ impl Workspaces {
         }
         let key = key_of(start, &self.read_by(start)?);
         let directory = directory_of(&start.task, workspace);
-        match self
-            .take_sent(start, key)
-            .and_then(|()| self.place_kept(key, &directory, start.fence))
-        {
+        match self.take_sent(start, key).and_then(|()| self.place_kept(key, &directory)) {
             Err(error) if is_staging_failure(&error) => return Err(error),
             Err(error) => warn!("{} starts anew: {error}", start.name.path),
             Ok(()) => {}
@@ -89,7 +87,7 @@ impl Workspaces {
         Ok(lines.collect())
     }
 
-    fn place_kept(&self, key: Digest, directory: &Path, fence: Fence) -> Result<(), Error> {
+    fn place_kept(&self, key: Digest, directory: &Path) -> Result<(), Error> {
         let list = match &self.remote {
             Some(remote) => remote.kept(key)?,
             None => {
@@ -103,7 +101,7 @@ impl Workspaces {
         let files = DataFile::listed(&text)?;
         self.bring(files.iter().map(|file| file.blob))?;
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        files.iter().try_for_each(|file| get::place(store, file, directory, fence))?;
+        files.iter().try_for_each(|file| get::place(store, file, directory))?;
         entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
             Some(name) => get::link(directory, name, Path::new(target)),
             None => Ok(()),
@@ -191,8 +189,7 @@ impl Workspaces {
         let text = serde_json::to_vec(note).map_err(std::io::Error::from);
         let written = text.and_then(|text| {
             fs::create_dir_all(&folder)?;
-            fs::write(folder.join("new"), text)?;
-            fs::rename(folder.join("new"), folder.join(NOTE))
+            AtomicFile::write(&folder.join(NOTE), &text, Durability::None).map(drop)
         });
         written.map_err(|error| Error::storage("write", &folder, &error))
     }

@@ -1,6 +1,7 @@
 //! The files that a task hands on: found by its patterns, and copied into the store.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -10,6 +11,7 @@ use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_storage::{Intake, Manifest, Store, hash, stays_inside};
+use walkdir::WalkDir;
 
 use super::Ended;
 use super::get::leads_out;
@@ -160,64 +162,66 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
     let fault = |error| Error::storage("read", directory, &error);
     let root = directory.canonicalize().map_err(fault)?;
     let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
-    let mut search = Search { pattern, root, found: BTreeMap::new(), links: Vec::new() };
-    let base = search.pattern.base().to_owned();
-    search.visit(directory.join(&base), base)?;
-    Ok(search)
-}
-
-struct Search {
-    pattern: Pattern,
-    root: PathBuf,
-    found: BTreeMap<String, PathBuf>,
-    /// Links to folders, which are not followed: they may lead in a circle.
-    links: Vec<String>,
-}
-
-impl Search {
-    /// Looks at a file, or at everything in a directory.
-    fn visit(&mut self, place: PathBuf, path: String) -> Result<(), Error> {
-        let fault = |error| Error::storage("read", &place, &error);
-        let metadata = match fs::metadata(&place) {
-            Ok(metadata) => metadata,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(fault(error)),
+    let base = pattern.base();
+    let start = directory.join(base);
+    // A name that is not UTF-8 cannot be written into a pipeline either.
+    let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !NEVER.contains(&name));
+    let entries = WalkDir::new(&start).into_iter();
+    let mut search = Search::default();
+    for entry in entries.filter_entry(|it| it.depth() == 0 || is_searched(it.file_name())) {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) => {
+                let place = error.path().unwrap_or(directory).to_owned();
+                match error.into_io_error() {
+                    Some(error) if error.kind() != io::ErrorKind::NotFound => {
+                        return Err(Error::storage("read", &place, &error));
+                    }
+                    _ => continue,
+                }
+            }
         };
-        if metadata.is_file() && self.pattern.matches(&path) {
+        let place = entry.path();
+        let fault = |error| Error::storage("read", place, &error);
+        let path = match place.strip_prefix(&start) {
+            Ok(inner) if entry.depth() > 0 => Path::new(base).join(inner).display().to_string(),
+            _ => base.to_owned(),
+        };
+        let metadata = match fs::metadata(place) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            metadata => metadata.map_err(fault)?,
+        };
+        if metadata.is_dir() {
+            if entry.depth() > 0 && entry.path_is_symlink() && pattern.matches(&path) {
+                search.links.push(path);
+            }
+        } else if metadata.is_file() && pattern.matches(&path) {
             if !can_be_path(&path) {
                 let message = format!("`{}` cannot be handed on", path.escape_debug());
                 let why = "its name holds a control character";
                 return Err(Error::new(Code::BadProject, message).with_detail(why));
             }
-            if !place.canonicalize().map_err(fault)?.starts_with(&self.root) {
+            if !place.canonicalize().map_err(fault)?.starts_with(&root) {
                 return Err(leads_out(&path));
             }
-            if self.found.len() == FILES_MAX {
+            if search.found.len() == FILES_MAX {
                 return Err(too_many(FILES_MAX));
             }
-            self.found.insert(path, place);
-        } else if metadata.is_dir() {
-            for entry in fs::read_dir(&place).map_err(fault)? {
-                let entry = entry.map_err(fault)?;
-                // A name that is not UTF-8 cannot be written into a pipeline either.
-                let Ok(name) = entry.file_name().into_string() else { continue };
-                if NEVER.contains(&&*name) {
-                    continue;
-                }
-                let inner = if path.is_empty() { name } else { format!("{path}/{name}") };
-                if entry.file_type().map_err(fault)?.is_symlink() && entry.path().is_dir() {
-                    self.links.extend(self.pattern.matches(&inner).then_some(inner));
-                } else {
-                    self.visit(entry.path(), inner)?;
-                }
-            }
-        } else if !metadata.is_file() && self.pattern.base() == path {
+            search.found.insert(path, entry.into_path());
+        } else if !metadata.is_file() && entry.depth() == 0 {
             let message = format!("`{path}` is no file, but a pipe, a socket or a device");
             return Err(Error::new(Code::BadProject, message)
                 .with_help("a file with the data, to be handed on"));
         }
-        Ok(())
     }
+    Ok(search)
+}
+
+#[derive(Default)]
+struct Search {
+    found: BTreeMap<String, PathBuf>,
+    /// Links to directories. They are not followed, because they may form a cycle.
+    links: Vec<String>,
 }
 
 pub fn too_many(files: usize) -> Error {

@@ -125,12 +125,14 @@ fn our_variables(start: &Start) -> impl Iterator<Item = (String, Option<Digest>)
 mod tests {
     use std::fs;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::{self, Directory};
+    use crate::testing;
 
     #[test]
     fn files_that_a_command_names_belong_to_its_recipe() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let root = directory.path();
         fs::create_dir_all(root.join("data/.hidden")).unwrap();
         for name in ["a.txt", "b.txt", "data/c", "data/.hidden/d", "run.py", "other.py"] {

@@ -142,7 +142,7 @@ impl Workspaces {
                 let from = serde_json::json!({ "from": format!("{}/{}", stored.run, stored.step) });
                 let mut outputs = stored.outputs();
                 add(&mut outputs, remark(&from));
-                if self.restore(&outputs, &before, start.fence).is_ok() {
+                if self.restore(&outputs, &before).is_ok() {
                     return Ok(Some(outputs));
                 }
                 Vec::new()
@@ -214,7 +214,7 @@ impl Workspaces {
 
     /// Puts files where the earlier trial has left them. If one is gone, it fails before it has
     /// written any.
-    fn restore(&self, outputs: &[OutputValue], now: &Snapshot, fence: Fence) -> Result<(), Error> {
+    fn restore(&self, outputs: &[OutputValue], now: &Snapshot) -> Result<(), Error> {
         let blobs = outputs.iter().flat_map(|one| large::blobs_of(&one.name, &one.value));
         let (blobs, store): (Vec<Digest>, _) = (blobs.collect(), self.store()?);
         self.bring(blobs.iter().copied())?;
@@ -226,7 +226,7 @@ impl Workspaces {
         tenant::act(|| missing.retain(|file| !now.has(file)));
         // A file without a copy cannot be placed, so it goes first.
         missing.sort_by_key(|file| file.is_stored);
-        missing.iter().try_for_each(|file| get::place(store, file, now.directory(), fence))
+        missing.iter().try_for_each(|file| get::place(store, file, now.directory()))
     }
 
     /// Keeps the result of a trial for later runs, and adds the remark to its outputs.

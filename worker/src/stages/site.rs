@@ -257,7 +257,7 @@ impl Workspaces {
             if is_marked {
                 get::clear(to, &file.path)?;
             }
-            get::place(self.store()?, &file, to, start.fence)?;
+            get::place(self.store()?, &file, to)?;
             if is_marked {
                 let path = to.join(&*file.path);
                 let marked = File::open(&path).and_then(|file| mark_got(&file));

@@ -13,9 +13,10 @@ use dagmar_common::lease::{Ending, ExitReason, OutputValue};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Scope, View};
 use dagmar_storage::{Content, Entry, Manifest};
+use tempfile::TempDir;
 
 use super::*;
-use crate::testing::{self, Directory};
+use crate::testing;
 
 const TEXT: &[u8] = b"1,2\n";
 
@@ -50,7 +51,7 @@ impl Remote for Memory {
 }
 
 struct World {
-    directory: Directory,
+    directory: TempDir,
     stages: Stages,
     woken: Receiver<()>,
     fences: HashSet<Fence>,
@@ -58,7 +59,7 @@ struct World {
 
 impl World {
     fn apart(memory: &Memory) -> World {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
         let stages = Stages::apart(directory.path(), Box::new(memory.clone()), None, wake).unwrap();
@@ -66,7 +67,7 @@ impl World {
     }
 
     fn in_place() -> World {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
         let blobs = directory.path().join(".dagmar/catalog");
@@ -169,7 +170,7 @@ fn each_trial_has_a_copy_of_its_own_until_it_ends() {
 
 #[test]
 fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let workspaces = directory.path().join("workspaces");
     for fence in ["1", "2", "objects-2"] {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
@@ -311,7 +312,7 @@ fn a_step_that_did_not_write_its_files_fails() {
 #[test]
 fn links_lead_no_file_out_of_its_directory_or_into_it() {
     let mut world = World::in_place();
-    let (root, outside) = (world.directory.path().to_owned(), Directory::new());
+    let (root, outside) = (world.directory.path().to_owned(), TempDir::new().unwrap());
     fs::write(outside.path().join("secret"), "x").unwrap();
     symlink(outside.path(), root.join("link")).unwrap();
     let ended = world.published(&start(1, &[], &["link/secret"], &[]), None, Ending::Succeeded);

@@ -431,7 +431,7 @@ mod tests {
     /// Checks the outputs after `leave` has put something, or nothing, in place of the file.
     #[track_caller]
     fn check_left(leave: impl FnOnce(&Path), expected: Result<usize, &str>) {
-        let directory = crate::testing::Directory::new();
+        let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().join("out");
         leave(&path);
         match (collect(&path, None, &[], &ParameterKinds::default()), expected) {
@@ -462,7 +462,7 @@ mod tests {
 
     #[test]
     fn lines_win_over_variables_and_both_have_one_bound() {
-        let directory = crate::testing::Directory::new();
+        let directory = tempfile::TempDir::new().unwrap();
         let path = directory.path().join("out");
         let leave = |lines: &str, exports: &str| {
             fs::write(&path, lines).unwrap();

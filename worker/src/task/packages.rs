@@ -166,12 +166,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[test]
     fn an_interpreter_in_path_tells_its_version_and_its_packages() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let root = fs::canonicalize(directory.path()).unwrap();
         let folder = root.join("lib/site-packages");
         let install = |version: &str| {

@@ -206,8 +206,9 @@ fn in_virtual_env(path: &Path) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     #[track_caller]
     fn check(python: &Python, chosen: Option<&str>, env: &[(&str, &str)], expected: &Path) {
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn the_step_then_the_environment_chooses_the_interpreter() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let root = fs::canonicalize(directory.path()).unwrap();
         for place in ["project/.venv", "active"] {
             fs::create_dir_all(root.join(place).join("bin")).unwrap();
@@ -246,7 +247,7 @@ mod tests {
 
     #[test]
     fn the_package_is_written_once_and_whole() {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         let python = Python::install(directory.path(), &[]).unwrap();
         for (name, text) in PACKAGE {
             assert_eq!(fs::read_to_string(python.library.join("dagmar").join(name)).unwrap(), text);

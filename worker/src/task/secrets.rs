@@ -300,16 +300,16 @@ fn variable<'a>(variables: &'a [(OsString, OsString)], name: &str) -> Option<&'a
 #[cfg(test)]
 mod tests {
     use dagmar_common::lease::OutputWay;
+    use tempfile::TempDir;
 
     use super::*;
-    use crate::testing::Directory;
 
     const DOTENV: &str =
         "# ours\nexport TOKEN='a b#c' # comment\nPLAIN = x=y # z\nTWICE=1\nTWICE=2\n";
 
     #[track_caller]
     fn check(source: SecretSource, names: &[&str], expected: Result<&[&str], &str>) {
-        let directory = Directory::new();
+        let directory = TempDir::new().unwrap();
         fs::write(directory.path().join(".env"), DOTENV).unwrap();
         fs::create_dir(directory.path().join("secrets")).unwrap();
         fs::write(directory.path().join("secrets/TOKEN"), "from file\n").unwrap();

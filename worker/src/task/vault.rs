@@ -146,8 +146,9 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use crate::testing::Directory;
 
     fn task(source: SecretSource, names: &[&str]) -> Task {
         let mut task = Task::default();
@@ -158,7 +159,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, expected: Result<&str, &str>) {
-        let (vault, directory) = (SecretCache::default(), Directory::new());
+        let (vault, directory) = (SecretCache::default(), TempDir::new().unwrap());
         let source = SecretSource::Command { text: text.to_owned() };
         let task = task(source.clone(), &["TOKEN"]);
         assert!(vault.has_to_ask(&task) && vault.find(&source, "TOKEN").is_none());
@@ -185,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_plugin_is_asked_for_all_secrets_at_once() {
-        let (vault, directory) = (SecretCache::default(), Directory::new());
+        let (vault, directory) = (SecretCache::default(), TempDir::new().unwrap());
         let program = directory.path().join("dagmar-test");
         let response = r#"{"protocol": 1, "result": {"secrets": {"A": "a b", "B": 7}}}"#;
         fs::write(&program, format!("#!/bin/sh\necho >>calls\necho '{response}'\n")).unwrap();

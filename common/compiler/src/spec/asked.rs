@@ -217,7 +217,8 @@ mod tests {
 
     #[test]
     fn a_notebook_asks_as_the_modules_do_that_it_imports() {
-        let folder = std::env::temp_dir().join(format!("dagmar-asked-{}", std::process::id()));
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path();
         fs::create_dir_all(folder.join("lib")).unwrap();
         let cell = r#"{"source": ["from lib import helpers\n", "x = get_secret(\"A\")\n"]}"#;
         fs::write(folder.join("n.ipynb"), cell).unwrap();
@@ -232,7 +233,6 @@ mod tests {
         report.files = Some(Files::of("p.yaml"));
         let function = Function::Process(TaskCommand::Notebook(notebook));
         let asked = read(&function, &defaults, &mut report);
-        fs::remove_dir_all(folder).unwrap();
         assert_eq!(asked.secrets.into_iter().collect::<Vec<_>>(), ["A", "B"]);
     }
 

@@ -141,7 +141,8 @@ fn a_section_that_doubles_itself_is_bounded() {
 
 #[test]
 fn a_file_can_be_a_step_of_another() {
-    let folder = std::env::temp_dir().join(format!("dagmar-nested-{}", std::process::id()));
+    let dir = tempfile::tempdir().unwrap();
+    let folder = dir.path();
     fs::create_dir_all(folder.join("parts")).expect("makes a folder");
     let write = |name: &str, text: &str| {
         let path = folder.join(name);
@@ -173,7 +174,6 @@ fn a_file_can_be_a_step_of_another() {
     write("parts/b.yaml", "steps: {m: {type: dag, dag_definition: ../main.yaml}}\n");
     let found = compile_file(&main, text, None, Arc::default()).diagnostics.render(false);
     assert!(found.contains("the pipeline `../main.yaml` contains itself"), "{found}");
-    fs::remove_dir_all(&folder).expect("removes");
     check(
         "steps: {a: {type: dag, dag_definition: b.yaml}}\n",
         &["1:40 E0126 other files are not read here (submit the pipeline with `dagmar run`, \

@@ -3,9 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::time::WallTime;
+use tempfile::TempDir;
 
 use super::*;
-use crate::testing::Directory;
 use dagmar_storage::segments::{Stream, locate, read, search};
 
 /// The bytes of stdout and stderr.
@@ -75,7 +75,7 @@ fn write_many(segments: &Segments) -> Vec<(Fence, Written, LogPlace)> {
 
 #[test]
 fn each_attempt_reads_what_it_wrote_among_others() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     for (fence, written, place) in write_many(&segments) {
         assert_eq!(stored(directory.path(), fence, &place).unwrap(), written, "{fence}");
@@ -93,7 +93,7 @@ fn each_attempt_reads_what_it_wrote_among_others() {
 
 #[test]
 fn a_small_attempt_is_one_chunk_and_a_silent_one_is_nothing() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     segments.begin(Fence(1));
     segments.begin(Fence(2));
@@ -116,7 +116,7 @@ fn a_small_attempt_is_one_chunk_and_a_silent_one_is_nothing() {
 
 #[test]
 fn a_follower_sees_each_byte_once_and_hears_the_end() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     segments.begin(Fence(1));
     let (mut from, mut seen) = (0, Vec::new());
@@ -147,7 +147,7 @@ fn a_follower_sees_each_byte_once_and_hears_the_end() {
 
 #[test]
 fn the_last_lines_of_a_long_log_reach_back_over_its_last_chunk() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     segments.begin(Fence(1));
     let lines: Vec<String> = (0..20_000).map(|number| format!("line {number}\n")).collect();
@@ -158,7 +158,7 @@ fn the_last_lines_of_a_long_log_reach_back_over_its_last_chunk() {
 
 #[test]
 fn damage_is_an_error_and_a_torn_end_is_not_served() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     let done = write_many(&segments);
     let path = segment_path(directory.path(), 1);
@@ -183,7 +183,7 @@ fn damage_is_an_error_and_a_torn_end_is_not_served() {
 /// search for an interrupted attempt accepts a cut, as a torn end.
 #[test]
 fn every_flipped_bit_and_every_cut_is_detected() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     let texts: [&[u8]; 3] = [b"one\n", b"DGM1 is how a chunk begins\n", b"three\n"];
     let mut places = Vec::new();
@@ -235,7 +235,7 @@ fn every_flipped_bit_and_every_cut_is_detected() {
 /// The next daemon finds what the dead one wrote, and gets the last output again.
 #[test]
 fn an_attempt_goes_on_where_its_daemon_died() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let (fence, other) = (Fence(1), Fence(2));
     let segments = Segments::open(directory.path()).unwrap();
     let first = segments.current();
@@ -269,7 +269,7 @@ fn an_attempt_goes_on_where_its_daemon_died() {
 
 #[test]
 fn output_of_removed_runs_goes_and_what_is_written_stays() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     let say = |fence, bytes: &[u8]| {
         segments.begin(Fence(fence));

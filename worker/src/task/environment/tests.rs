@@ -2,10 +2,11 @@
 
 use dagmar_common::lease::MapNames;
 use dagmar_supervisor::protocol::Frames;
+use tempfile::TempDir;
 
 use super::*;
 use crate::task::variables::OURS;
-use crate::testing::{Directory, start};
+use crate::testing::start;
 
 const LIBRARY: &str = "/library";
 
@@ -46,7 +47,7 @@ fn scope(name: &str, value: i64) -> Scope {
 
 #[test]
 fn one_scope_is_sent_once_and_its_file_lives_as_long_as_its_trials() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let inherited = ["A", "DAGMAR_RUN", "MAGNUS_PRM_x"].map(|name| (name.into(), "1".into()));
     let mut all =
@@ -82,7 +83,7 @@ fn one_scope_is_sent_once_and_its_file_lives_as_long_as_its_trials() {
 
 #[test]
 fn a_parameters_file_that_a_step_replaced_is_written_anew() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let shared = scope("x", 1);
@@ -116,7 +117,7 @@ fn in_map(fence: u64, map: &Arc<Scope>, own: (&str, &str)) -> Start {
 
 #[test]
 fn items_share_what_their_map_sees_and_have_its_list_in_a_file_only() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let list = Value::from_loose("[\"n1\", \"n2\"]");
@@ -153,7 +154,7 @@ fn items_share_what_their_map_sees_and_have_its_list_in_a_file_only() {
 
 #[test]
 fn a_step_that_sees_more_than_the_latest_extends_its_environment() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     taken(&mut batch);
@@ -191,7 +192,7 @@ fn a_step_that_sees_more_than_the_latest_extends_its_environment() {
 
 #[test]
 fn a_map_keeps_its_environment_while_its_items_come_and_go() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let map = Arc::new(Scope { overlay: View::default(), base: Some(Arc::default()) });
@@ -208,7 +209,7 @@ fn a_map_keeps_its_environment_while_its_items_come_and_go() {
 #[test]
 fn a_trial_is_named_and_the_outputs_of_each_stand_apart() {
     let mut batch = RequestBatch::default();
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
     let mut one = start(12, "true");
     one.name.indices = [3, 0].into();
@@ -235,7 +236,7 @@ fn a_trial_is_named_and_the_outputs_of_each_stand_apart() {
 #[test]
 fn our_variables_are_never_inherited() {
     let mut batch = RequestBatch::default();
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     let inherited = OURS.map(|name| (name.into(), "forged".into()));
     let mut all =
         Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch)
@@ -274,7 +275,7 @@ fn our_variables_are_never_inherited() {
 
 #[test]
 fn python_finds_the_library_behind_the_folders_of_the_user() {
-    let directory = Directory::new();
+    let directory = TempDir::new().unwrap();
     #[track_caller]
     fn path_in(entries: &[u8], expected: &str) {
         let text = String::from_utf8_lossy(entries);
