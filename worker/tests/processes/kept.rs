@@ -6,7 +6,6 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use dagmar_worker::supervisor::{
     Mark, Notice, OnDisconnect, Supervisor, kill_marked, this_program,
 };
 use rustix::process::Signal;
+use tempfile::TempDir;
 
 use crate::world::{PATIENCE, World, eventually, script, signal, supervisor_in};
 
@@ -137,16 +137,14 @@ struct Place {
     root: PathBuf,
     mark: Mark,
     wait: Duration,
+    /// None if another `Place` owns the directory.
+    _dir: Option<TempDir>,
 }
 
 impl Place {
     fn new(wait: Duration) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let root =
-            std::env::temp_dir().join(format!("dagmar-kept-{}-{number}", std::process::id()));
-        std::fs::create_dir_all(&root).unwrap();
-        Place { root, mark: Mark::random().unwrap(), wait }
+        let dir = TempDir::new().unwrap();
+        Place { root: dir.path().to_owned(), mark: Mark::random().unwrap(), wait, _dir: Some(dir) }
     }
 
     fn on_disconnect(&self) -> OnDisconnect {
@@ -186,14 +184,14 @@ impl Place {
 impl Drop for Place {
     fn drop(&mut self) {
         kill_marked(&self.mark, Duration::from_secs(5));
-        let _ = std::fs::remove_dir_all(&self.root);
     }
 }
 
 pub fn daemon(arguments: &[String]) -> ExitCode {
     let [root, mark, wait] = arguments else { return ExitCode::FAILURE };
     let wait = Duration::from_millis(wait.parse().unwrap());
-    let place = Place { root: Path::new(root).to_owned(), mark: Mark(mark.clone()), wait };
+    let place =
+        Place { root: Path::new(root).to_owned(), mark: Mark(mark.clone()), wait, _dir: None };
     let daemon = Daemon::start(&place);
     daemon.asks(&[Request::Deadline { at_us: clock::boot_us() + 3_600 * SECOND_US }]);
     daemon.spawns(&place, 1, true, "(setsid sleep 1000 &); sleep 1000 & exec sleep 1000");
@@ -315,7 +313,8 @@ pub fn an_exclusive_task_lives_under_its_deadline() {
     let up = place.file("up");
     eventually("it is up", || up.exists());
     // The first daemon acknowledged nothing, and its deadline still holds.
-    let place_of_next = Place { root: place.root.clone(), mark: place.mark.clone(), ..place };
+    let place_of_next =
+        Place { root: place.root.clone(), mark: place.mark.clone(), _dir: None, ..place };
     let next = Daemon::adopt(&place_of_next);
     assert_eq!(next.listed(), [3, 4]);
     assert!(!place_of_next.file("began").exists());

@@ -11,6 +11,7 @@ use dagmar_supervisor::family;
 use dagmar_worker::executor::Report;
 use dagmar_worker::executor::process::{Processes, sweep};
 use rustix::process::Signal;
+use tempfile::TempDir;
 
 use crate::world::{
     Nameless, PATIENCE, World, alive, config, eventually, nobody_is_left, script, signal,
@@ -58,17 +59,17 @@ pub fn victim(arguments: &[String]) -> ExitCode {
 
 struct Victim {
     child: std::process::Child,
-    root: std::path::PathBuf,
+    root: TempDir,
     sign: String,
 }
 
 impl Victim {
     fn start(name: &str) -> Self {
         let sign = format!("{name}-{}", std::process::id());
-        let root = std::env::temp_dir().join(format!("dagmar-processes-{sign}"));
-        std::fs::create_dir_all(root.join("here")).unwrap();
+        let root = TempDir::new().unwrap();
+        std::fs::create_dir(root.path().join("here")).unwrap();
         let child = Command::new("/proc/self/exe")
-            .args([VICTIM, root.to_str().unwrap(), &sign])
+            .args([VICTIM, root.path().to_str().unwrap(), &sign])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
@@ -86,7 +87,6 @@ impl Drop for Victim {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        let _ = std::fs::remove_dir_all(&self.root);
     }
 }
 
@@ -174,9 +174,9 @@ pub fn a_sweep_kills_what_both_left() {
     victim.child.wait().unwrap();
     family::kill(supervisor);
     assert!(!alive(&victim.sign).is_empty());
-    assert!(sweep(&victim.root).unwrap() >= 15);
+    assert!(sweep(victim.root.path()).unwrap() >= 15);
     assert!(alive(&victim.sign).is_empty());
-    assert_eq!(sweep(&victim.root).unwrap(), 0);
+    assert_eq!(sweep(victim.root.path()).unwrap(), 0);
 }
 
 pub fn a_shutdown_returns_running_trials() {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
@@ -18,6 +17,7 @@ use dagmar_supervisor::family;
 use dagmar_worker::executor::Report;
 use dagmar_worker::executor::process::{Config, Processes};
 use rustix::process::Signal;
+use tempfile::TempDir;
 
 /// Only a test that hangs takes this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -32,6 +32,8 @@ pub struct World {
     heard: Vec<Report>,
     /// Value of an environment variable that every process of this world has.
     pub sign: String,
+    /// Last, so that the executor is dropped before its directory.
+    _dir: TempDir,
 }
 
 impl World {
@@ -44,18 +46,24 @@ impl World {
     }
 
     pub fn of_cpus(cpu_millis: u32, change: impl FnOnce(&mut Config)) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let sign = format!("world-{}-{number}", std::process::id());
-        let root = std::env::temp_dir().join(format!("dagmar-processes-{sign}"));
-        std::fs::create_dir_all(root.join("here")).unwrap();
+        let dir = TempDir::with_prefix("dagmar-world-").unwrap();
+        let root = dir.path().to_owned();
+        let sign = root.file_name().unwrap().to_str().unwrap().to_owned();
+        std::fs::create_dir(root.join("here")).unwrap();
         let mut config = config(&root, &sign);
         change(&mut config);
         let (tell, reports) = channel();
         let processes = Processes::start(&config, cpu_millis, move |reports| {
             let _ = tell.send(reports);
         });
-        World { processes: Some(processes.unwrap()), root, reports, heard: Vec::new(), sign }
+        World {
+            processes: Some(processes.unwrap()),
+            root,
+            reports,
+            heard: Vec::new(),
+            sign,
+            _dir: dir,
+        }
     }
 
     pub fn executor(&self) -> &Processes {
@@ -138,13 +146,6 @@ impl World {
 
     pub fn file(&self, name: &str) -> PathBuf {
         self.root.join("here").join(name)
-    }
-}
-
-impl Drop for World {
-    fn drop(&mut self) {
-        drop(self.processes.take());
-        let _ = std::fs::remove_dir_all(&self.root);
     }
 }
 
