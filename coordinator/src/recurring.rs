@@ -16,7 +16,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::words::format_count;
-use dagmar_common::schedule::{Schedule, Times};
+use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_compiler::{next_time, stamp};
 use dagmar_coordinator_core::State;
@@ -76,7 +76,10 @@ impl Scheduler {
 
 /// Reads the schedule in a message.
 pub fn times_of(message: &v1::Schedule) -> Result<Schedule, Error> {
-    let times = Times::parse(&message.cron).map_err(|why| Error::new(Code::Usage, why))?;
+    let times = message
+        .cron
+        .parse::<CronExpression>()
+        .map_err(|error| Error::new(Code::Usage, error.to_string()))?;
     let time_zone = Some(message.time_zone.clone()).filter(|zone| !zone.is_empty());
     let schedule = Schedule { times, time_zone };
     match next_time(&schedule, clock::wall()) {

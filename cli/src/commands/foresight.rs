@@ -48,7 +48,7 @@ pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates 
                 let start = trial(submission, (root.name(node), node), graph.task(task), scope);
                 let (reasons, outputs) = match foresee(&start, project.root(), &project.catalog()) {
                     Ok(Foreseen::Taken(outputs)) => (Vec::new(), Some(outputs)),
-                    Ok(Foreseen::RunService(changed)) if !changed.is_empty() => (changed, None),
+                    Ok(Foreseen::Runs(changed)) if !changed.is_empty() => (changed, None),
                     Ok(_) => (vec!["no earlier run has a result of this step".to_owned()], None),
                     Err(_) => continue,
                 };

@@ -93,13 +93,13 @@ fn write(lines: impl Iterator<Item = String>) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::schedule::Times;
+    use dagmar_common::schedule::CronExpression;
 
     use super::*;
 
     #[test]
     fn a_line_is_found_again_by_its_name() {
-        let times = Times::parse("0 6 * * MON-FRI").expect("it is sound");
+        let times = "0 6 * * MON-FRI".parse::<CronExpression>().expect("it is sound");
         let line = |time_zone: Option<&str>| {
             let schedule =
                 Schedule { times: times.clone(), time_zone: time_zone.map(str::to_owned) };

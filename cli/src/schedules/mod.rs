@@ -12,7 +12,7 @@ use std::process::{Command, Output};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::schedule::{Schedule, Times};
+use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_compiler::next_moment;
 use dagmar_storage::files;
 use jiff::{ToSpan, Unit, Zoned};
@@ -121,7 +121,7 @@ fn place(name: &str) -> Result<PathBuf, Error> {
 impl Note {
     /// The next time after `now` at which the pipeline runs.
     pub fn next(&self, now: &Zoned) -> Option<Zoned> {
-        let times = Times::parse(&self.cron).ok()?;
+        let times = self.cron.parse::<CronExpression>().ok()?;
         next_moment(&Schedule { times, time_zone: self.time_zone.clone() }, now)
     }
 

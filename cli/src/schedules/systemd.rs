@@ -89,7 +89,7 @@ fn service_text(name: &str, note: &Note, program: &Path) -> String {
 /// A night that the machine slept through is made up for when it wakes.
 fn timer_text(note: &Note, schedule: &Schedule) -> String {
     let zone = schedule.time_zone.as_ref().map_or_else(String::new, |zone| format!(" {zone}"));
-    let times = schedule.times.calendars();
+    let times = schedule.times.systemd_calendars();
     let times: String = times.iter().map(|time| format!("OnCalendar={time}{zone}\n")).collect();
     let head = description(note);
     format!(

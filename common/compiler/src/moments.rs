@@ -1,6 +1,6 @@
 //! The moments at which a schedule falls, by the clock of its time zone.
 
-use dagmar_common::schedule::{Schedule, Times};
+use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::WallTime;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
@@ -49,16 +49,17 @@ fn zoned(time: WallTime) -> Option<Zoned> {
     Some(Timestamp::from_microsecond(time.0).ok()?.to_zoned(TimeZone::system()))
 }
 
-fn next(times: &Times, after: &Zoned) -> Option<Zoned> {
+fn next(times: &CronExpression, after: &Zoned) -> Option<Zoned> {
     let number = |number: i8| number.unsigned_abs().into();
     let fits = |date: &Date| {
         let weekday = number(date.weekday().to_sunday_zero_offset());
-        times.fits_day(number(date.month()), number(date.day()), weekday)
+        times.matches_date(date.year().into(), number(date.month()), number(date.day()), weekday)
     };
     let days = after.date().series(Span::new().days(1)).take(DAYS_MAX).filter(fits);
-    // A time that the clock skips in spring counts an hour later.
+    // Across DST changes, a skipped time fires an hour later and a repeated time fires once: the
+    // local time is part of the run ID. The search of `croner` would do both differently.
     let moments = days.flat_map(|date| {
-        times.of_day().filter_map(move |(hour, minute)| {
+        times.times_of_day().filter_map(move |(hour, minute)| {
             let time = date.at(i8::try_from(hour).ok()?, i8::try_from(minute).ok()?, 0, 0);
             after.time_zone().to_zoned(time).ok()
         })
@@ -75,7 +76,7 @@ mod tests {
         let at = |text: &str| WallTime(text.parse::<Timestamp>().unwrap().as_microsecond());
         let now = at("2026-12-24T06:30:10Z");
         let check = |cron: &str, after: &str, expected: Option<&str>| {
-            let times = Times::parse(cron).unwrap();
+            let times = cron.parse::<CronExpression>().unwrap();
             let schedule = Schedule { times, time_zone: Some("UTC".to_owned()) };
             let latest = latest_time(&schedule, at(after), now);
             assert_eq!(latest, expected.map(at), "{cron}");

@@ -139,7 +139,11 @@ fn systemd_gets_a_timer_that_it_understands() {
 fn a_schedule_that_cannot_be_read_is_a_mistake_of_the_file() {
     let project = project("schedule: 0 6 * * MO\nsteps: {a: {type: stub}}\n", &[]);
     let lint = project.dagmar(&["lint"]);
-    assert!(lint.err.contains("E0154") && lint.err.contains("`MO` is no weekday"), "{}", lint.err);
+    assert!(
+        lint.err.contains("E0154") && lint.err.contains("`MO` is not a valid weekday"),
+        "{}",
+        lint.err
+    );
     project.write("pipeline.yaml", "steps: {a: {type: stub}}\n");
     let said = dagmar(&project, &["schedule", "install"]);
     assert!(said.code == Some(2) && said.err.contains("schedule: 0 6 * * MON-FRI"), "{}", said.err);

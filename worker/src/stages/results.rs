@@ -109,7 +109,7 @@ impl Latest {
 pub enum Foreseen {
     Taken(Vec<OutputValue>),
     /// With the changes since the last result of the step; none if there is no such result.
-    RunService(Vec<String>),
+    Runs(Vec<String>),
 }
 
 /// The salt goes with no run.
@@ -188,7 +188,7 @@ impl Workspaces {
     /// Looks for the result of a trial in place, and writes nothing.
     pub fn foresee(&self, start: &Start) -> Result<Foreseen, Error> {
         if self.read_note::<Salt>(SALT)?.is_none() {
-            return Ok(Foreseen::RunService(Vec::new()));
+            return Ok(Foreseen::Runs(Vec::new()));
         }
         let recipe = with_coming_files(self.recipe(start, &self.root, None)?, start, &self.root)
             .map_err(|error| Error::storage("read the files in", &self.root, &error))?;
@@ -209,7 +209,7 @@ impl Workspaces {
         };
         let latest: Option<Latest> = self.read_note(&latest_of(start))?;
         let changed = latest.map(|latest| latest.changed(&start.task, (&recipe, &now), &conflicts));
-        Ok(Foreseen::RunService(changed.unwrap_or_default()))
+        Ok(Foreseen::Runs(changed.unwrap_or_default()))
     }
 
     /// Puts files where the earlier trial has left them. If one is gone, it fails before it has

@@ -1,6 +1,6 @@
 //! The key `schedule`: the times at which a pipeline runs by itself.
 
-use dagmar_common::schedule::{Schedule, Times};
+use dagmar_common::schedule::{CronExpression, Schedule};
 use jiff::tz::TimeZone;
 
 use super::fields::{Field, Fields};
@@ -27,10 +27,10 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
         _ => (field, None),
     };
     let text = cron.text(report)?;
-    match Times::parse(text.value) {
+    match text.value.parse::<CronExpression>() {
         Ok(times) => Some(Schedule { times, time_zone }),
-        Err(fault) => {
-            let finding = Finding::error(Code::Schedule, text.span, fault);
+        Err(error) => {
+            let finding = Finding::error(Code::Schedule, text.span, error.to_string());
             report.add(finding.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
             None
         }
