@@ -21,7 +21,7 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
 fn spares_after(ending: Ending, tenant: Option<RunAs>) -> usize {
-    let (memory, directory) = (Memory::default(), Directory::new());
+    let (memory, directory) = (Memory::default(), TempDir::new().unwrap());
     let start = Start { code: Some(project(&memory)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
     let mut stages = Stages::apart(directory.path(), Box::new(memory), tenant, || ()).unwrap();
