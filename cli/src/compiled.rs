@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn a_damaged_graph_is_told_from_a_file_of_another_kind() {
-        let path = std::env::temp_dir().join(format!("dagmar-graph-{}", std::process::id()));
+        let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         let read_back = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
             read(&path)
@@ -82,6 +82,5 @@ mod tests {
         assert!(read_back(&bytes).unwrap().is_err());
         assert!(read_back(b"steps: {}").is_none());
         assert!(read_back(b"").is_none());
-        std::fs::remove_file(&path).unwrap();
     }
 }

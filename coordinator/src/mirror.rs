@@ -16,6 +16,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
 use dagmar_storage::SharedStore;
 use tokio::runtime::Handle;
+use walkdir::{DirEntry, WalkDir};
 
 use crate::mirror::output::SharedOutput;
 use crate::output::WorkerLogs;
@@ -170,8 +171,8 @@ impl Mirror {
         self.offer_output(&summary.run_id);
         let mut mark = Mark::of(summary);
         mark.order = mark.order.max(self.until.fetch_max(mark.order, Ordering::Relaxed));
-        let (home, mut all) = (self.history.runs().join(mark.place()), Vec::new());
-        list(&home, &mut all).map_err(|error| Error::storage("read", &home, &error))?;
+        let home = self.history.runs().join(mark.place());
+        let all = files_below(&home).map_err(|error| Error::storage("read", &home, &error))?;
         let name = |path: PathBuf| {
             let inside = path.strip_prefix(&home).unwrap_or(&path).display().to_string();
             (format!("{RUNS}/{}/{inside}", mark.place()), path)
@@ -309,16 +310,9 @@ impl std::fmt::Display for Mark {
     }
 }
 
-/// Lists all files below a directory.
-fn list(directory: &Path, found: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        match path.is_dir() {
-            true => list(&path, found)?,
-            false => found.push(path),
-        }
-    }
-    Ok(())
+fn files_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = WalkDir::new(directory).into_iter().collect::<Result<Vec<_>, _>>()?;
+    Ok(entries.into_iter().filter(|it| !it.file_type().is_dir()).map(DirEntry::into_path).collect())
 }
 
 #[cfg(test)]
@@ -326,9 +320,9 @@ mod tests {
     use dagmar_common::ids::ReplicaId;
     use dagmar_common::record::RunStatus;
     use dagmar_common::time::WallTime;
+    use tempfile::TempDir;
 
     use super::*;
-    use dagmar_fixtures::Scratch;
     use dagmar_runs::archive::{self, Extras};
 
     fn archived(history: &History, run: &str, status: RunStatus) -> RunSummary {
@@ -350,9 +344,10 @@ mod tests {
     #[test]
     fn what_one_coordinator_archives_the_others_have_too() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (store, one, other) = (Scratch::new(), Scratch::new(), Scratch::new());
+        let (store, one, other) =
+            (TempDir::new().unwrap(), TempDir::new().unwrap(), TempDir::new().unwrap());
         let url = format!("file://{}", store.path().display());
-        let mirror = |scratch: &Scratch| {
+        let mirror = |scratch: &TempDir| {
             let shared = SharedStore::open(&url).unwrap();
             let roster = Arc::new(Roster::new(1, ReplicaId(1), 1, Vec::new()));
             let around = (runtime.handle().clone(), Some(roster));
@@ -375,7 +370,7 @@ mod tests {
         let listed = index::read(&follower.history).unwrap().runs;
         assert_eq!(listed.len(), 2);
         leader.forget(&BTreeSet::from([RunId::new("c")])).unwrap();
-        let third = Scratch::new();
+        let third = TempDir::new().unwrap();
         let late = mirror(&third);
         late.bring().unwrap();
         assert_eq!(names(&late.history), ["a-b-1"]);

@@ -55,8 +55,7 @@ impl Notices {
         }
         let number = now.max(numbers.last().map_or(0, |last| last + 1));
         let path = self.path(number);
-        files::replace(&path, notice.encode().as_bytes())?;
-        files::sync_all(&[path, self.directory.clone()])?;
+        files::replace_durably(&path, notice.encode().as_bytes())?;
         self.announce();
         Ok(())
     }
@@ -127,12 +126,13 @@ impl Notice {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn notices_come_in_order_and_survive_a_restart() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let notice = |fence| Notice {
             attempts: BTreeSet::from([Fence(fence), Fence(9)]),
             blobs: BTreeSet::from([Digest([7; 32])]),

@@ -198,7 +198,7 @@ impl WorkerLogs {
         let directory = self.directory(worker);
         let path = directory.join(FOLLOWED);
         let known =
-            files::read_if_there(&path)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
+            files::read_if_exists(&path)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
         let known: u64 = known.unwrap_or(0);
         if done > known {
             let made = fs::create_dir_all(&directory);
@@ -384,7 +384,7 @@ impl Inner {
 
 /// The numbers and lengths of the segments that were removed.
 fn removed(directory: &Path) -> Result<Vec<(u32, u64)>, Error> {
-    let bytes = files::read_if_there(&directory.join(REMOVED))?.unwrap_or_default();
+    let bytes = files::read_if_exists(&directory.join(REMOVED))?.unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let segment = |line: &str| {
         let (number, length) = line.split_once(' ')?;
@@ -421,9 +421,9 @@ fn unreadable(directory: &Path, error: &LogError) -> Error {
 mod tests {
     use dagmar_storage::segments::Stream;
     use dagmar_storage::segments::chunk::Body;
+    use tempfile::TempDir;
 
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     const WORKER: WorkerId = WorkerId(7);
 
@@ -442,7 +442,7 @@ mod tests {
 
     #[test]
     fn a_chunk_torn_by_a_crash_is_stored_again_and_followers_miss_nothing() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let (first, second) = (chunk(1, "one "), chunk(1, "two"));
         let whole = first.len() as u64;
         let logs = WorkerLogs::open(scratch.path()).unwrap();

@@ -240,9 +240,10 @@ mod tests {
 
     use dagmar_common::ids::WorkerId;
     use dagmar_common::record::{RunStatus, RunSummary};
+    use tempfile::TempDir;
 
     use super::*;
-    use dagmar_fixtures::{Scratch, summary};
+    use dagmar_fixtures::summary;
     use dagmar_runs::index;
 
     const WORKER: WorkerId = WorkerId(7);
@@ -257,7 +258,7 @@ mod tests {
     }
 
     /// A segment of output that was last written on this day.
-    fn written(scratch: &Scratch, number: u32, text: &str, day: u64) {
+    fn written(scratch: &TempDir, number: u32, text: &str, day: u64) {
         let directory = scratch.path().join(format!("output/{:032x}", WORKER.0));
         fs::create_dir_all(&directory).unwrap();
         let path = dagmar_storage::segments::segment_path(&directory, number);
@@ -268,7 +269,7 @@ mod tests {
 
     #[test]
     fn old_runs_go_and_take_the_output_along_that_nobody_else_needs() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let history = History::at(scratch.path());
         for (run, began, end) in
             [("old", 1, 2), ("long", 4, 20), ("young", 19, 20), ("again", 4, 5)]

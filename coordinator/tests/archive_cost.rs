@@ -97,9 +97,8 @@ fn submission(number: u128, step: &str) -> Command {
 
 /// The least that one of several runs allocates; others may pay for the growth of a table.
 fn bytes_of_a_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize> {
-    let name = format!("dagmar-cost-{}-{earlier_runs}-{waiting_runs}", std::process::id());
-    let data = std::env::temp_dir().join(name);
-    let coordinator = coordinator(&data, earlier_runs)?;
+    let data = tempfile::tempdir()?;
+    let coordinator = coordinator(data.path(), earlier_runs)?;
     let handle = coordinator.handle();
     let waiting = (0..waiting_runs).map(|number| submission(100 + number, "{command: x}"));
     let replies = handle.propose_all(waiting.collect())?;
@@ -117,7 +116,6 @@ fn bytes_of_a_run(earlier_runs: u32, waiting_runs: u128) -> anyhow::Result<usize
         least = least.min(ALLOCATED.load(Ordering::Relaxed) - before);
     }
     drop(coordinator);
-    std::fs::remove_dir_all(&data)?;
     Ok(least)
 }
 

@@ -11,7 +11,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_storage::files;
 use git2::{ErrorCode, Repository, Status, StatusOptions};
+use walkdir::WalkDir;
 
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
@@ -239,19 +241,22 @@ impl Listing<'_> {
 
     /// Adds everything in a directory but hidden files and what excludes itself.
     fn add_visible(&mut self, directory: &Path) -> Result<(), Error> {
-        let fault = |error| Error::storage("read", directory, &error);
-        for entry in fs::read_dir(directory).map_err(fault)? {
-            let entry = entry.map_err(fault)?;
-            let (path, kind) = (entry.path(), entry.file_type().map_err(fault)?);
+        let mut entries = WalkDir::new(directory).min_depth(1).into_iter();
+        while let Some(entry) = entries.next() {
+            let entry = entry.map_err(|error| files::walk_error(directory, error))?;
+            let (path, is_dir) = (entry.path(), entry.file_type().is_dir());
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
-            if !self.is_private(&path) && self.is_credential(&path) {
-                self.credentials.extend(self.inside(&path));
-            } else if is_hidden || self.is_private(&path) || kind.is_dir() && is_left_out(&path) {
-                self.leave_out(&path);
-            } else if kind.is_dir() {
-                self.add_visible(&path)?;
+            if !self.is_private(path) && self.is_credential(path) {
+                self.credentials.extend(self.inside(path));
+            } else if is_hidden || self.is_private(path) || is_dir && is_left_out(path) {
+                self.leave_out(path);
+            } else if is_dir {
+                continue;
             } else {
-                self.add(&path);
+                self.add(path);
+            }
+            if is_dir {
+                entries.skip_current_dir();
             }
         }
         Ok(())
@@ -289,8 +294,9 @@ impl Listing<'_> {
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     fn write(root: &Path, names: &[&str]) {
         for name in names {
@@ -312,7 +318,7 @@ mod tests {
 
     #[test]
     fn outside_of_git_everything_visible_travels() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         write(root, &["a.sh", "data/b", "data/.c", ".hidden", ".dagmar/live/x", "venv/bin/d"]);
         fs::write(root.join("venv/.gitignore"), "# by a tool\n*\n").unwrap();
@@ -324,7 +330,7 @@ mod tests {
 
     #[test]
     fn git_says_what_travels() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         let repository = Repository::init(root).unwrap();
         let files = [".flake8", "deep/a", "deep/new", "deep/x.log", "gone", "old.log", "target/x"];

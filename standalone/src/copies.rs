@@ -16,6 +16,7 @@ use dagmar_common::record::json::{Page, RunLogWriter};
 use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{SharedStore, Store};
 use serde_json::Value as Json;
 
@@ -43,25 +44,18 @@ pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Error
     let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
     if let Some(place) = logs {
         let name = format!("{run}.json");
-        // Written aside, so that no reader finds half of it.
-        let aside = match &place {
-            Place::Folder(folder) => folder.join(format!(".{name}")),
-            Place::Bucket(_) => {
-                project.root().join(crate::project::DAGMAR).join(format!(".{name}"))
-            }
+        let path = match &place {
+            Place::Folder(folder) => folder.join(&name),
+            // Never committed: the file only exists for the upload.
+            Place::Bucket(_) => project.root().join(crate::project::DAGMAR).join(&name),
         };
-        make(aside.parent().unwrap_or(project.root()))?;
-        write_log(&archive, &aside)?;
+        make(path.parent().unwrap_or(project.root()))?;
+        let fault = |error| Error::storage("write", &path, &error);
+        let file = AtomicFile::create(&path).map_err(fault)?;
+        write_log(&archive, file.as_file(), &path)?;
         match &place {
-            Place::Folder(folder) => {
-                let path = folder.join(name);
-                fs::rename(&aside, &path).map_err(|it| Error::storage("write", &path, &it))?;
-            }
-            Place::Bucket(bucket) => {
-                let copied = bucket.copy(&[(name, aside.clone())]);
-                fs::remove_file(&aside).map_err(|it| Error::storage("remove", &aside, &it))?;
-                copied?;
-            }
+            Place::Folder(_) => drop(file.commit(Durability::None).map_err(fault)?),
+            Place::Bucket(bucket) => bucket.copy(&[(name, file.temp_path().to_owned())])?,
         }
     }
     catalog.map_or(Ok(()), |place| copy_files(project, &archive, &place))
@@ -76,7 +70,7 @@ impl Place {
     }
 }
 
-fn write_log(archive: &Archive, path: &Path) -> Result<(), Error> {
+fn write_log(archive: &Archive, file: &File, path: &Path) -> Result<(), Error> {
     let fault = |error: io::Error| Error::storage("write", path, &error);
     let graph = decode(&archive.graph()?)
         .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
@@ -87,8 +81,7 @@ fn write_log(archive: &Archive, path: &Path) -> Result<(), Error> {
         code: &manifest.code,
         is_interrupted: false,
     };
-    let out = BufWriter::new(File::create(path).map_err(fault)?);
-    let mut writer = RunLogWriter::begin(out, page).map_err(fault)?;
+    let mut writer = RunLogWriter::begin(BufWriter::new(file), page).map_err(fault)?;
     for entry in archive.entries() {
         writer.entry(entry?).map_err(fault)?;
     }

@@ -60,12 +60,13 @@ fn has_key_or_token(path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn credentials_are_recognized_at_any_depth() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let root = scratch.path();
         fs::write(root.join("grafana"), "dagmar-program.viewer.1").unwrap();
         fs::write(root.join("env.py"), "HEADER = '-----BEGIN PRIVATE KEY-----'\n").unwrap();

@@ -197,7 +197,7 @@ pub fn remember(live: &Path, code: &CodeIdentity) -> Result<(), Error> {
 
 /// Reads all recorded identities, oldest first. Damaged lines are skipped.
 pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
-    let bytes = files::read_if_there(&remembered_in(live))?.unwrap_or_default();
+    let bytes = files::read_if_exists(&remembered_in(live))?.unwrap_or_default();
     let one = |line: &[u8]| from_json(&serde_json::from_slice(line).ok()?);
     let mut all: Vec<_> = bytes.split(|byte| *byte == b'\n').filter_map(one).collect();
     all.dedup();
@@ -241,7 +241,8 @@ pub fn from_json(json: &Value) -> Option<CodeIdentity> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dagmar_fixtures::{NOON, Scratch};
+    use dagmar_fixtures::NOON;
+    use tempfile::TempDir;
 
     fn commit(repository: &Repository, file: &str) {
         let mut index = repository.index().unwrap();
@@ -254,7 +255,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_directory_has_an_answer() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let dir = scratch.path();
         let nothing = identity(dir, NOON);
         assert_eq!((&*nothing.message, nothing.dependable), ("not a git repository", false));
@@ -296,7 +297,7 @@ mod tests {
 
     #[test]
     fn identities_are_remembered_over_lives() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         assert_eq!(remembered(scratch.path()), Ok(Vec::new()));
         let first = dagmar_fixtures::code();
         let second = CodeIdentity { since: WallTime(NOON.0 + 1), ..dagmar_fixtures::code() };

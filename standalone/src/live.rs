@@ -69,7 +69,7 @@ impl Live {
             return Ok(None);
         }
         // The claim must survive a power loss as soon as a submission is acknowledged.
-        files::sync_dir(&project.live())?;
+        files::sync(&project.live())?;
         take(project, run)
     }
 
@@ -92,7 +92,7 @@ impl Live {
         if let Some(aside) = kept(&dir, run) {
             move_folder(&aside, &dir.join(KEPT));
         }
-        files::sync_dir(&project.live())?;
+        files::sync(&project.live())?;
         take(project, run)
     }
 
@@ -281,7 +281,7 @@ pub fn look_into<T>(
 /// Reads the current or last owner of a run.
 pub fn owner(project: &Project, run: &RunId) -> Result<Option<Owner>, Error> {
     let dir = project.live().join(run.as_str());
-    let owner = files::read_if_there(&dir.join("owner.json"))?;
+    let owner = files::read_if_exists(&dir.join("owner.json"))?;
     owner.map(|owner| parse_owner(&dir, &owner)).transpose()
 }
 
@@ -450,7 +450,7 @@ fn clear(dir: &Path) -> Result<(), Error> {
 /// Reads the state of a directory; None if its process died before the submission was acknowledged.
 fn look_at(dir: &Path) -> Result<Option<Standing>, Error> {
     let is_held = matches!(lock_to_read(dir)?, ReadLock::Denied);
-    let owner = files::read_if_there(&dir.join("owner.json"))?;
+    let owner = files::read_if_exists(&dir.join("owner.json"))?;
     Ok(match (owner, is_held) {
         (Some(owner), true) => Some(Standing::Owned(parse_owner(dir, &owner)?)),
         // Only the log shows whether a submission was acknowledged; the owner file can be missing.

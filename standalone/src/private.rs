@@ -84,12 +84,13 @@ pub fn make_files_for_caller(directory: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn only_the_owner_has_access() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let (dir, file) = (scratch.path().join("d"), scratch.path().join("d/f"));
         assert_eq!(check_owner(&dir), Ok(()));
         make_directory(&dir).unwrap();

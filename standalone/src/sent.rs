@@ -26,7 +26,7 @@ pub fn check_is_here(project: &Project, run: &RunId) -> Result<(), Error> {
 
 /// The cluster that has a later generation of a run than this directory.
 pub fn cluster_of(project: &Project, run: &RunId) -> Result<Option<String>, Error> {
-    let note = files::read_if_there(&path(project, run))?.unwrap_or_default();
+    let note = files::read_if_exists(&path(project, run))?.unwrap_or_default();
     let note = String::from_utf8_lossy(&note);
     let Some((sent, on)) = note.split_once(' ') else { return Ok(None) };
     let here = Archive::newest(&project.history(), run)?.map(|it| it.manifest.record.generation);

@@ -59,7 +59,7 @@ pub fn hand_on(live: &Live, sources: &Sources) -> Result<(), Error> {
 }
 
 fn noted(live: &Path) -> Result<Sources, Error> {
-    let bytes = files::read_if_there(&live.join(NOTE))?.unwrap_or_default();
+    let bytes = files::read_if_exists(&live.join(NOTE))?.unwrap_or_default();
     // Without a note that can be read, no file counts as known.
     Ok(Sources::decode(&bytes).unwrap_or_default())
 }

@@ -192,7 +192,8 @@ async fn graph(cluster: &Cluster, count: u32) -> Result<(), Fault> {
         parents.for_each(|parent| section.edge(NodeNo(parent), EdgeKind::Needs, node));
     }
     let before: Vec<u64> = cluster.coordinators.iter().copied().map(memory).collect();
-    let mark = std::env::temp_dir().join(format!("first-step-{}", std::process::id()));
+    let dir = tempfile::tempdir()?;
+    let mark = dir.path().join("first-step");
     let script = format!("touch {}; sleep 3600", mark.display());
     let (words, began) = (["sh", "-c", &script].map(str::to_owned).to_vec(), Instant::now());
     let run = cluster.submit(Function::Process(Line::Words(words)), section).await?;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use walkdir::{DirEntry, WalkDir};
+
 use super::table::Mutant;
 
 /// True in a process whose environment selects the mutant `NUMBER`.
@@ -36,34 +38,29 @@ pub fn weave(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<(), String>
     if !faults.is_empty() {
         return Err(faults.join("\n"));
     }
-    copy_folder(root, copy, "", &edits).map_err(|why| format!("{}: {why}", copy.display()))
+    copy_tree(root, copy, &edits).map_err(|why| format!("{}: {why}", copy.display()))
 }
 
-fn copy_folder(
-    from: &Path,
-    to: &Path,
-    path: &str,
-    edits: &BTreeMap<&str, Edits>,
-) -> std::io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
+fn copy_tree(from: &Path, to: &Path, edits: &BTreeMap<&str, Edits>) -> std::io::Result<()> {
+    let is_source = |entry: &DirEntry| {
+        let name = entry.file_name().to_string_lossy();
+        let is_output = || name == "target" || entry.path().join("CACHEDIR.TAG").exists();
+        entry.depth() == 0 || !entry.file_type().is_dir() || !(name.starts_with('.') || is_output())
+    };
+    for entry in WalkDir::new(from).into_iter().filter_entry(is_source) {
         let entry = entry?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let (from, to, path) = (entry.path(), to.join(&name), format!("{path}{name}"));
-        if entry.file_type()?.is_dir() {
-            let is_output = name == "target" || from.join("CACHEDIR.TAG").exists();
-            if !is_output && !name.starts_with('.') {
-                copy_folder(&from, &to, &format!("{path}/"), edits)?;
-            }
-        } else if entry.file_type()?.is_file() {
-            let mut bytes = fs::read(&from)?;
-            if let Some(edits) = edits.get(path.as_str()) {
+        let path = entry.path().strip_prefix(from).unwrap_or(entry.path()).to_string_lossy();
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(to.join(&*path))?;
+        } else if entry.file_type().is_file() {
+            let mut bytes = fs::read(entry.path())?;
+            if let Some(edits) = edits.get(&*path) {
                 bytes = woven(&String::from_utf8_lossy(&bytes), edits).into_bytes();
             }
             if path == CLEARED.0 {
                 bytes = String::from_utf8_lossy(&bytes).replace(CLEARED.1, HANDED_ON).into_bytes();
             }
-            write(&to, &bytes)?;
+            write(&to.join(&*path), &bytes)?;
         }
     }
     Ok(())

@@ -10,10 +10,11 @@ use dagmar_common::record::compare::{Difference, PARAMETER, Side};
 use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{blobs, snapshots};
+use dagmar_storage::files::private_temp_dir;
 use dagmar_storage::{Change, Comparison, Given, Manifest, Sources, Store, writes};
 use dagmar_worker::virtual_environment;
+use tempfile::TempDir;
 
-use super::open::Aside;
 use super::{Session, diff};
 
 /// Changed files that `retry` names.
@@ -24,12 +25,12 @@ struct Files<'s> {
     session: &'s Session,
     store: Store,
     /// Goes with this value.
-    _aside: Option<Aside>,
+    _aside: Option<TempDir>,
 }
 
 impl Files<'_> {
     fn open(session: &Session) -> Result<Files<'_>, Error> {
-        let aside = session.cluster.as_ref().map(|_| Aside::make()).transpose()?;
+        let aside = session.cluster.as_ref().map(|_| private_temp_dir()).transpose()?;
         let place = aside.as_ref().map_or_else(|| session.project.catalog(), |it| it.path().into());
         Ok(Files { session, store: Store::open(&place)?, _aside: aside })
     }

@@ -1,12 +1,9 @@
 //! `dagmar open`: looks at the run in an exported file, without importing it.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::{Path, PathBuf};
-
 use clap::Parser as _;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
+use dagmar_storage::files;
 
 use crate::arguments::{Arguments, Command, OpenArguments, UiArguments};
 use crate::exit::Exit;
@@ -14,31 +11,7 @@ use crate::failure::Done;
 use crate::usage;
 use dagmar_standalone::Project;
 
-use super::{Session, cancel, logs, ls, parcel, picture, show, ui, why};
-
-/// A private directory that goes with this value.
-pub struct Aside(PathBuf);
-
-impl Aside {
-    pub fn make() -> Result<Self, Error> {
-        let name = format!("dagmar-open-{:032x}", cancel::request()?.0);
-        let place = std::env::temp_dir().join(name);
-        let made = DirBuilder::new().mode(0o700).create(&place);
-        made.map_err(|error| Error::storage("make", &place, &error))?;
-        Ok(Aside(place))
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Aside {
-    fn drop(&mut self) {
-        // The system clears its temporary files by itself, too.
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
+use super::{Session, logs, ls, parcel, picture, show, ui, why};
 
 pub fn perform(session: &Session, arguments: &OpenArguments) -> Done {
     let question = arguments.question.iter().map(String::as_str);
@@ -49,9 +22,9 @@ pub fn perform(session: &Session, arguments: &OpenArguments) -> Done {
             return Ok(Exit::of_code(error.exit_code()).unwrap_or(Exit::Usage));
         }
     };
-    let aside = Aside::make()?;
+    let aside = files::private_temp_dir()?;
     let opened = Some(arguments.file.display().to_string());
-    let project = Project::at(&aside.0);
+    let project = Project::at(aside.path());
     let session = &Session { project, opened, cluster: None, ..session.clone() };
     let runs = parcel::look_into(session, &arguments.file)?;
     match asked.command {

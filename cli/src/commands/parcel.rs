@@ -17,6 +17,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files;
+use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{Intake, Store};
 use tar::{Builder, EntryType, Header};
 
@@ -30,7 +31,6 @@ use dagmar_standalone::{Project, live};
 
 use super::find::choose;
 use super::follow::Verbosity;
-use super::open::Aside;
 use super::{Session, causes, fetch, finish, own, reuse, run, stdout};
 
 const RUNS: &str = "runs";
@@ -42,7 +42,7 @@ const PIECE_BYTES: usize = 1 << 20;
 pub fn export(session: &Session, arguments: &ExportArguments) -> Done {
     if let Some(cluster) = &session.cluster {
         let run = choose(session, &Reference::parse_run("export", &arguments.run)?)?;
-        let aside = Aside::make()?;
+        let aside = files::private_temp_dir()?;
         let project = Project::at(aside.path());
         fetch::bring(session, (&project, cluster), &run)?;
         let here = Session { cluster: None, project, ..session.clone() };
@@ -54,10 +54,7 @@ pub fn export(session: &Session, arguments: &ExportArguments) -> Done {
     let run = newest.manifest.record.run_id.clone();
     let target = arguments.output.clone();
     let target = target.unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
-    let aside = target.with_extension(format!("new-{}", std::process::id()));
-    let written = write(session, newest, !arguments.no_files, &aside)
-        .and_then(|()| fs::rename(&aside, &target).map_err(|e| unwritten(&target, &e)));
-    written.inspect_err(|_| _ = fs::remove_file(&aside))?;
+    write(session, newest, !arguments.no_files, &target)?;
     let mut out = stdout();
     writeln!(out, "{}", target.display())?;
     out.flush()?;
@@ -79,7 +76,8 @@ fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> 
         add_project(session, &mut newest)?;
     }
     let fault = |error| unwritten(to, &error);
-    let mut tar = Builder::new(BufWriter::new(File::create(to).map_err(fault)?));
+    let file = AtomicFile::create(to).map_err(fault)?;
+    let mut tar = Builder::new(BufWriter::new(file.as_file()));
     let run = newest.manifest.record.run_id.clone();
     let home = session.project.history().runs().join(run.as_str());
     let mut named = BTreeSet::new();
@@ -122,8 +120,8 @@ fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> 
             }
         }
     }
-    let file = tar.into_inner().map_err(fault)?.into_inner();
-    file.map_err(|error| fault(error.into_error()))?.sync_all().map_err(fault)
+    tar.into_inner().map_err(fault)?.flush().map_err(fault)?;
+    file.commit(Durability::Content).map(drop).map_err(fault)
 }
 
 /// Lets the files of this directory travel with a run that has used them in place, and kept none.
@@ -269,7 +267,7 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Error> {
 /// Refuses another run of the same name.
 fn check_same(run: &RunId, new: &Path, place: &Path) -> Result<(), Error> {
     let manifest = |dir: &Path| -> Result<Result<Manifest, Vec<u8>>, Error> {
-        let bytes = files::read_if_there(&dir.join(MANIFEST))?.unwrap_or_default();
+        let bytes = files::read_if_exists(&dir.join(MANIFEST))?.unwrap_or_default();
         let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(Err(bytes)) };
         let mut context = manifest.record.context.to_json();
         context.as_object_mut().map(|context| context.remove(blobs::EXPORTED));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Task};
-use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::again::{Earlier, StepPlan};
 use dagmar_common::record::{Submission, words};
 use dagmar_common::value::Value;
@@ -163,7 +163,7 @@ pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Resul
     let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
         session.hint(&escaped(&format!("{run}  waits for {step}, which holds `{pattern}`")));
     })?;
-    files.iter().try_for_each(|(file, directory)| place(&store, file, directory, Fence(0)))
+    files.iter().try_for_each(|(file, directory)| place(&store, file, directory))
 }
 
 /// The files of kept steps, each with the directory of its step. None for steps with copies of the

@@ -73,7 +73,7 @@ impl Home {
     /// The cluster as its file has it; None if none was started here.
     pub fn read(&self) -> Result<Option<Cluster>, Error> {
         let path = self.0.join(FILE);
-        let Some(bytes) = files::read_if_there(&path)? else { return Ok(None) };
+        let Some(bytes) = files::read_if_exists(&path)? else { return Ok(None) };
         serde_json::from_slice(&bytes).map(Some).map_err(|error| {
             Error::new(Code::Damaged, "the file of this cluster cannot be read")
                 .at(path.display().to_string())
@@ -247,12 +247,13 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn the_file_names_every_process() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let home = Home::at(scratch.path()).unwrap();
         assert_eq!(home.read(), Ok(None));
         let coordinator = Member {

@@ -454,12 +454,13 @@ fn malformed(fault: Malformed) -> Error {
 mod tests {
     use std::os::unix::net::UnixListener;
 
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn an_owner_that_does_not_answer_is_named() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let socket = scratch.path().join("owner.sock");
         let _silent = UnixListener::bind(&socket).unwrap();
         let (run, pid) = (RunId::new("etl-7"), std::process::id());

@@ -3,13 +3,13 @@
 //! A file is written under a temporary name in its target directory and then renamed, so readers
 //! see the old content or the new one. A symbolic link at the target is replaced, never followed.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::Error;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 use walkdir::WalkDir;
 
 const TEMP_PREFIX: &str = ".dagmar-";
@@ -120,16 +120,12 @@ fn write_error(path: &Path) -> impl Fn(io::Error) -> Error {
 /// lock that excludes other writers.
 pub fn remove_stale_temp_files(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        if is_temp_file(&entry.file_name().to_string_lossy()) {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(TEMP_PREFIX) && name.ends_with(TEMP_SUFFIX) {
             // A file that stays only wastes space.
             let _ = fs::remove_file(entry.path());
         }
     }
-}
-
-/// Whether a directory entry is an uncommitted [`AtomicFile`].
-pub fn is_temp_file(name: &str) -> bool {
-    name.starts_with(TEMP_PREFIX) && name.ends_with(TEMP_SUFFIX)
 }
 
 /// Makes the content of a file, or the entries of a directory, durable.
@@ -166,6 +162,13 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// Creates a temporary directory that only its owner can enter.
+pub fn private_temp_dir() -> Result<TempDir, Error> {
+    let permissions = Permissions::from_mode(0o700);
+    let created = tempfile::Builder::new().prefix("dagmar-").permissions(permissions).tempdir();
+    created.map_err(|error| Error::storage("write into", &tempfile::env::temp_dir(), &error))
+}
+
 pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -190,11 +193,16 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
     link.map_or(Ok(()), |link| Err(Error::link_in_state(link.path())))
 }
 
+/// The error of a walk from `root`, with the path that could not be read.
+pub fn walk_error(root: &Path, error: walkdir::Error) -> Error {
+    let path = error.path().unwrap_or(root).to_owned();
+    let cause = error.into_io_error().unwrap_or_else(|| io::Error::other("a cycle of links"));
+    Error::storage("read", &path, &cause)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{MetadataExt, symlink};
-
-    use tempfile::TempDir;
 
     use super::*;
 

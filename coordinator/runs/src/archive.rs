@@ -164,7 +164,7 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
         names.push(name.to_string_lossy().into_owned());
     }
     names.sort();
-    files::sync_dir(to)?;
+    files::sync(to)?;
     Ok(names)
 }
 
@@ -287,7 +287,7 @@ impl Archive {
             return Ok(draft.sources.clone());
         }
         let path = self.dir.join(SOURCES);
-        let bytes = files::read_if_there(&path)?;
+        let bytes = files::read_if_exists(&path)?;
         let read = bytes.map(|bytes| Sources::decode(&bytes)).transpose();
         read.map(Option::unwrap_or_default).map_err(|error| damaged(&path, &error.into()))
     }

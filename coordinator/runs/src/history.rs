@@ -143,13 +143,11 @@ impl History {
 }
 
 fn size_of(directory: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        let found = entry.metadata()?;
-        bytes += if found.is_dir() { size_of(&entry.path())? } else { found.len() };
-    }
-    Ok(bytes)
+    let size = |entry: walkdir::Result<walkdir::DirEntry>| -> io::Result<u64> {
+        let metadata = entry?.metadata()?;
+        Ok(if metadata.is_dir() { 0 } else { metadata.len() })
+    };
+    walkdir::WalkDir::new(directory).into_iter().map(size).sum()
 }
 
 /// The command that deletes a run for good.

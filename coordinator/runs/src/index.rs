@@ -57,7 +57,7 @@ pub fn append(history: &History, summary: &RunSummary) -> Result<(), Error> {
 /// then its archive is read instead.
 pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     let path = history.index();
-    let Some(bytes) = files::read_if_there(&path)? else { return Ok(()) };
+    let Some(bytes) = files::read_if_exists(&path)? else { return Ok(()) };
     let is_kept = |line: &&[u8]| !parse(line).is_ok_and(|run| runs.contains(&run.run_id));
     let lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').filter(is_kept).collect();
     files::replace(&path, &lines.join(&b'\n'))
@@ -341,7 +341,7 @@ impl LineV1<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Scratch, summary};
+    use crate::testing::{history_dir, summary};
 
     fn names(index: &Index) -> Vec<&str> {
         index.runs.iter().map(|run| run.run_id.as_str()).collect()
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn the_last_line_of_a_run_counts() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         assert_eq!(read(&history), Ok(Index::default()));
         let again = RunSummary { generation: 1, ..summary("a", RunStatus::Succeeded) };
@@ -363,7 +363,7 @@ mod tests {
 
     #[test]
     fn the_newest_runs_are_those_that_were_submitted_last() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         for (name, submitted) in [("c", 30), ("a", 10), ("d", 40), ("b", 20), ("a", 10)] {
             let run = summary(name, RunStatus::Failed);
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_torn_tail_is_reported_and_costs_only_itself() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         append(&history, &summary("a", RunStatus::Failed)).unwrap();
         append(&history, &summary("b", RunStatus::Failed)).unwrap();
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn a_flipped_byte_is_reported_and_costs_one_line() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         append(&history, &summary("a", RunStatus::Failed)).unwrap();
         append(&history, &summary("b", RunStatus::Succeeded)).unwrap();
@@ -418,7 +418,7 @@ mod tests {
 
     #[test]
     fn concurrent_writers_lose_nothing() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         std::thread::scope(|scope| {
             for writer in 0..4 {

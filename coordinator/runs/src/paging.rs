@@ -163,7 +163,7 @@ impl Mark {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Scratch, summary};
+    use crate::testing::{history_dir, summary};
 
     fn run(number: usize, status: RunStatus) -> RunSummary {
         let submitted = WallTime(number as i64);
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn pages_have_every_run_once_and_the_newest_first() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         let ended = |number| run(number, RunStatus::Succeeded);
         (0..600).for_each(|number| index::append(&history, &ended(number)).unwrap());
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_run_that_ends_between_two_pages_is_on_one_of_them() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         let running = |number| run(number, RunStatus::Running);
         let question = ListQuestion { most: 1, ..ListQuestion::default() };
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_run_that_a_reader_holds_in_the_state_is_listed_once() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         let held = run(1, RunStatus::Failed);
         index::append(&history, &held).unwrap();
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn filters_choose_runs_and_other_marks_are_refused() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         for number in 0..9 {
             let status = if number % 3 == 0 { RunStatus::Failed } else { RunStatus::Succeeded };
@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_retry_is_listed_between_its_archive_and_its_line_in_the_index() {
-        let scratch = Scratch::new();
+        let scratch = history_dir();
         let history = History::at(scratch.path());
         index::append(&history, &run(1, RunStatus::Failed)).unwrap();
         std::fs::create_dir_all(history.runs().join("r0001/1")).unwrap();

@@ -1,8 +1,5 @@
 //! A small ended run for the tests of this module, and a directory for its archive.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
-
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::record::{
@@ -11,6 +8,7 @@ use dagmar_common::record::{
 };
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use tempfile::TempDir;
 
 use dagmar_api::RunLog;
 
@@ -18,28 +16,11 @@ use dagmar_api::RunLog;
 pub const RUN: &str = "greedy-yonath-1608";
 pub const GRAPH: &[u8] = b"an archive does not decode its graph";
 
-pub struct Scratch(PathBuf);
-
-impl Scratch {
-    pub fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let name = format!("dagmar-history-{}-{number}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(path.join("runs")).unwrap();
-        Scratch(path)
-    }
-
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // A leftover in the temporary directory must not fail a test.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
+/// A temporary directory with an empty history.
+pub fn history_dir() -> TempDir {
+    let dir = TempDir::new().unwrap();
+    std::fs::create_dir(dir.path().join("runs")).unwrap();
+    dir
 }
 
 pub fn record() -> RunRecord {

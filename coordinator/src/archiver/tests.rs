@@ -5,13 +5,13 @@ use dagmar_common::ids::{LogIndex, Term};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::{Batch, Position};
+use tempfile::TempDir;
 
 use super::*;
 use crate::handle::DriverInput;
 use crate::services::LiveRuns;
 use crate::services::testing::{NoLogs, stubs, submission};
 use dagmar_api::RunService;
-use dagmar_fixtures::Scratch;
 
 #[test]
 fn each_run_has_a_backoff_of_its_own() {
@@ -74,7 +74,7 @@ fn a_run_whose_archiving_panics_stays_in_the_state_and_is_tried_again() {
     for (request, run) in [(1, "bad"), (2, "good")] {
         live.submit(submission(run, request, stubs(&["a"]))).unwrap();
     }
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let history = History::at(scratch.path());
     let messenger = Messenger::new(Default::default(), Default::default());
     let archiver = Archiver::start((history.clone(), None), messenger, handle).unwrap();

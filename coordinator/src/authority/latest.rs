@@ -19,7 +19,7 @@ pub struct Latest {
 impl Latest {
     pub fn open(data: &Path) -> Result<Latest, Error> {
         let path = data.join(FILE);
-        let text = files::read_if_there(&path)?.unwrap_or_default();
+        let text = files::read_if_exists(&path)?.unwrap_or_default();
         let at = String::from_utf8_lossy(&text).trim().parse().map_or(WallTime(0), WallTime);
         Ok(Latest { path, at: Mutex::new(at) })
     }

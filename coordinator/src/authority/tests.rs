@@ -2,10 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use dagmar_common::time::Span;
+use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::CertificateDer as Der;
 
 use super::*;
-use dagmar_fixtures::Scratch;
 
 const HOUR: Span = Span::from_secs(3_600);
 const NOW: WallTime = WallTime(1_797_000_000_000_000);
@@ -33,7 +33,7 @@ fn join(
 
 #[test]
 fn a_certificate_names_its_member_and_begins_early() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Admin, 1);
     let facts = join(&authority, &text, &request(), NOW).unwrap();
@@ -49,7 +49,7 @@ fn a_certificate_names_its_member_and_begins_early() {
 #[test]
 fn coordinators_that_begin_at_once_make_one_authority() {
     for _ in 0..20 {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let open = || Authority::open(scratch.path()).map(|authority| authority.text().to_owned());
         let made = std::thread::scope(|scope| {
             let threads = [0; 4].map(|_| scope.spawn(open));
@@ -63,7 +63,7 @@ fn coordinators_that_begin_at_once_make_one_authority() {
 
 #[test]
 fn a_removal_counts_though_the_clock_went_back_since() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let joined = join(&authority, &token(&authority, Role::Admin, 1), &request(), NOW).unwrap();
     let restarted = Authority::open(scratch.path()).unwrap();
@@ -84,7 +84,7 @@ c1326b577cc25c58496c808259ba31193be3ab795c559202302f6c174ae17984c4e06b33f24b9b79
 fn a_certificate_has_the_key_of_its_request() {
     use x509_parser::certificate::X509Certificate;
 
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let byte = |at| u8::from_str_radix(&OF_P384[at..at + 2], 16).unwrap();
     let asked: Vec<u8> = (0..OF_P384.len()).step_by(2).map(byte).collect();
@@ -98,7 +98,7 @@ fn a_certificate_has_the_key_of_its_request() {
 
 #[test]
 fn a_token_lets_one_newcomer_in() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Worker, 1);
     let first = request();
@@ -113,7 +113,7 @@ fn a_token_lets_one_newcomer_in() {
 
 #[test]
 fn a_removed_member_comes_back_with_a_new_token_only() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let (used, request) = (token(&authority, Role::Viewer, 1), request());
     let admit = |token: &str, name: &str, after: Option<WallTime>| {
@@ -130,7 +130,7 @@ fn a_removed_member_comes_back_with_a_new_token_only() {
 
 #[test]
 fn a_removed_worker_does_not_come_back_with_its_token() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let (text, request) = (token(&authority, Role::Worker, 1), request());
     let worker = join(&authority, &text, &request, NOW).unwrap().member.unwrap().name;
@@ -142,7 +142,7 @@ fn a_removed_worker_does_not_come_back_with_its_token() {
 
 #[test]
 fn a_token_can_let_several_in() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Worker, 2);
     let members = [(); 2].map(|()| join(&authority, &text, &request(), NOW).unwrap().member);
@@ -152,7 +152,7 @@ fn a_token_can_let_several_in() {
 
 #[test]
 fn other_tokens_are_refused() {
-    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
+    let (scratch, elsewhere) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let authority = Authority::open(scratch.path()).unwrap();
     let text = token(&authority, Role::Viewer, 1);
     let refusal = |token: &str, now| join(&authority, token, &request(), now).unwrap_err();

@@ -58,7 +58,7 @@ impl Tokens {
     /// `seed` is known to the coordinators of this cluster alone.
     pub fn open(data: &Path, seed: Digest) -> Result<Tokens, Error> {
         let path = data.join(USED);
-        let text = dagmar_storage::files::read_if_there(&path)?.unwrap_or_default();
+        let text = dagmar_storage::files::read_if_exists(&path)?.unwrap_or_default();
         let text = String::from_utf8_lossy(&text).into_owned();
         let mut used = BTreeMap::<String, Vec<String>>::new();
         for (nonce, key) in text.lines().filter_map(|line| line.split_once(' ')) {

@@ -1,7 +1,7 @@
 //! Tests of a whole coordinator on a real disk, from a submission to the archive.
 #![allow(clippy::unwrap_used)]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use dagmar_common::error::Code;
 use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo};
@@ -35,16 +35,6 @@ impl Links for NoWorkers {
     }
 }
 
-/// A data directory, removed at the end.
-struct Data(PathBuf);
-
-impl Drop for Data {
-    fn drop(&mut self) {
-        // A leftover in the temporary directory must not fail a test.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
-
 fn open(data: &Path) -> Coordinator {
     let config = CoordinatorConfig {
         begin: Begin::Log(Box::new(OpenLog::open_or_begin(&data.join("log")).unwrap())),
@@ -68,9 +58,9 @@ fn until_archived(live: &LiveRuns) {
 
 #[test]
 fn ended_runs_leave_the_state_and_answer_from_their_archives() {
-    let data = Data(std::env::temp_dir().join(format!("dagmar-whole-{}", std::process::id())));
-    let coordinator = open(&data.0);
-    let (live, history) = (coordinator.live_runs(Arc::new(NoLogs)), History::at(&data.0));
+    let data = tempfile::tempdir().unwrap();
+    let coordinator = open(data.path());
+    let (live, history) = (coordinator.live_runs(Arc::new(NoLogs)), History::at(data.path()));
     let all = coordinator.all_runs(history, None, Arc::new(NoLogs));
     let one = RunId::new("one");
     for (number, run) in [(1, "one"), (2, "two")] {
@@ -80,8 +70,8 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     drop(coordinator);
     drop((live, all));
 
-    let coordinator = open(&data.0);
-    let all = coordinator.all_runs(History::at(&data.0), None, Arc::new(NoLogs));
+    let coordinator = open(data.path());
+    let all = coordinator.all_runs(History::at(data.path()), None, Arc::new(NoLogs));
     let listed = all.list().unwrap();
     let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
     assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);
@@ -101,14 +91,14 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
 
 #[test]
 fn a_run_stays_in_the_state_while_a_client_reads_it() {
-    let data = Data(std::env::temp_dir().join(format!("dagmar-held-{}", std::process::id())));
-    let coordinator = open(&data.0);
+    let data = tempfile::tempdir().unwrap();
+    let coordinator = open(data.path());
     let live = coordinator.live_runs(Arc::new(NoLogs));
     let run = RunId::new("one");
     // The first run of a log has this number.
     let hold = coordinator.handle().hold(dagmar_common::ids::RunNo(1));
     live.submit(submission("one", 1, stubs(&["a"]))).unwrap();
-    let history = History::at(&data.0);
+    let history = History::at(data.path());
     while !history.contains(&run).unwrap() {
         std::thread::sleep(BETWEEN_LOOKS);
     }

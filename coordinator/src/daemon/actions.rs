@@ -80,8 +80,7 @@ fn finished(store: &SharedStore, data: &Path, runtime: &Runtime) -> Result<Finis
 
 /// Leaves the look into the store to the first start, which has its URL and its credentials.
 fn compare_later(data: &Path) -> Result<(), Error> {
-    files::replace(&data.join(UNCOMPARED), b"")?;
-    files::sync_dir(data)
+    files::replace_durably(&data.join(UNCOMPARED), b"")
 }
 
 /// At the first start of a log that was made without its store, ends the runs that the store knows
@@ -99,7 +98,7 @@ pub fn compare(store: Option<&SharedStore>, data: &Path, runtime: &Runtime) -> R
         let _ = std::fs::remove_dir_all(aside);
     }
     std::fs::remove_file(&mark).map_err(|error| Error::storage("remove", &mark, &error))?;
-    files::sync_dir(data)
+    files::sync(data)
 }
 
 /// Refuses to start a single coordinator with an empty log while its store has something to

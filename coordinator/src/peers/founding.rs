@@ -42,7 +42,7 @@ enum Step {
 /// The id of a disk without a log, which is durable before anybody hears of it.
 pub fn identity(log: &Path) -> Result<StorageId, Error> {
     let path = log.join(IDENTITY);
-    let known = files::read_if_there(&path)?
+    let known = files::read_if_exists(&path)?
         .and_then(|bytes| u128::from_str_radix(std::str::from_utf8(&bytes).ok()?.trim(), 16).ok());
     if let Some(id) = known {
         return Ok(StorageId(id));
@@ -50,8 +50,7 @@ pub fn identity(log: &Path) -> Result<StorageId, Error> {
     fs::create_dir_all(log).map_err(|error| Error::storage("make", log, &error))?;
     let id = random()
         .map_err(|error| Error::new(dagmar_common::error::Code::Internal, error.to_string()))?;
-    files::replace(&path, format!("{id:032x}\n").as_bytes())?;
-    files::sync_all(&[path, log.to_owned()])?;
+    files::replace_durably(&path, format!("{id:032x}\n").as_bytes())?;
     Ok(StorageId(id))
 }
 

@@ -91,7 +91,7 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
 /// Reads the addresses of the members. A file that cannot be read is as good as none: members also
 /// tell each other where they are.
 fn recall(places: &Path) -> BTreeMap<ReplicaId, Address> {
-    let text = files::read_if_there(places).ok().flatten().unwrap_or_default();
+    let text = files::read_if_exists(places).ok().flatten().unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let place = |line: &str| {
         let (replica, address) = line.split_once(' ')?;

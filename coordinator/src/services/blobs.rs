@@ -214,7 +214,7 @@ impl Blobs {
 fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), Error> {
     let note = directory.with_extension("shared");
     if shared.store.is_private()
-        || files::read_if_there(&note)?.as_deref() == Some(shared.name.as_bytes())
+        || files::read_if_exists(&note)?.as_deref() == Some(shared.name.as_bytes())
     {
         return Ok(());
     }
@@ -418,13 +418,14 @@ fn refused(why: Malformed) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn files_from_the_time_before_a_shared_store_go_there() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (home, place) = (Scratch::new(), Scratch::new());
+        let (home, place) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let directory = home.path().join("blobs");
         let blob = Digest::of(b"content");
         {
@@ -442,7 +443,7 @@ mod tests {
     #[test]
     fn files_that_somebody_relies_on_stay_when_their_run_is_removed() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let home = Scratch::new();
+        let home = TempDir::new().unwrap();
         let blobs = Blobs::open(&home.path().join("blobs"), None, runtime.handle()).unwrap();
         let blob = Digest::of(b"content");
         let mut intake = blobs.store.intake().unwrap();

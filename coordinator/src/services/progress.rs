@@ -63,7 +63,7 @@ fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Error> {
 
 /// All lists that were ever noted for a run.
 pub fn ever_of(store: &Store, run: &RunId) -> Result<Vec<Digest>, Error> {
-    let text = files::read_if_there(&file_of(store, run.as_str()))?.unwrap_or_default();
+    let text = files::read_if_exists(&file_of(store, run.as_str()))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 
@@ -84,7 +84,7 @@ fn remove(path: &Path) -> Result<(), Error> {
 
 /// The last note, with the fence of its lease.
 pub fn find(store: &Store, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
-    let text = files::read_if_there(&folder(store).join(key.to_string()))?.unwrap_or_default();
+    let text = files::read_if_exists(&folder(store).join(key.to_string()))?.unwrap_or_default();
     Ok(read(&String::from_utf8_lossy(&text)).map(|(fence, list, _)| (fence, list)))
 }
 
@@ -120,12 +120,13 @@ pub fn forget(store: &Store, before: SystemTime) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
+    use tempfile::TempDir;
+
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn a_worker_that_lost_its_lease_changes_no_note() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let store = Store::open(&scratch.path().join("blobs")).unwrap();
         let [key, old, new] = [1, 2, 3].map(|byte| Digest([byte; 32]));
         keep(&store, key, ("r", 7), Some(new)).unwrap();

@@ -240,7 +240,8 @@ mod tests {
             while replica.ready().is_some() {}
             persist
         };
-        let directory = std::env::temp_dir().join(format!("dagmar-broken-{}", std::process::id()));
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path().join("log");
         let (mut store, _) =
             LocalStore::create(&directory, owner, &base, &write(b"first")).unwrap();
         store.log.break_disk();
@@ -255,6 +256,5 @@ mod tests {
         drop(store);
         let opened = LocalStore::open(&directory).unwrap();
         assert_eq!(opened.recovered.entries.len(), 2, "its first transaction, and nothing else");
-        std::fs::remove_dir_all(&directory).unwrap();
     }
 }

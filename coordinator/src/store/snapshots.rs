@@ -339,13 +339,13 @@ fn unreadable(path: &Path, what: &str, error: EnvelopeError) -> StoreError {
 #[cfg(test)]
 mod tests {
     use dagmar_replica::Membership;
+    use tempfile::TempDir;
 
     use super::*;
-    use dagmar_fixtures::Scratch;
 
     #[test]
     fn a_snapshot_goes_on_behind_the_chunks_that_had_arrived() {
-        let scratch = Scratch::new();
+        let scratch = TempDir::new().unwrap();
         let snapshots = LocalSnapshots::new(scratch.path(), ClusterId(1));
         let meta =
             SnapshotMeta { index: LogIndex(7), term: Term(1), membership: Membership::default() };

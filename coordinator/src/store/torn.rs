@@ -3,11 +3,12 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId, Term};
 use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{HardState, LogEntry, Persist, Recovered, SnapshotMeta, Token};
+use tempfile::TempDir;
 
 use super::file::Done;
 use super::local::LocalStore;
@@ -20,22 +21,8 @@ const SECTOR_BYTES: usize = 512;
 const SUBSETS_MAX: u64 = 64;
 
 /// A directory in memory; the only loss of power is the simulated one.
-struct Room(PathBuf);
-
-impl Room {
-    fn new(name: &str) -> Self {
-        let memory = Path::new("/dev/shm");
-        let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-        let path = parent.join(format!("dagmar-torn-{name}-{}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Room(path)
-    }
-}
-
-impl Drop for Room {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
+fn dir_in_memory() -> TempDir {
+    TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
 /// Entries from `first` on, of these lengths.
@@ -59,13 +46,13 @@ fn contents(directory: &Path) -> Result<Recovered, String> {
 
 fn copy(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
+    for entry in walkdir::WalkDir::new(from) {
         let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &target),
-            false => fs::copy(entry.path(), target).map(|_| ()).unwrap(),
+        let target = to.join(entry.path().strip_prefix(from).unwrap());
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(target).unwrap();
+        } else {
+            fs::copy(entry.path(), target).unwrap();
         }
     }
 }
@@ -152,9 +139,9 @@ fn cuts(data: &[u8]) -> Vec<usize> {
 /// Checks that a crash anywhere in `act` leaves the contents from before or from after.
 #[track_caller]
 fn check(name: &str, act: impl FnOnce(&mut LocalStore)) {
-    let room = Room::new(name);
+    let temp = dir_in_memory();
     let [live, before, after, probe] =
-        ["live", "before", "after", "probe"].map(|it| room.0.join(it));
+        ["live", "before", "after", "probe"].map(|it| temp.path().join(it));
     let base = Recovered::bootstrap(&[OWNER.replica]).base;
     let first = base.index.0 + 1;
     let (mut store, mut snapshots) =

@@ -1,46 +1,19 @@
 //! Builders of small logs and snapshots, and the directories for them.
 
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::Path;
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId, Term};
 use dagmar_coordinator::store::{LocalSnapshots, LocalStore, Owner, Store};
 use dagmar_replica::{Persist, Recovered, Replica, ReplicaConfig, SnapshotMeta};
+use tempfile::TempDir;
 
 pub const OWNER: Owner =
     Owner { cluster: ClusterId(7), replica: ReplicaId(1), storage: StorageId(9) };
 
-/// A directory for one test, removed unless the test fails.
-pub struct Room(pub PathBuf);
-
-impl Room {
-    pub fn new(name: &str) -> Self {
-        Room::under(&std::env::temp_dir(), name)
-    }
-
-    /// A directory in memory, for tests that open a store thousands of times and simulate no loss
-    /// of power.
-    pub fn in_memory(name: &str) -> Self {
-        let memory = Path::new("/dev/shm");
-        if memory.is_dir() { Room::under(memory, name) } else { Room::new(name) }
-    }
-
-    fn under(parent: &Path, name: &str) -> Self {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let count = COUNT.fetch_add(1, Ordering::Relaxed);
-        let path = parent.join(format!("dagmar-store-{name}-{}-{count}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
-        Room(path)
-    }
-}
-
-impl Drop for Room {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
+/// For tests that open a store thousands of times and simulate no loss of power.
+pub fn dir_in_memory() -> TempDir {
+    TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
 
 /// A single replica, and the store that its writes go to.
@@ -129,12 +102,11 @@ pub fn contents(path: &Path) -> Result<(Recovered, Vec<u8>), String> {
 
 pub fn copy(from: &Path, to: &Path) {
     let _ = fs::remove_dir_all(to);
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
+    for entry in walkdir::WalkDir::new(from) {
         let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
+        let target = to.join(entry.path().strip_prefix(from).unwrap());
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(target).unwrap();
         } else {
             fs::copy(entry.path(), target).unwrap();
         }

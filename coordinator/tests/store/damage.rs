@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use dagmar_common::ids::LogIndex;
 use dagmar_coordinator::store::{SnapshotStore, Store};
+use tempfile::TempDir;
 
-use crate::builders::{Pair, Room, contents, copy};
+use crate::builders::{Pair, contents, copy, dir_in_memory};
 
 /// The distance between damaged bytes in padding; `DAGMAR_EVERY_BIT=1` damages all of them, and all
 /// bits elsewhere.
@@ -24,8 +25,8 @@ const CUTS_STRIDE: usize = 131;
 const SLOT_BYTES: usize = 48;
 
 /// A store with entries before and after a snapshot, as SIGKILL leaves it.
-fn killed_store(room: &Room) -> PathBuf {
-    let live = room.0.join("live");
+fn killed_store(temp: &TempDir) -> PathBuf {
+    let live = temp.path().join("live");
     let mut pair = Pair::create(&live, b"first");
     for number in 0..7u8 {
         pair.propose(&vec![number; 4 * usize::from(number)]);
@@ -36,7 +37,7 @@ fn killed_store(room: &Room) -> PathBuf {
             pair.store.truncate_before(LogIndex(meta.index.0 - 2)).unwrap();
         }
     }
-    let killed = room.0.join("killed");
+    let killed = temp.path().join("killed");
     copy(&live, &killed);
     killed
 }
@@ -49,12 +50,12 @@ fn flipped(bytes: &[u8], at: usize, bit: usize) -> Vec<u8> {
 
 /// Flips bits and cuts one file; returns how many of each were detected.
 fn damage(
-    room: &Room,
+    temp: &TempDir,
     file: &str,
     places: impl Fn(&[u8]) -> Vec<(usize, usize)>,
     cuts_stride: usize,
 ) -> (usize, usize) {
-    let (killed, probe) = (killed_store(room), room.0.join("probe"));
+    let (killed, probe) = (killed_store(temp), temp.path().join("probe"));
     let file = match file {
         "snapshot" => {
             let mut listed = fs::read_dir(killed.join("snapshots")).unwrap();
@@ -112,9 +113,9 @@ fn of_log(bytes: &[u8]) -> Vec<(usize, usize)> {
 
 #[test]
 fn a_log_with_a_flipped_bit_or_a_cut_is_refused_or_means_the_same() {
-    let room = Room::in_memory("log");
+    let temp = dir_in_memory();
     let stride = if every_bit() { 1 } else { CUTS_STRIDE };
-    let (flips, cuts) = damage(&room, "log.redb", of_log, stride);
+    let (flips, cuts) = damage(&temp, "log.redb", of_log, stride);
     assert!(flips > 1_000, "only {flips} were found out");
     assert!(cuts > 500, "only {cuts} were found out");
 }
@@ -122,8 +123,8 @@ fn a_log_with_a_flipped_bit_or_a_cut_is_refused_or_means_the_same() {
 /// The watermark is synced only now and then, so a power failure can leave it older than the log.
 #[test]
 fn one_bit_alone_can_hide_an_entry_from_an_older_watermark() {
-    let room = Room::in_memory("older-watermark");
-    let (live, probe) = (room.0.join("live"), room.0.join("probe"));
+    let temp = dir_in_memory();
+    let (live, probe) = (temp.path().join("live"), temp.path().join("probe"));
     let mut pair = Pair::create(&live, b"first");
     let older = fs::read(live.join("highest_durable")).unwrap();
     pair.propose(b"second");
@@ -150,18 +151,18 @@ fn of_all(bytes: &[u8]) -> Vec<(usize, usize)> {
 
 #[test]
 fn a_snapshot_with_a_flipped_bit_or_a_cut_is_refused() {
-    let room = Room::in_memory("snapshot");
-    let (flips, cuts) = damage(&room, "snapshot", of_all, 1);
+    let temp = dir_in_memory();
+    let (flips, cuts) = damage(&temp, "snapshot", of_all, 1);
     assert!(flips > 1_200 && cuts > 1_200, "{flips} flips and {cuts} cuts were found out");
 }
 
 #[test]
 fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
-    let room = Room::in_memory("watermark");
-    let (flips, cuts) = damage(&room, "highest_durable", of_all, 1);
+    let temp = dir_in_memory();
+    let (flips, cuts) = damage(&temp, "highest_durable", of_all, 1);
     // One intact slot is enough to know how far the log had come.
     assert_eq!((flips, cuts), (0, SLOT_BYTES));
-    let (killed, probe) = (room.0.join("killed"), room.0.join("probe"));
+    let (killed, probe) = (temp.path().join("killed"), temp.path().join("probe"));
     copy(&killed, &probe);
     fs::remove_file(probe.join("highest_durable")).unwrap();
     assert!(contents(&probe).unwrap_err().contains("missing"));
@@ -170,8 +171,8 @@ fn a_watermark_with_a_flipped_bit_or_a_cut_hides_nothing() {
 /// Nothing inside the log can tell this, which is why every write updates the watermark.
 #[test]
 fn the_one_bit_that_chooses_between_the_last_two_commits_is_found_out() {
-    let room = Room::in_memory("bit");
-    let killed = killed_store(&room);
+    let temp = dir_in_memory();
+    let killed = killed_store(&temp);
     let bytes = fs::read(killed.join("log.redb")).unwrap();
     fs::write(killed.join("log.redb"), flipped(&bytes, 9, 0)).unwrap();
     let error = contents(&killed).unwrap_err();

@@ -8,8 +8,9 @@ use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{
     HardState, LogEntry, Persist, Recovered, Replica, ReplicaConfig, SnapshotMeta,
 };
+use tempfile::TempDir;
 
-use crate::builders::{OWNER, Pair, Room, contents, copy};
+use crate::builders::{OWNER, Pair, contents, copy};
 
 fn data(recovered: &Recovered) -> Vec<Vec<u8>> {
     let data = recovered.entries.iter().map(|entry| entry.data.to_vec());
@@ -18,51 +19,51 @@ fn data(recovered: &Recovered) -> Vec<Vec<u8>> {
 
 #[test]
 fn the_first_transaction_and_all_that_follow_come_back() {
-    let room = Room::new("keeps");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     pair.propose(b"second");
     drop(pair);
-    let (recovered, _) = contents(&room.0).unwrap();
+    let (recovered, _) = contents(temp.path()).unwrap();
     assert_eq!(data(&recovered), [b"first".to_vec(), b"second".to_vec()]);
     assert_eq!(recovered.hard_state.vote, Some(OWNER.replica));
-    let mut pair = Pair::open(&room.0);
+    let mut pair = Pair::open(temp.path());
     pair.propose(&vec![7; 100 << 10]);
     drop(pair);
-    let (recovered, _) = contents(&room.0).unwrap();
+    let (recovered, _) = contents(temp.path()).unwrap();
     assert_eq!(data(&recovered)[2], vec![7; 100 << 10]);
     assert_eq!(recovered.hard_state.term, Term(3));
 }
 
 #[test]
 fn an_unfinished_store_does_not_count() {
-    let room = Room::new("unborn");
-    assert!(matches!(LocalStore::open(&room.0), Err(StoreError::NoLog { .. })));
-    fs::write(room.0.join("log.redb.new"), b"half of a log").unwrap();
-    assert!(matches!(LocalStore::open(&room.0), Err(StoreError::NoLog { .. })));
-    let pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    assert!(matches!(LocalStore::open(temp.path()), Err(StoreError::NoLog { .. })));
+    fs::write(temp.path().join("log.redb.new"), b"half of a log").unwrap();
+    assert!(matches!(LocalStore::open(temp.path()), Err(StoreError::NoLog { .. })));
+    let pair = Pair::create(temp.path(), b"first");
     drop(pair);
-    assert_eq!(data(&contents(&room.0).unwrap().0), [b"first".to_vec()]);
+    assert_eq!(data(&contents(temp.path()).unwrap().0), [b"first".to_vec()]);
     let base = Recovered::bootstrap(&[OWNER.replica]).base;
-    let again = LocalStore::create(&room.0, OWNER, &base, &some_persist());
+    let again = LocalStore::create(temp.path(), OWNER, &base, &some_persist());
     assert!(matches!(again, Err(StoreError::Exists { .. })));
 }
 
 #[test]
 fn a_second_process_learns_who_has_it_open() {
-    let room = Room::new("held");
-    let pair = Pair::create(&room.0, b"first");
-    let error = LocalStore::open(&room.0).err().unwrap();
+    let temp = TempDir::new().unwrap();
+    let pair = Pair::create(temp.path(), b"first");
+    let error = LocalStore::open(temp.path()).err().unwrap();
     let pid = std::process::id();
     assert!(matches!(error, StoreError::Held { pid: Some(found), .. } if found == pid));
     assert!(error.to_string().contains(&format!("(pid {pid})")), "{error}");
     drop(pair);
-    assert!(LocalStore::open(&room.0).is_ok());
+    assert!(LocalStore::open(temp.path()).is_ok());
 }
 
 #[test]
 fn entries_of_a_later_leader_replace_others() {
-    let room = Room::new("replaces");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     for text in [b"a", b"b", b"c"] {
         pair.propose(text);
     }
@@ -78,15 +79,15 @@ fn entries_of_a_later_leader_replace_others() {
     let entries = vec![entry(5, b"other")];
     pair.store.persist(&Persist { entries, hard_state, ..some_persist() }).unwrap();
     drop(pair);
-    let (recovered, _) = contents(&room.0).unwrap();
+    let (recovered, _) = contents(temp.path()).unwrap();
     assert_eq!(data(&recovered), [&b"first"[..], b"a", b"other"]);
     assert_eq!(recovered.hard_state, hard_state);
 }
 
 #[test]
 fn a_snapshot_comes_back_and_the_log_before_it_may_go() {
-    let room = Room::new("snapshot");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     pair.propose(b"second");
     let meta = pair.snapshot_meta();
     let refused = pair.store.truncate_before(LogIndex(meta.index.0 + 1));
@@ -96,15 +97,15 @@ fn a_snapshot_comes_back_and_the_log_before_it_may_go() {
     pair.store.truncate_before(LogIndex(meta.index.0 + 1)).unwrap();
     pair.propose(b"third");
     drop(pair);
-    let (recovered, state) = contents(&room.0).unwrap();
+    let (recovered, state) = contents(temp.path()).unwrap();
     assert_eq!(data(&recovered), [b"third".to_vec()]);
     assert_eq!((recovered.base, state), (meta, chunks.concat()));
 }
 
 #[test]
 fn two_snapshots_are_kept_and_an_unfinished_one_is_removed() {
-    let room = Room::new("two");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     let mut taken = Vec::new();
     for number in 0..4u8 {
         pair.propose(&[number]);
@@ -113,29 +114,29 @@ fn two_snapshots_are_kept_and_an_unfinished_one_is_removed() {
         taken.push(meta);
     }
     assert_eq!(pair.snapshots.kept().unwrap(), taken[2..]);
-    let unfinished = room.0.join("snapshots/00000000000000000099-1.unfinished");
+    let unfinished = temp.path().join("snapshots/00000000000000000099-1.unfinished");
     fs::write(&unfinished, b"half").unwrap();
     drop(pair);
-    let (recovered, state) = contents(&room.0).unwrap();
+    let (recovered, state) = contents(temp.path()).unwrap();
     assert_eq!((recovered.base, state), (taken[3].clone(), vec![3]));
     assert!(!unfinished.exists());
 }
 
 #[test]
 fn a_snapshot_from_the_leader_replaces_the_log() {
-    let room = Room::new("install");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     pair.propose(b"never committed");
     let membership = pair.replica.membership();
     let meta = SnapshotMeta { index: LogIndex(50), term: Term(8), membership };
     pair.snapshots.save(&meta, &mut vec![b"state".to_vec()].into_iter()).unwrap();
-    let crashed = room.0.join("crashed");
-    copy_parts(&room.0, &crashed);
+    let crashed = temp.path().join("crashed");
+    copy_parts(temp.path(), &crashed);
     let hard_state = HardState { term: Term(8), vote: None, commit: LogIndex(50) };
     let snapshot = Some(meta.clone());
     pair.store.persist(&Persist { snapshot, hard_state, ..some_persist() }).unwrap();
     drop(pair);
-    for (path, why) in [(&room.0, "installed"), (&crashed, "killed before the log knew")] {
+    for (path, why) in [(temp.path(), "installed"), (&crashed, "killed before the log knew")] {
         let (recovered, state) = contents(path).unwrap();
         assert_eq!(state, b"state", "{why}");
         assert_eq!((&recovered.base, recovered.entries.len()), (&meta, 0), "{why}");
@@ -150,26 +151,26 @@ fn a_snapshot_from_the_leader_replaces_the_log() {
         LocalStore::open(path).unwrap().store.persist(&next).unwrap();
         assert_eq!(data(&contents(path).unwrap().0), [b"next"], "{why}");
     }
-    fs::remove_dir_all(room.0.join("snapshots")).unwrap();
-    let error = contents(&room.0).unwrap_err();
+    fs::remove_dir_all(temp.path().join("snapshots")).unwrap();
+    let error = contents(temp.path()).unwrap_err();
     assert!(error.contains("snapshot at entry 50 is missing"), "{error}");
 }
 
 #[test]
 fn an_older_copy_of_the_log_or_another_ones_is_refused() {
-    let room = Room::new("older");
-    let live = room.0.join("live");
+    let temp = TempDir::new().unwrap();
+    let live = temp.path().join("live");
     let mut pair = Pair::create(&live, b"first");
     let old = fs::read(live.join("log.redb")).unwrap();
     pair.propose(b"second");
     drop(pair);
-    let whole = room.0.join("whole");
+    let whole = temp.path().join("whole");
     copy(&live, &whole);
     fs::write(live.join("log.redb"), old).unwrap();
     let error = contents(&live).unwrap_err();
     assert!(error.contains("the log went back"), "{error}");
     assert!(error.contains("restore it from a backup"), "{error}");
-    let other = room.0.join("other");
+    let other = temp.path().join("other");
     let owner = Owner { storage: StorageId(10), ..OWNER };
     let base = Recovered::bootstrap(&[OWNER.replica]).base;
     drop(LocalStore::create(&other, owner, &base, &some_persist()).unwrap());
@@ -180,14 +181,14 @@ fn an_older_copy_of_the_log_or_another_ones_is_refused() {
 
 #[test]
 fn after_its_first_error_a_store_refuses_everything() {
-    let room = Room::new("poisoned");
-    let mut pair = Pair::create(&room.0, b"first");
+    let temp = TempDir::new().unwrap();
+    let mut pair = Pair::create(temp.path(), b"first");
     // A file in place of the snapshot directory makes the write fail.
-    fs::write(room.0.join("snapshots"), b"").unwrap();
+    fs::write(temp.path().join("snapshots"), b"").unwrap();
     let meta = pair.snapshot_meta();
     let first = pair.snapshots.save(&meta, &mut std::iter::empty()).unwrap_err();
     assert!(matches!(first, StoreError::Io { .. }), "{first}");
-    fs::remove_file(room.0.join("snapshots")).unwrap();
+    fs::remove_file(temp.path().join("snapshots")).unwrap();
     let second = pair.snapshots.save(&meta, &mut std::iter::empty()).unwrap_err();
     assert!(matches!(second, StoreError::Poisoned { .. }), "{second}");
 }

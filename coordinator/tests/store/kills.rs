@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use dagmar_common::ids::LogIndex;
 use dagmar_coordinator::store::{SnapshotStore, Store};
+use tempfile::TempDir;
 
-use crate::builders::{Pair, Room, contents};
+use crate::builders::{Pair, contents};
 
 /// The number of kills; `DAGMAR_KILLS=500` takes longer and sees more.
 const ROUNDS: u64 = 20;
@@ -20,10 +21,10 @@ const SNAPSHOT_EVERY: u64 = 40;
 #[test]
 #[ignore = "started, and killed, by the test below"]
 fn the_writer() {
-    let room = std::env::var_os(ROOM).unwrap();
-    let room = Path::new(&room);
+    let temp = std::env::var_os(ROOM).unwrap();
+    let temp = Path::new(&temp);
     let mut pair =
-        if room.join("log.redb").exists() { Pair::open(room) } else { Pair::create(room, b"") };
+        if temp.join("log.redb").exists() { Pair::open(temp) } else { Pair::create(temp, b"") };
     let stdout = std::io::stdout();
     loop {
         let next = pair.applied.0.0 + 1;
@@ -44,11 +45,11 @@ fn the_writer() {
 }
 
 /// The command that starts the writer.
-pub fn writer(room: &Path) -> Command {
+pub fn writer(temp: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--exact", "kills::the_writer", "--ignored", "--nocapture"])
-        .env(ROOM, room)
+        .env(ROOM, temp)
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     command
@@ -56,8 +57,8 @@ pub fn writer(room: &Path) -> Command {
 
 /// Kills the writer a moment after it has printed this many entries; returns the last number
 /// printed.
-fn killed(room: &Path, entries: usize, moment: Duration) -> Option<u64> {
-    let mut child = writer(room).spawn().unwrap();
+fn killed(temp: &Path, entries: usize, moment: Duration) -> Option<u64> {
+    let mut child = writer(temp).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let mut durable = lines.filter_map(|line| {
         let (_, number) = line.split_once("durable ")?;
@@ -72,19 +73,19 @@ fn killed(room: &Path, entries: usize, moment: Duration) -> Option<u64> {
 
 #[test]
 fn what_was_acknowledged_before_a_kill_is_there_after_it() {
-    let room = Room::new("kills");
+    let temp = TempDir::new().unwrap();
     let asked = std::env::var("DAGMAR_KILLS").ok();
     let rounds = asked.map_or(ROUNDS, |rounds| rounds.parse().unwrap());
     let (mut acknowledged, mut snapshots) = (0, 0);
     for round in 0..rounds {
         let (entries, moment) = (round * 7 % 50, Duration::from_micros(round * 7_919 % 4_001));
-        let last = killed(&room.0, entries as usize, moment);
+        let last = killed(temp.path(), entries as usize, moment);
         acknowledged = last.unwrap_or(0).max(acknowledged);
-        if !room.0.join("log.redb").exists() {
+        if !temp.path().join("log.redb").exists() {
             assert_eq!(acknowledged, 0, "round {round}");
             continue;
         }
-        let (recovered, state) = contents(&room.0).unwrap();
+        let (recovered, state) = contents(temp.path()).unwrap();
         assert!(recovered.last_index().0 >= acknowledged, "round {round}: {acknowledged} is lost");
         for entry in recovered.entries.iter().filter(|entry| entry.data.len() >= 24) {
             let index = entry.index.0;

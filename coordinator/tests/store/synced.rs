@@ -5,8 +5,9 @@ mod trace;
 
 use std::io::{BufRead, BufReader};
 
+use tempfile::TempDir;
+
 use self::trace::{Call, Disk, calls, traced};
-use crate::builders::Room;
 use crate::kills::writer;
 
 /// Enough for two snapshots, each followed by a truncation of the log.
@@ -14,15 +15,15 @@ const ENTRIES: usize = 100;
 
 #[test]
 fn a_snapshot_is_durable_before_its_name_and_before_the_log_is_cut() {
-    let room = Room::new("synced");
-    let file = room.0.join("calls");
-    let Some(mut command) = traced(&writer(&room.0), &file) else { return };
+    let temp = TempDir::new().unwrap();
+    let file = temp.path().join("calls");
+    let Some(mut command) = traced(&writer(temp.path()), &file) else { return };
     let mut child = command.spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     // Without a reader of its output the writer ends.
     assert_eq!(lines.filter(|line| line.contains("durable ")).take(ENTRIES).count(), ENTRIES);
     child.wait().unwrap();
-    let snapshots = room.0.join("snapshots").display().to_string();
+    let snapshots = temp.path().join("snapshots").display().to_string();
     let (mut disk, mut named) = (Disk::default(), 0);
     for call in calls(&std::fs::read_to_string(&file).unwrap()) {
         match &call {

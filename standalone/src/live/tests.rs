@@ -3,8 +3,9 @@
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
+use tempfile::TempDir;
+
 use super::*;
-use dagmar_fixtures::Scratch;
 
 /// Runs in a child process of the tests below: claims, reports, and waits to be killed.
 #[test]
@@ -39,7 +40,7 @@ fn process_that_claims(project: &Project) -> (std::process::Child, bool) {
 
 #[test]
 fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let (project, run) = (Project::at(scratch.path()), RunId::new("r"));
     let (mut owner, has_claimed) = process_that_claims(&project);
     assert!(has_claimed);
@@ -68,7 +69,7 @@ fn a_name_is_claimed_by_one_process_and_freed_by_its_death() {
 
 #[test]
 fn a_claim_without_an_owner_file_is_free() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let (project, run) = (Project::at(scratch.path()), RunId::new("r"));
     project.prepare().unwrap();
     fs::create_dir(project.live().join("r")).unwrap();
@@ -79,7 +80,7 @@ fn a_claim_without_an_owner_file_is_free() {
 
 #[test]
 fn a_run_that_never_began_is_removed() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let (project, run) = (Project::at(scratch.path()), RunId::new("r"));
     drop(Live::claim(&project, &run).unwrap());
     assert_eq!(look(&project, &run), Ok(None));
@@ -97,7 +98,7 @@ fn a_run_that_never_began_is_removed() {
 
 #[test]
 fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let (project, run) = (Project::at(scratch.path()), RunId::new("r"));
     project.prepare().unwrap();
     assert_eq!(fs::read_to_string(project.dagmar().join(".gitignore")).unwrap(), "*\n");
@@ -108,7 +109,7 @@ fn an_archive_keeps_its_name_and_the_directory_stays_out_of_git() {
 
 #[test]
 fn interrupted_removals_are_finished() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let project = Project::at(scratch.path());
     project.prepare().unwrap();
     let [left, held] = [".ended-left", ".ended-held"].map(|name| project.live().join(name));

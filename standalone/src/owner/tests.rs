@@ -3,15 +3,16 @@
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogQuestion};
+use tempfile::TempDir;
 
 use super::*;
 use crate::Project;
 use crate::live::{Standing, look};
 use dagmar_client::Client;
-use dagmar_fixtures::{FixedRuns, Scratch};
+use dagmar_fixtures::FixedRuns;
 
 struct Scene {
-    _scratch: Scratch,
+    _scratch: TempDir,
     runs: Arc<FixedRuns>,
     socket: Option<OwnerSocket>,
     project: Project,
@@ -19,7 +20,7 @@ struct Scene {
 }
 
 fn scene() -> (Scene, Client) {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let project = Project::at(scratch.path());
     let live = Live::claim(&project, &RunId::new("greedy-yonath-1608")).unwrap().unwrap();
     let runs = Arc::new(FixedRuns::default());
@@ -80,7 +81,7 @@ fn a_cancel_reaches_the_owner_with_its_reason() {
 
 #[test]
 fn a_socket_is_reached_however_long_its_path_is() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let root = scratch.path().join("x".repeat(200));
     std::fs::create_dir(&root).unwrap();
     let project = Project::at(root);
@@ -92,7 +93,7 @@ fn a_socket_is_reached_however_long_its_path_is() {
 
 #[test]
 fn a_socket_that_is_deleted_at_once_stops_no_owner() {
-    let scratch = Scratch::new();
+    let scratch = TempDir::new().unwrap();
     let path = scratch.path().join("socket");
     std::thread::scope(|threads| {
         let (stop, stopped) = std::sync::mpsc::channel::<()>();

@@ -4,6 +4,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use walkdir::WalkDir;
+
 use crate::security::secrets::search;
 use crate::support::cluster::Cluster;
 use crate::support::dev_cluster::Three;
@@ -315,12 +317,7 @@ fn make_old(path: &Path) {
 
 /// Whether any file in a folder has a text. Files may come and go meanwhile.
 fn holds(folder: &Path, text: &[u8]) -> bool {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.map(|entry| entry.path()).any(|path| match path.is_dir() {
-        true => holds(&path, text),
-        false => {
-            let bytes = fs::read(&path).unwrap_or_default();
-            bytes.windows(text.len()).any(|part| part == text)
-        }
-    })
+    let entries = WalkDir::new(folder).follow_links(true).into_iter().flatten();
+    let mut contents = entries.filter_map(|entry| fs::read(entry.path()).ok());
+    contents.any(|bytes| bytes.windows(text.len()).any(|part| part == text))
 }

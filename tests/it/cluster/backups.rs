@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
+use walkdir::WalkDir;
+
 use crate::cluster::stalled_clients::{IDLE, succeeds};
 use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{TestProject, until};
@@ -74,13 +76,9 @@ fn a_single_coordinator_is_restored_from_its_store() {
 
 /// The entries in and below a directory that do not belong to the service.
 fn foreign(path: &Path) -> Vec<PathBuf> {
-    let found = fs::symlink_metadata(path).expect("it is there");
-    let mut all = Vec::from_iter((found.uid() != SERVICE).then(|| path.to_owned()));
-    if found.is_dir() {
-        let entries = fs::read_dir(path).expect("it is there").flatten();
-        all.extend(entries.flat_map(|entry| foreign(&entry.path())));
-    }
-    all
+    let entries = WalkDir::new(path).into_iter().map(|entry| entry.expect("it can be read"));
+    let foreign = entries.filter(|entry| entry.metadata().expect("it exists").uid() != SERVICE);
+    foreign.map(|entry| entry.into_path()).collect()
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Ended runs as tables: `run_log_store: {type: database}` with SQLite and with a real Postgres.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use crate::cluster::api_clients::python;
@@ -64,14 +64,13 @@ for row in sqlite3.connect('runs.db').execute(sys.argv[1]): print(*row, sep='|')
 /// A server with an empty database, which ends with this value.
 struct Postgres {
     _server: Server,
-    home: PathBuf,
+    _home: tempfile::TempDir,
     url: String,
 }
 
 impl Postgres {
     fn start() -> Option<Postgres> {
-        let home = std::env::temp_dir().join(format!("dagmar-postgres-{}", std::process::id()));
-        fs::create_dir_all(&home).expect("there is room for a database");
+        let home = tempfile::tempdir().expect("a temporary directory");
         // Postgres does not run as root.
         let is_root = rustix::process::geteuid().is_root();
         let program = |name: &str| {
@@ -89,11 +88,10 @@ impl Postgres {
             command
         };
         let own = |path: &Path| Command::new("chown").arg("postgres").arg(path).status();
-        let owned = !is_root || own(&home).is_ok_and(|status| status.success());
+        let owned = !is_root || own(home.path()).is_ok_and(|status| status.success());
         let mut make = program("initdb");
         make.args(["-D", "data", "-U", "dagmar", "-A", "trust", "--no-sync"]);
         if !owned || !make.output().is_ok_and(|made| made.status.success()) {
-            let _ = fs::remove_dir_all(&home);
             skip("Postgres: install the package postgresql");
             return None;
         }
@@ -103,19 +101,13 @@ impl Postgres {
             command
         })?;
         let url = format!("postgres://dagmar@{}/postgres", server.address);
-        Some(Postgres { _server: server, home, url })
+        Some(Postgres { _server: server, _home: home, url })
     }
 
     fn ask(&self, question: &str) -> String {
         let said = Command::new("psql").args(["-At", &self.url, "-c", question]).output();
         let said = said.expect("psql comes with Postgres");
         String::from_utf8_lossy(&said.stdout).trim_end().to_owned()
-    }
-}
-
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.home);
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value as Json, json};
+use walkdir::WalkDir;
 
 use crate::support::project::{CommandOutput, TWO_STEPS, TestProject};
 
@@ -268,17 +269,8 @@ fn a_damaged_archive_is_written_again_while_its_log_exists() {
 }
 
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        match entry.path() {
-            path if path.is_dir() => found.extend(files(&path)),
-            path if path.is_file() => found.push(path),
-            // The socket of a live run.
-            _ => {}
-        }
-    }
-    found.sort();
-    found
+    let entries = WalkDir::new(dir).sort_by_file_name().into_iter().flatten();
+    entries.map(|entry| entry.into_path()).filter(|path| path.is_file()).collect()
 }
 
 fn copy(from: &Path, to: &Path) {

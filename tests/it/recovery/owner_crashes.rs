@@ -1,9 +1,10 @@
 //! Owners that die between the end of a run and the end of their work: the result is always shown.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
+use walkdir::WalkDir;
 
 use crate::support::project::{TWO_STEPS, TestProject, until};
 
@@ -155,12 +156,15 @@ fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
 }
 
 fn copy(from: &Path, to: &Path) {
-    if !from.is_dir() {
-        fs::copy(from, to).expect("it can be copied");
-        return;
-    }
-    fs::create_dir_all(to).expect("it can be made");
-    for entry in fs::read_dir(from).expect("it is there").flatten() {
-        copy(&entry.path(), &to.join(entry.file_name()));
+    for entry in WalkDir::new(from).follow_links(true) {
+        let entry = entry.expect("it can be read");
+        // `join` would add a slash if `from` is a file.
+        let target: PathBuf =
+            to.iter().chain(entry.path().iter().skip(from.iter().count())).collect();
+        if entry.file_type().is_dir() {
+            fs::create_dir_all(target).expect("it can be created");
+        } else {
+            fs::copy(entry.path(), target).expect("it can be copied");
+        }
     }
 }

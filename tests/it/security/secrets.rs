@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use walkdir::WalkDir;
+
 use crate::cluster::api_clients::{has, python};
 use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
@@ -115,10 +117,9 @@ steps:
 }
 
 pub fn search(folder: &Path, forms: &[&str]) {
-    for entry in fs::read_dir(folder).expect("a folder can be read").flatten() {
-        let path = entry.path();
+    for entry in WalkDir::new(folder).follow_links(true) {
+        let path = entry.expect("a directory can be read").into_path();
         if path.is_dir() {
-            search(&path, forms);
             continue;
         }
         let bytes = fs::read(&path).expect("a file can be read");

@@ -4,12 +4,12 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal};
 use serde_json::Value as Json;
+use tempfile::TempDir;
 
 /// Every wait is over long before; after this time the test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -25,6 +25,7 @@ steps:
 /// The directory; dropping it removes all files and ends all processes in it.
 pub struct TestProject {
     dir: PathBuf,
+    _temp: TempDir,
 }
 
 /// The exit code and the output of a process.
@@ -45,13 +46,8 @@ pub struct RunningCommand {
 
 impl TestProject {
     pub fn new() -> TestProject {
-        static PROJECTS: AtomicU32 = AtomicU32::new(0);
-        let number = PROJECTS.fetch_add(1, Ordering::Relaxed);
-        let name = format!("dagmar-it-{}-{number}", std::process::id());
-        let dir = std::env::temp_dir().join(name);
-        fs::create_dir_all(&dir).expect("a temporary directory can be made");
-        let dir = dir.canonicalize().expect("it is there");
-        TestProject { dir }
+        let temp = TempDir::with_prefix("dagmar-it-").expect("a temporary directory");
+        TestProject { dir: temp.path().canonicalize().expect("it exists"), _temp: temp }
     }
 
     /// Creates a directory with one file, `pipeline.yaml`.
@@ -192,8 +188,6 @@ impl Drop for TestProject {
             left.into_iter().for_each(|pid| signal(pid, Signal::KILL));
             sleep(BETWEEN_LOOKS);
         }
-        // If the directory cannot be removed, it stays among the temporary files.
-        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 

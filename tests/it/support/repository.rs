@@ -5,12 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use walkdir::{DirEntry, WalkDir};
+
 /// The text of each file by its path from the root. Binary files are empty.
-static FILES: LazyLock<BTreeMap<String, String>> = LazyLock::new(|| {
-    let mut files = BTreeMap::new();
-    collect(&path(""), "", &mut files);
-    files
-});
+static FILES: LazyLock<BTreeMap<String, String>> = LazyLock::new(read_all);
 
 /// The absolute path of a file in the repository.
 pub fn path(name: &str) -> PathBuf {
@@ -29,23 +27,25 @@ pub fn text(path: &str) -> &'static str {
     FILES.get(path).map_or("", String::as_str)
 }
 
-/// Skips build output, tool caches and the files of runs.
-fn collect(directory: &Path, prefix: &str, files: &mut BTreeMap<String, String>) {
-    for entry in fs::read_dir(directory).expect("the repository is readable") {
-        let entry = entry.expect("the repository is readable");
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        if path.is_symlink() || name == ".git" {
-            continue;
-        }
-        if path.is_file() {
-            files.insert(format!("{prefix}{name}"), fs::read_to_string(path).unwrap_or_default());
-            continue;
-        }
-        let is_hidden = name.starts_with('.') && name != ".ci" && name != ".github";
-        let is_generated = ["target", "node_modules", "__pycache__"].contains(&name.as_str())
-            || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|marker| path.join(marker).exists());
-        if !is_hidden && !is_generated {
-            collect(&path, &format!("{prefix}{name}/"), files);
-        }
+fn read_all() -> BTreeMap<String, String> {
+    let root = path("");
+    let entries = WalkDir::new(&root).min_depth(1).into_iter().filter_entry(is_source);
+    let entries = entries.map(|entry| entry.expect("the repository is readable"));
+    let read = |entry: DirEntry| {
+        let path = entry.path().strip_prefix(&root).expect("it is below the root");
+        (path.display().to_string(), fs::read_to_string(entry.path()).unwrap_or_default())
+    };
+    entries.filter(|entry| entry.file_type().is_file()).map(read).collect()
+}
+
+/// False for build output, tool caches and the files of runs.
+fn is_source(entry: &DirEntry) -> bool {
+    let name = entry.file_name().to_string_lossy();
+    if !entry.file_type().is_dir() {
+        return name != ".git";
     }
+    let is_hidden = name.starts_with('.') && name != ".ci" && name != ".github";
+    let is_generated = ["target", "node_modules", "__pycache__"].contains(&&*name)
+        || ["CACHEDIR.TAG", "pyvenv.cfg"].iter().any(|marker| entry.path().join(marker).exists());
+    !is_hidden && !is_generated
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
+use dagmar_storage::files::walk_error;
 use dagmar_storage::{Intake, Manifest, Store, hash, stays_inside};
 use walkdir::WalkDir;
 
@@ -166,20 +167,13 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
     let start = directory.join(base);
     // A name that is not UTF-8 cannot be written into a pipeline either.
     let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !NEVER.contains(&name));
+    let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = WalkDir::new(&start).into_iter();
     let mut search = Search::default();
     for entry in entries.filter_entry(|it| it.depth() == 0 || is_searched(it.file_name())) {
         let entry = match entry {
-            Ok(entry) => entry,
-            Err(error) => {
-                let place = error.path().unwrap_or(directory).to_owned();
-                match error.into_io_error() {
-                    Some(error) if error.kind() != io::ErrorKind::NotFound => {
-                        return Err(Error::storage("read", &place, &error));
-                    }
-                    _ => continue,
-                }
-            }
+            Err(error) if error.io_error().is_some_and(is_gone) => continue,
+            entry => entry.map_err(|error| walk_error(directory, error))?,
         };
         let place = entry.path();
         let fault = |error| Error::storage("read", place, &error);
@@ -188,7 +182,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
             _ => base.to_owned(),
         };
         let metadata = match fs::metadata(place) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) if is_gone(&error) => continue,
             metadata => metadata.map_err(fault)?,
         };
         if metadata.is_dir() {

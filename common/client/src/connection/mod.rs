@@ -10,12 +10,12 @@ mod token;
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use dagmar_common::error::{Code, Error, describe_io_error};
+use dagmar_storage::files::{AtomicFile, Durability};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -292,14 +292,10 @@ fn silent(address: &Address) -> Error {
 
 /// Replaces a file that only its owner may read. Readers see the old content or the new one.
 pub fn private_file(path: &Path, text: &str) -> Result<(), Error> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    let written = || -> io::Result<()> {
-        let mut options = std::fs::File::options();
-        let mut file = options.create(true).truncate(true).write(true).mode(0o600).open(&new)?;
-        writeln!(file, "{}", text.trim_end())?;
-        file.sync_all()?;
-        std::fs::rename(&new, path)
+    let written = || {
+        let file = AtomicFile::create_private(path)?;
+        writeln!(file.as_file(), "{}", text.trim_end())?;
+        file.commit(Durability::Content).map(drop)
     };
     written().map_err(|error| Error::storage("write", path, &error))
 }

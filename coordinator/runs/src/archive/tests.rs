@@ -3,9 +3,9 @@
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
 use super::*;
-use crate::testing::{self, Scratch};
+use crate::testing::{self, history_dir};
 
-fn prepared(scratch: &Scratch) -> History {
+fn prepared(scratch: &tempfile::TempDir) -> History {
     let logs = scratch.path().join("logs-of-the-worker");
     fs::create_dir_all(&logs).unwrap();
     fs::write(logs.join("0"), b"what a step wrote").unwrap();
@@ -42,7 +42,7 @@ fn files_of(history: &History) -> Vec<PathBuf> {
 
 #[test]
 fn an_archive_is_read_back() {
-    let scratch = Scratch::new();
+    let scratch = history_dir();
     let history = prepared(&scratch);
     let written = write_one(&history, testing::entries());
     let archive = opened(&history).unwrap();
@@ -57,7 +57,7 @@ fn an_archive_is_read_back() {
 
 #[test]
 fn every_flipped_bit_and_truncation_is_detected() {
-    let scratch = Scratch::new();
+    let scratch = history_dir();
     let history = prepared(&scratch);
     write_one(&history, testing::entries());
     for path in files_of(&history) {
@@ -84,7 +84,7 @@ fn every_flipped_bit_and_truncation_is_detected() {
 
 #[test]
 fn a_long_story_goes_through_in_pieces() {
-    let scratch = Scratch::new();
+    let scratch = history_dir();
     let history = prepared(&scratch);
     let text = "x".repeat(40 << 10);
     let entries: Vec<RunLogEntry> = (0..300)
@@ -100,7 +100,7 @@ fn a_long_story_goes_through_in_pieces() {
 
 #[test]
 fn partial_archives_are_ignored_and_whole_ones_kept() {
-    let scratch = Scratch::new();
+    let scratch = history_dir();
     let history = prepared(&scratch);
     let aside = history.runs().join("greedy-yonath-1608/.0.new/segments");
     fs::create_dir_all(&aside).unwrap();

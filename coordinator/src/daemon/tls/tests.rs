@@ -5,10 +5,10 @@ use std::path::Path;
 
 use dagmar_client::connection::{Address, Credentials, connect, private_file};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use super::*;
-use dagmar_fixtures::Scratch;
 
 /// Writes a certificate of an authority that knows nothing of Dagmar.
 fn write(path: &Path, authority: &(String, Issuer<'static, KeyPair>), name: SanType) {
@@ -48,7 +48,7 @@ async fn visit(data: &Path, visitor: &Path) -> Result<String, Error> {
 
 #[tokio::test]
 async fn certificates_of_another_authority_work_if_both_ends_have_them() {
-    let (server, client) = (Scratch::new(), Scratch::new());
+    let (server, client) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let authority = outside();
     let host = SanType::IpAddress([127, 0, 0, 1].into());
     write(&server.path().join(CERTIFICATE), &authority, host.clone());
