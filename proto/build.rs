@@ -3,7 +3,10 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-const FILES: [&str; 10] = [
+use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
+
+const FILES: [&str; 11] = [
+    "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
     "dagmar/v1/run.proto",
     "dagmar/v1/picture.proto",
@@ -25,9 +28,33 @@ fn main() -> Result<(), Box<dyn Error>> {
     // Clients without these files ask the server for them, with their comments.
     let place = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(place, compiler.encode_file_descriptor_set())?;
-    tonic_prost_build::configure()
+    let mut descriptors = compiler.file_descriptor_set();
+    // prost drops unknown fields, which a submitted context must not have. So the generated request
+    // keeps it as bytes, which is the same on the wire, for `convert::submitted_context`.
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for message in messages.filter(|message| message.name() == "SubmitRequest") {
+        for field in message.field.iter_mut().filter(|field| field.name() == "context") {
+            field.set_type(Type::Bytes);
+            field.type_name = None;
+        }
+    }
+    let mut builder = tonic_prost_build::configure()
         .bytes(".dagmar.v1.SubmitRequest.graph")
-        .bytes(".dagmar.v1.ExchangeRequest.data")
-        .compile_fds(compiler.file_descriptor_set())?;
+        .bytes(".dagmar.v1.SubmitRequest.context")
+        .bytes(".dagmar.v1.ExchangeRequest.data");
+    // `dagmar-common` has the types of `context.proto`.
+    let shared = descriptors.file.iter().filter(|file| file.name() == "dagmar/v1/context.proto");
+    for name in shared.flat_map(|file| &file.message_type).map(|message| message.name()) {
+        let module = match name {
+            "CodeIdentity" => "record",
+            "Digest" => "ids",
+            _ => "context",
+        };
+        builder = builder.extern_path(
+            format!(".dagmar.v1.{name}"),
+            format!("::dagmar_common::{module}::{name}"),
+        );
+    }
+    builder.compile_fds(descriptors)?;
     Ok(())
 }

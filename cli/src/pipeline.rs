@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::{Map, Value as Json};
 
+use dagmar_common::context::RunContext;
 use dagmar_common::graph::{self, Room};
 use dagmar_common::ids::Digest;
 use dagmar_common::schedule::Schedule;
@@ -62,8 +63,8 @@ pub struct Compiled {
     pub warnings: Findings,
     /// When the pipeline runs by itself.
     pub schedule: Option<Schedule>,
-    /// The services that the configuration selects, as the run log shows them.
-    pub services: serde_json::Value,
+    /// The services that the configuration selects.
+    pub context: RunContext,
     /// Digest of the pipeline file, so that `resume` can tell whether the file has changed.
     pub source_digest: Digest,
     /// Whether steps inside of others hand on files, or ask for them.
@@ -151,7 +152,7 @@ pub fn compile(source: &PipelineSource) -> Result<Compiled, Findings> {
         parameters,
         warnings: told(&diagnostics),
         schedule: compiled.schedule,
-        services: configuration.record(),
+        context: configuration.run_context(),
         source_digest,
         nested: compiled.nested,
         puts_inside: !graph.composites.is_empty()

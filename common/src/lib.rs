@@ -1,6 +1,7 @@
 //! Shared types: ids, time, values, limits, graphs, lease messages, run records.
 
 pub mod code;
+pub mod context;
 pub mod data;
 pub mod envelope;
 pub mod error;

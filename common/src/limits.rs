@@ -82,6 +82,10 @@ pub const ENTRY_UNITS_MAX: u32 = 4_096;
 pub const EDGES_PER_UNIT: u32 = 64;
 /// Graphs and parameters up to this size travel inside `Submit`; larger ones are staged.
 pub const SUBMIT_INLINE_BYTES_MAX: usize = 64 << 10;
+/// The encoded context of a run.
+pub const RUN_CONTEXT_BYTES_MAX: usize = 1 << 20;
+/// A name or a path in the context of a run; listings repeat these.
+pub const RUN_CONTEXT_NAME_BYTES_MAX: usize = 4 << 10;
 /// One chunk of staged data, small enough to fit into an entry with its envelope.
 pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
 /// All data staged at the same time; more is refused.

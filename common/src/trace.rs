@@ -3,7 +3,6 @@
 
 use crate::ids::{Digest, RunId};
 use crate::time::WallTime;
-use crate::value::Value;
 
 /// The variable with the address of the collector.
 pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
@@ -11,22 +10,14 @@ pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 pub const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 /// The variable in which programs find the span that they belong to.
 pub const PARENT: &str = "TRACEPARENT";
-/// The field of a run's context with the time at which its pipeline was written for another engine.
-pub const EXPORTED: &str = "exported_at";
 
 const TRACE_DIGITS: usize = 32;
 const SPAN_DIGITS: usize = 16;
 
 /// The trace of a run. The `origin` tells runs of one name apart: the time of the submission,
-/// unless the run was [`exported`].
+/// unless the run was exported to another engine.
 pub fn trace_id(run: &RunId, origin: WallTime) -> String {
     digits(&format!("{run} {}", origin.0), TRACE_DIGITS)
-}
-
-/// The origin of a run on another engine, whose processes each submit the run at another time.
-pub fn exported(context: &Value) -> Option<WallTime> {
-    let (_, rest) = context.spelled().split_once(&format!("\"{EXPORTED}\": "))?;
-    rest.split([',', '}']).next()?.parse().ok().map(WallTime)
 }
 
 /// The span of an attempt, or with 0 that of what holds attempts. The path of a run is empty.

@@ -15,7 +15,6 @@ use dagmar_common::ids::{
 use dagmar_common::lease::{Ending, Outcome};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_common::value::Value;
 use dagmar_coordinator::replay;
 use dagmar_coordinator::store::{LocalSnapshots, LocalStore, Owner, SnapshotStore, Store};
 use dagmar_coordinator_core::State;
@@ -179,7 +178,7 @@ impl Log {
             tag: String::new(),
             graph: Payload::Staged(digest),
             parameters: Payload::Inline(stored::encode_parameters(&[])),
-            context: Value::from_spelled("{}"),
+            context: Default::default(),
         })])?;
         let is_begun = matches!(self.out.replies[..], [Reply::Submitted { .. }]);
         anyhow::ensure!(is_begun, "{:?}", self.out.replies);

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use crossbeam_channel::{Sender, unbounded};
+use dagmar_common::context::RunContext;
 use dagmar_common::ids::RunNo;
 use dagmar_common::record::RunSummary;
 use dagmar_coordinator_core::State;
@@ -65,9 +66,11 @@ impl Announcer {
             (!is_announced).then(|| (summary(&view), view.record().context))
         };
         let Some((summary, context)) = self.driver.read(look)? else { return Ok(()) };
-        let context = context.to_json();
-        let context =
-            if notify::is_wanted(summary.status, &context) { context } else { Json::Null };
+        let context = if notify::is_wanted(summary.status, &context) {
+            context
+        } else {
+            RunContext::default()
+        };
         let notifiers = self.messenger.notifiers(&summary.run_id, &context);
         if notifiers.is_empty() {
             return Ok(());

@@ -99,7 +99,7 @@ impl Work {
             Some((record, path, question.approval.unwrap_or_default(), subject))
         };
         let Some((record, path, message, subject)) = self.driver.read(look)? else { return Ok(()) };
-        let notifiers = self.messenger.notifiers(&record.run_id, &record.context.to_json());
+        let notifiers = self.messenger.notifiers(&record.run_id, &record.context);
         if notifiers.is_empty() {
             return Ok(());
         }

@@ -5,6 +5,7 @@ mod queues;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
@@ -34,7 +35,7 @@ impl Messenger {
     }
 
     /// The notifier of a run with this context, and that of the coordinator.
-    pub fn notifiers(&self, run: &RunId, context: &Json) -> Vec<Destination<Notifier>> {
+    pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination<Notifier>> {
         let own = permitted(run, self.destinations.notifier(context));
         own.into_iter().chain(self.destinations.default_notifier()).collect()
     }
@@ -70,13 +71,13 @@ impl Messenger {
 
     /// Sends a run from its archive to its tracker, its database and the collector of traces.
     pub fn export(&self, history: &History, record: &RunRecord) {
-        let (run, context) = (&record.run_id, record.context.to_json());
+        let (run, context) = (&record.run_id, &record.context);
         let owned = || (history.clone(), run.clone());
-        if let Some(tracker) = permitted(run, self.destinations.tracker(&context)) {
+        if let Some(tracker) = permitted(run, self.destinations.tracker(context)) {
             let (history, id) = owned();
             self.send(Some(run), address(&tracker), move || track::end(&history, &id, &tracker));
         }
-        if let Some(database) = permitted(run, self.destinations.database(&context)) {
+        if let Some(database) = permitted(run, self.destinations.database(context)) {
             let ((history, id), address) = (owned(), address(&database));
             self.send(Some(run), address, move || tables::end(&history, &id, &database.target));
         }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::RunStatus;
@@ -23,7 +24,6 @@ use dagmar_coordinator_core::State;
 use dagmar_proto::convert::submission;
 use dagmar_proto::v1;
 use prost::Message as _;
-use serde_json::Value as Json;
 
 use crate::handle::Handle;
 use crate::messenger::Messenger;
@@ -32,7 +32,6 @@ use crate::peers::{Leader, Roster};
 use dagmar_api::RunService;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
-use dagmar_runs::blobs;
 
 pub use past::{Past, RECENT_MAX};
 
@@ -102,9 +101,8 @@ pub fn all(driver: &Handle) -> Result<Vec<Kept>, Error> {
 /// The manifests of the projects whose copies recurring runs get.
 pub fn projects(driver: &Handle) -> Result<Vec<Digest>, Error> {
     let project = |(_, kept): Kept| {
-        let context = v1::Schedule::decode(&*kept).ok()?.submission?.context_json;
-        let context: Json = serde_json::from_str(&context).ok()?;
-        blobs::manifest_of(&context)
+        let context = v1::Schedule::decode(&*kept).ok()?.submission?.context;
+        RunContext::from_bytes(&context).ok()?.code_snapshot
     };
     Ok(all(driver)?.into_iter().filter_map(project).collect())
 }

@@ -91,7 +91,7 @@ fn submission(number: u128, step: &str) -> Command {
         tag: String::new(),
         graph: Payload::Inline(encode(&compiled.graph.expect("the pipeline is valid"))),
         parameters: Payload::Inline(encode_parameters(&[])),
-        context: dagmar_common::value::Value::from_spelled("null"),
+        context: Default::default(),
     })
 }
 

@@ -3,6 +3,10 @@
 pub mod convert;
 pub mod json;
 
+use std::sync::LazyLock;
+
+use prost_reflect::DescriptorPool;
+
 /// `dagmar.v1`, the API for clients.
 pub mod v1 {
     #![allow(clippy::all, clippy::unwrap_used, missing_docs)]
@@ -11,3 +15,6 @@ pub mod v1 {
 
 /// The `google.protobuf.FileDescriptorSet` of the API, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+static POOL: LazyLock<Option<DescriptorPool>> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());

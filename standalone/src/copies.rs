@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_common::context::{RunContext, StoreConfig};
 use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
@@ -18,7 +19,6 @@ use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{SharedStore, Store};
-use serde_json::Value as Json;
 
 use super::{Project, logs};
 
@@ -29,15 +29,15 @@ enum Place {
 }
 
 /// Writes the copies that the configuration of a run asks for. `context` has that configuration.
-pub fn write(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
-    let place = |service: &str, option: &str| {
-        let place = context[service][option].as_str();
+pub fn write(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
+    let place = |store: &Option<StoreConfig>| {
+        let place = store.as_ref().and_then(|store| store.location.as_deref());
         // Dagmar's own folders need no copy.
         let place = place.filter(|place| !place.starts_with(crate::project::DAGMAR));
         place.map(|place| Place::of(place, project.root())).transpose()
     };
-    let logs = place("run_log_store", "log_folder")?;
-    let catalog = place("catalog_handler", "catalog_location")?;
+    let logs = place(&context.run_log_store)?;
+    let catalog = place(&context.catalog)?;
     if logs.is_none() && catalog.is_none() {
         return Ok(());
     }

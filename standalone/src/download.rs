@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
 use dagmar_api::{Entries, RunService};
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
@@ -23,7 +24,7 @@ use dagmar_runs::{blobs, index, snapshots};
 use dagmar_storage::Store;
 use dagmar_worker::logs::segments::Segments;
 
-use super::{Project, git, logs};
+use super::{Project, logs};
 use dagmar_client::Client;
 
 /// Files that one request asks for.
@@ -59,10 +60,9 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
                 .unwrap_or_default(),
         };
         run_log.entries = located(run_log.entries, output);
-        let context = record.context.to_json();
-        let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-        let extras =
-            Extras { pipeline, code: git::in_context(&context), logs: Some(&aside), sources: None };
+        let (pipeline, code) =
+            (&record.context.pipeline_file, record.context.code_identities.clone());
+        let extras = Extras { pipeline, code, logs: Some(&aside), sources: None };
         let written = archive::write(&history, run_log, extras);
         let _ = fs::remove_dir_all(&aside);
         written?;
@@ -90,8 +90,7 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
 fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Error> {
     let store = Store::open(&project.catalog())?;
     // The manifests say which files there are.
-    cluster
-        .fetch_blobs(&store, &snapshots::projects(&archive.manifest.record.context.to_json()))?;
+    cluster.fetch_blobs(&store, &snapshots::projects(&archive.manifest.record.context))?;
     let mut named = BTreeSet::new();
     blobs::each(archive.run_log()?, &|blob| store.content(blob), &mut |blob| {
         _ = named.insert(blob)
@@ -103,13 +102,13 @@ fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result
 pub fn bring_for(
     project: &Project,
     cluster: &Client,
-    context: &serde_json::Value,
+    context: &RunContext,
     values: &[(Arc<str>, Value)],
 ) -> Result<(), Error> {
     let store = Store::open(&project.catalog())?;
     let each = values.iter().flat_map(|(name, value)| large::blobs_of(name, value));
     let mut named: BTreeSet<Digest> = each.collect();
-    if let Some(manifest) = blobs::manifest_of(context) {
+    if let Some(manifest) = context.code_snapshot {
         bring_missing(cluster, &store, &BTreeSet::from([manifest]))?;
         let read = |blob| store.content(blob);
         blobs::each_of_project(manifest, &read, &mut |blob| _ = named.insert(blob))?;

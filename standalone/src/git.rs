@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 use dagmar_common::error::Error;
 use dagmar_common::record::CodeIdentity;
 use dagmar_common::time::WallTime;
-use dagmar_runs::blobs::IDENTITIES;
 use dagmar_storage::files;
 
 /// Changed files listed by name; the rest are counted.
@@ -204,15 +203,9 @@ pub fn remembered(live: &Path) -> Result<Vec<CodeIdentity>, Error> {
     Ok(all)
 }
 
-/// The identities in the context of a run on a cluster, oldest first.
-pub fn in_context(context: &Value) -> Vec<CodeIdentity> {
-    context[IDENTITIES].as_array().into_iter().flatten().filter_map(from_json).collect()
-}
-
-/// The identities for such a context: earlier ones, and that of the code around `dir`.
-pub fn for_context(earlier: &[CodeIdentity], dir: &Path, now: WallTime) -> Value {
-    let code = begin(dir, None, now).finish();
-    earlier.iter().chain([&code]).map(to_json).collect()
+/// The identities for the context of a run: earlier ones, and that of the code around `dir`.
+pub fn for_context(earlier: &[CodeIdentity], dir: &Path, now: WallTime) -> Vec<CodeIdentity> {
+    earlier.iter().cloned().chain([begin(dir, None, now).finish()]).collect()
 }
 
 pub fn to_json(code: &CodeIdentity) -> Value {

@@ -5,11 +5,11 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
-use dagmar_runs::blobs;
 use dagmar_storage::files;
 use dagmar_storage::{Given, Sources};
 use dagmar_worker::task::outside;
@@ -38,7 +38,7 @@ pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error
 /// Of steps with copies of the project: all that they may have found beside the copies.
 pub fn end([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Sources, Error> {
     let given = of_record([root, live], graph, record)?;
-    if blobs::manifest_of(&record.context.to_json()).is_some() {
+    if record.context.code_snapshot.is_some() {
         return Ok(Sources::default().with_facts(&given));
     }
     let began = noted(live)?;
@@ -69,16 +69,14 @@ fn noted(live: &Path) -> Result<Sources, Error> {
 pub fn given<'v>(
     [root, state]: [&Path; 2],
     graph: &Graph,
-    context: &Value,
+    context: &RunContext,
     values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
 ) -> Result<Given, Error> {
     // A program is not asked only to compare, so its secrets always count as changed.
     let vault = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
     let facts = outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?);
-    let context = context.to_json();
-    let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-    Ok(Given::new(pipeline, values).through(graph).beside(facts))
+    Ok(Given::new(&context.pipeline_file, values).through(graph).beside(facts))
 }
 
 /// The bytes that are hashed with each secret, so that nobody can guess it from an archive.

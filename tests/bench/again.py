@@ -94,7 +94,6 @@ def retry():
             "runId": "r",
             "graph": base64.b64encode(graph).decode(),
             "parameters": parameters,
-            "contextJson": "{}",
         }
         address = f"http://{address}/dagmar.v1.RunService/Submit"
         headers["content-type"] = "application/json"

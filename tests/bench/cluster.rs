@@ -96,7 +96,6 @@ impl Cluster {
         let request = v1::SubmitRequest {
             request_id: clock::boot_us().to_be_bytes().repeat(2),
             graph: encode(&graph).into(),
-            context_json: "{}".to_owned(),
             ..v1::SubmitRequest::default()
         };
         let mut service =

@@ -18,7 +18,6 @@ use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
 use dagmar_coordinator::handle::{Handle, Interest, Watched};
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::clock;
@@ -244,7 +243,7 @@ fn submission(request: u128, run: &str, work: Work) -> Submission {
         tag: String::new(),
         graph: encode(&work.graph).into(),
         parameters: work.parameters,
-        context: Value::from_spelled("{}"),
+        context: Default::default(),
     }
 }
 

@@ -6,17 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dagmar_api::Entries;
+use dagmar_common::context::RunContext;
 use dagmar_common::data::{DataFile, is_file};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::{
     self, Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
 };
 use dagmar_common::ids::{NodeNo, SectionNo, TaskNo};
-use dagmar_common::lease::BEFORE;
 use dagmar_common::parameter;
 use dagmar_common::record::{RunLogEntry, RunRecord, spread, words};
 use dagmar_common::value::Value;
-use serde_json::Value as Json;
 
 use crate::arguments::{AloneArguments, RunArguments};
 use crate::pipeline::{Compiled, PipelineSource};
@@ -139,12 +138,10 @@ pub fn cut_out(
     let mut seen = seen.unwrap_or_default();
     let given = source.arguments.iter().filter_map(|argument| argument.split_once('='));
     seen.written.extend(given.map(|(name, _)| Arc::from(name)));
-    let mut services = compiled.services;
-    if let Some(before) = seen.failures.before(&whole, place.node) {
-        services[BEFORE] = before;
-    }
+    let preceding_steps = seen.failures.before(&whole, place.node);
+    let context = RunContext { preceding_steps, ..compiled.context };
     let (graph, parameters) = only(&whole, &place, task, (compiled.parameters, seen))?;
-    Ok(Compiled { graph, parameters, step_count: 1, services, ..compiled })
+    Ok(Compiled { graph, parameters, step_count: 1, context, ..compiled })
 }
 
 /// Refuses a step whose files would replace others in the directory.
@@ -181,11 +178,11 @@ pub fn for_session(
     whole: &Graph,
     path: &str,
     values: (Values, Seen),
-    (context, has_files): (&mut Json, bool),
+    (context, has_files): (&mut RunContext, bool),
 ) -> Result<(Bytes, Values), Error> {
     let place = task_at(whole, &bracketed(path))?;
     if let Some(before) = values.1.failures.before(whole, place.node) {
-        context[BEFORE] = before;
+        context.preceding_steps = Some(before);
     }
     let mut task = place.task.clone();
     (task.time_limit, task.max_attempts, task.cache) = (None, 1, false);

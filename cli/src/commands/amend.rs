@@ -8,8 +8,6 @@ use dagmar_common::error::Error;
 use dagmar_common::parameter;
 use dagmar_common::record::Submission;
 use dagmar_common::record::again::Earlier;
-use dagmar_common::value::Value;
-use serde_json::Value as Json;
 
 use crate::arguments::{AmendArguments, RunArguments};
 use crate::failure::{Done, Failure};
@@ -50,7 +48,7 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
         return Err(taken_over(&run).into());
     };
     retry::hand_on(&archive, &live)?;
-    live.note_jobs(run::jobs(record))?;
+    live.note_jobs(record.context.jobs)?;
     if verbosity != Verbosity::Quiet {
         reuse::tell_amended(session, &run, (plan.kept(), &plan.told()));
     }
@@ -87,18 +85,17 @@ fn submission(
     verbosity: Verbosity,
 ) -> Result<Submission, Failure> {
     let (earlier, record) = (run_log.decode_graph()?, run_log.record);
-    let context = record.context.to_json();
-    let own = |key: &str| context[key].as_str().filter(|it| !it.is_empty()).map(PathBuf::from);
-    let file = arguments.file.clone().or(own("pipeline_file"));
+    let context = &record.context;
+    let path = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
+    let file = arguments.file.clone().or(path(&context.pipeline_file));
     let mut parameters = arguments.parameters.clone();
-    parameters.config = parameters.config.or(own("configuration_file"));
+    parameters.config = parameters.config.or(path(&context.configuration_file));
     let mut source = source::of(session, "amend", file.as_deref(), &parameters)?;
     let default = |name: &str| {
         let declared = earlier.parameters.iter().find(|declared| declared.name == name);
         declared.and_then(|declared| declared.default.as_ref())
     };
-    let names = context[run::GIVEN].as_array();
-    let is_given = |name: &str| names.is_some_and(|it| it.iter().any(|given| given == name));
+    let is_given = |name: &str| context.explicit_parameters.iter().any(|given| given == name);
     // A file of parameters takes the place of the first one.
     let has_file = source.parameters_file.is_some();
     let given = record.parameters_at_start.iter();
@@ -110,22 +107,19 @@ fn submission(
     if verbosity != Verbosity::Quiet && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }
-    let has_copies = session.cluster.is_some() || context[run::CODE].is_string();
+    let has_copies = session.cluster.is_some() || context.code_snapshot.is_some();
     let code =
         has_copies.then(|| run::copy_project(session, &compiled.graph, verbosity)).transpose()?;
     let like = RunArguments {
         tag: record.tag.clone(),
-        jobs: run::jobs(&record),
+        jobs: context.jobs,
         amount: arguments.amount,
         ..RunArguments::default()
     };
     let name = Some(record.run_id.clone());
-    let submission = run::submission(session, (&source, compiled), &name, &like, code)?;
-    let mut new = submission.context.to_json();
-    if let (Some(earlier), Some(Json::Array(all))) =
-        (context[run::IDENTITIES].as_array(), new.get_mut(run::IDENTITIES))
-    {
-        all.splice(..0, earlier.iter().cloned());
+    let mut submission = run::submission(session, (&source, compiled), &name, &like, code)?;
+    if session.cluster.is_some() {
+        submission.context.code_identities.splice(..0, record.context.code_identities);
     }
-    Ok(Submission { run: record.run_id, context: Value::from_json(&new), ..submission })
+    Ok(Submission { run: record.run_id, ..submission })
 }

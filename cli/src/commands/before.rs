@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use dagmar_common::context::PrecedingSteps;
 use dagmar_common::graph::{EdgeKind, Graph};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::Before;
 use dagmar_common::limits::{FAILURES_TOLD_MAX, LARGE_VALUE_BYTES};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, words};
 use dagmar_common::value::Value;
-use serde_json::{Value as Json, json};
 
 /// The failures of a run in the section of one step.
 #[derive(Debug, Default)]
@@ -61,7 +61,11 @@ impl Failures {
     }
 
     /// State and failures for a step; None if it neither closes its section nor handles a failure.
-    pub fn before(&self, graph: &Graph, (section, step): (SectionNo, NodeNo)) -> Option<Json> {
+    pub fn before(
+        &self,
+        graph: &Graph,
+        (section, step): (SectionNo, NodeNo),
+    ) -> Option<PrecedingSteps> {
         let rows = graph.section(section);
         let is_closing = |node| {
             graph.condition(section, node).is_some_and(|condition| condition.closing.is_some())
@@ -95,7 +99,7 @@ impl Failures {
             _ if !closes => "failed",
             _ => "succeeded",
         };
-        Some(json!({"state": state, "failures": Before::list(&told)}))
+        Some(PrecedingSteps { state: state.to_owned(), failures_json: Before::list(&told) })
     }
 }
 

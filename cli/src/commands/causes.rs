@@ -49,12 +49,10 @@ impl Files<'_> {
     /// The files that a step of a run could read, as far as they are known. Without a step: those
     /// of the last generation.
     fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Error> {
-        let mut context = record.context.to_json();
-        if let Some(own) = step.and_then(|step| snapshots::other_project(&context, step, None)) {
-            context[blobs::PROJECT] = own.to_string().into();
-        }
+        let own = step.and_then(|step| snapshots::other_project(&record.context, step, None));
         // An imported run may have come without the files of its project.
-        let project = blobs::project(&context, &|blob| self.content(blob));
+        let project =
+            blobs::project(own.or(record.context.code_snapshot), &|blob| self.content(blob));
         let mut all = project.ok().flatten().unwrap_or_default();
         let history = self.session.project.history();
         let began = step.and_then(|step| step.attempts.last()).map(|last| last.began);
@@ -89,8 +87,7 @@ impl Files<'_> {
 fn given(records: &[&RunRecord], graph: &Graph) -> Given {
     let values = |it: &&RunRecord| [&it.parameters_at_start, &it.parameters_at_end].map(Vec::clone);
     let values: Vec<_> = records.iter().flat_map(values).flatten().collect();
-    let context = records.first().map(|record| record.context.to_json()).unwrap_or_default();
-    let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
+    let pipeline = records.first().map_or("", |record| &record.context.pipeline_file);
     Given::new(pipeline, &values).through(graph)
 }
 
@@ -109,7 +106,7 @@ pub fn find(
     let of = |side: &Side| files.of(&side.record, side.steps.get(first));
     let [then, now] = [of(sides[0])?, of(sides[1])?];
     let graph = &sides[1].graph;
-    let has_copies = blobs::manifest_of(&records[1].context.to_json()).is_some();
+    let has_copies = records[1].context.code_snapshot.is_some();
     let (mut found, values) = (Vec::new(), self::given(&records, graph));
     files.compare([&then, &now], (values, has_copies), |comparison| {
         if !then.is_empty() && !now.is_empty() {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, bounded};
 
 use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::again::RetrySelection;
@@ -142,6 +143,7 @@ impl RunService for DirectoryRuns {
         request: RequestId,
         wanted: RetrySelection,
         code: Option<NewCode>,
+        submitter: Option<Submitter>,
     ) -> Result<u64, Error> {
         if let Some(file) = &self.0.opened {
             return Err(only_shown(file));
@@ -150,7 +152,7 @@ impl RunService for DirectoryRuns {
         let found = find(&self.0, run.as_str())?.runs;
         let now = found.progress(run, 0)?.summary;
         if now.status == RunStatus::Running {
-            return found.retry(run, request, wanted, code);
+            return found.retry(run, request, wanted, code, submitter);
         }
         let known = now.generation;
         let mut arguments = vec!["retry".to_owned(), "--quiet".to_owned(), run.to_string()];

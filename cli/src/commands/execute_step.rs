@@ -14,7 +14,6 @@ use dagmar_common::record::{
     AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, Submission, spread, words,
 };
 use dagmar_common::time::{Span, WallTime};
-use dagmar_common::value::Value;
 use dagmar_coordinator::mirror::Mirror;
 
 use crate::arguments::ExecuteStepArguments;
@@ -129,7 +128,7 @@ fn submission(
         run: check_run_id(run)?,
         generated: false,
         tag: String::new(),
-        context: Value::from_json(&plan.context),
+        context: plan.context.clone(),
         graph: compiled.graph,
         parameters: compiled.parameters,
     })

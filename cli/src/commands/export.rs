@@ -6,7 +6,6 @@ use std::path::Path;
 use dagmar_common::error::{Code, Error, shell_word, shown};
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
 use dagmar_common::record::words;
-use dagmar_common::trace;
 use dagmar_common::value::Value;
 use dagmar_storage::files;
 use serde_json::json;
@@ -148,8 +147,8 @@ fn plan(
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
     depot.wait(depot.shared.send(&depot.here, &blobs))?;
     let mut context = run::context(source, compiled);
-    context[run::CODE] = code.to_string().into();
-    context[trace::EXPORTED] = ls::now().0.into();
+    context.code_snapshot = Some(code);
+    context.export_time = Some(ls::now());
     // With the given values as defaults: not every parameter is an input of the other engine.
     let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
     let identity = git::begin(session.project.root(), None, ls::now()).finish();

@@ -116,7 +116,7 @@ impl Found {
     /// The commits of the run: those that this directory has noted, or those that a cluster got.
     pub fn code_of(&self, record: &RunRecord) -> Vec<CodeIdentity> {
         match self.code.is_empty() {
-            true => git::in_context(&record.context.to_json()),
+            true => record.context.code_identities.clone(),
             false => self.code.clone(),
         }
     }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::RunLog;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{RunSummary, pipeline_of};
+use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::destinations::Destinations;
 use dagmar_runs::{History, index, notify, tables, traces, track};
-use serde_json::Value as Json;
 
 use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
@@ -19,8 +19,6 @@ use dagmar_common::ids::check_run_id;
 use dagmar_standalone::git::{self, CodeLookup};
 use dagmar_standalone::live::{self, Live, Standing};
 use dagmar_standalone::{Project, copies, logs, sources};
-
-use super::run;
 
 /// The folder in the state directory with the names of runs that their database does not have yet.
 const WAITING: &str = "untold";
@@ -49,8 +47,8 @@ pub fn archive_run(
     git::remember(live.dir(), &code)?;
     let lost = Arc::new(AtomicU64::new(0));
     run_log.entries = logs::located(run_log.entries, live.logs(), lost.clone());
-    let context = run_log.record.context.to_json();
-    let pipeline = pipeline_of(&context).to_owned();
+    let context = run_log.record.context.clone();
+    let pipeline = context.pipeline().to_owned();
     let (history, segments) = (project.history(), live.logs());
     let code = git::remembered(live.dir())?;
     let graph = run_log.decode_graph()?;
@@ -62,7 +60,7 @@ pub fn archive_run(
     let summary = RunSummary::of(&manifest.record, &pipeline);
     index::append(&history, &summary)?;
     let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
-    if (summary.counts.failed > 0 || context[run::CODE].is_string())
+    if (summary.counts.failed > 0 || context.code_snapshot.is_some())
         && let Some(archive) = Archive::newest(&history, live.run())?
     {
         for entry in archive.entries() {
@@ -79,7 +77,7 @@ pub fn archive_run(
 
 /// Tells all services that the configuration of an archived run names, and returns the first
 /// problem: a service that is away keeps nothing from the others.
-fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
+fn tell_services(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
     let history = project.history();
     let told = [
         // First, so that no upload delays it.
@@ -95,7 +93,7 @@ fn tell_services(project: &Project, run: &RunId, context: &Json) -> Result<(), E
     told.into_iter().collect()
 }
 
-fn write_metrics(history: &History, run: &RunId, context: &Json) -> Result<(), Error> {
+fn write_metrics(history: &History, run: &RunId, context: &RunContext) -> Result<(), Error> {
     let tracker = Destinations::unrestricted().tracker(context)?;
     tracker.map_or(Ok(()), |tracker| track::end(history, run, &tracker))
 }
@@ -103,13 +101,12 @@ fn write_metrics(history: &History, run: &RunId, context: &Json) -> Result<(), E
 /// Writes a run into the database that its own configuration names.
 fn write_tables(history: &History, run: &RunId) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let context = archive.manifest.record.context.to_json();
-    let database = Destinations::unrestricted().database(&context)?;
+    let database = Destinations::unrestricted().database(&archive.manifest.record.context)?;
     database.map_or(Ok(()), |database| tables::end(history, run, &database.target))
 }
 
 /// Writes a run into its database, and with it earlier ones that had found the database away.
-fn tell_database(project: &Project, run: &RunId, context: &Json) -> Result<(), Error> {
+fn tell_database(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
     if matches!(Destinations::unrestricted().database(context), Ok(None)) {
         return Ok(());
     }
@@ -153,8 +150,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             .any(|known| known.run_id == run && known.generation == generation);
         if !is_listed {
             // Their servers may be away, which must not hold up other runs.
-            let context = archive.manifest.record.context.to_json();
-            _ = tell_services(project, &run, &context);
+            _ = tell_services(project, &run, &archive.manifest.record.context);
             index::append(&history, &archive.summary())?;
         }
         live.remove()?;

@@ -12,7 +12,7 @@ use dagmar_common::large;
 use dagmar_common::lease::{Start, TrialName};
 use dagmar_common::record::again::Earlier;
 use dagmar_common::record::compare::general;
-use dagmar_common::record::{RunLogEntry, RunSummary, Submission, pipeline_of, spread};
+use dagmar_common::record::{RunLogEntry, RunSummary, Submission, spread};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 use dagmar_compiler::{Bindings, Conditions};
@@ -155,12 +155,11 @@ pub fn elsewhere(
     submission: &Submission,
     graph: &Graph,
 ) -> Result<Fates, Error> {
-    let (runs, mut context) = (cluster.list()?, submission.context.to_json());
-    let last = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(pipeline_of(&context)));
+    let (runs, mut context) = (cluster.list()?, submission.context.clone());
+    let last = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(context.pipeline()));
     let Some(last) = last.map(|last| &last.run_id) else { return Ok(Fates::new()) };
     let code = run::copy_project(session, &submission.graph, Verbosity::Quiet)?;
-    context[run::CODE] = code.to_string().into();
-    let context = Value::from_json(&context);
+    context.code_snapshot = Some(code);
     let submission = Submission { run: last.clone(), context, ..submission.clone() };
     let earlier = Earlier { run: last.clone(), goes_on: false, only_plan: true };
     let steps = cluster.submit_after(submission, &earlier)?.steps;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dagmar_api::RunLog;
+use dagmar_common::context::{ImageDigests, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::record::compare::{Side, compare};
 use dagmar_runs::archive::Archive;
-use dagmar_runs::images::{self, Digests, Images, OF_CLIENT};
+use dagmar_runs::images::{self, Digests, Images};
 use dagmar_worker::container::{EARLIER_IMAGE, digests_here};
-use serde_json::{Value as Json, json};
 
 use super::causes::task_at;
 use super::find::Found;
@@ -22,12 +22,11 @@ pub fn since(archive: &Archive, graph: &Graph) -> Result<Images, Error> {
 }
 
 /// Tells a cluster which images this machine has for a graph.
-pub fn note(context: &mut Json, graph: &Bytes) -> Result<(), Error> {
+pub fn note(context: &mut RunContext, graph: &Bytes) -> Result<(), Error> {
     let graph = graph::decode(graph);
     let found = here(&graph.map_err(|error| Error::new(Code::Internal, error.to_string()))?);
-    if !found.is_empty() {
-        context[OF_CLIENT] = json!(found);
-    }
+    context.client_images =
+        found.into_iter().map(|(name, digests)| (name, ImageDigests { digests })).collect();
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use crossbeam_channel::Receiver;
 use serde_json::json;
 
 use dagmar_api::RunService;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
@@ -24,7 +25,7 @@ use dagmar_standalone::{Project, git, sources};
 use super::cancel::request;
 use super::find::never_accepted;
 use super::follow::{self, Verbosity, View};
-use super::{Session, finish, ls, pause, retry, run, show, signals, stdout};
+use super::{Session, finish, ls, pause, retry, show, signals, stdout};
 
 /// Suffixes tried for a generated name that is taken.
 const SUFFIXES_MAX: u32 = 1_000;
@@ -93,7 +94,7 @@ pub fn run_to_end(session: &Session, live: Live, first: First, view: View) -> Do
         return Err(never_accepted(live).into());
     }
     if opening == Opening::Resume && verbosity != Verbosity::Quiet {
-        let context = engine.runs().run_log(&run)?.record.context.to_json();
+        let context = engine.runs().run_log(&run)?.record.context;
         if let Some(changed) = changed_file(session, &context) {
             changed.tell(session, &run);
         }
@@ -143,7 +144,7 @@ pub fn note(live: &Live, runs: &dyn RunService) {
     });
     let noted = noted.and_then(|()| {
         let run_log = runs.run_log(live.run())?;
-        match run_log.record.context.to_json()[run::CODE].is_string() {
+        match run_log.record.context.code_snapshot.is_some() {
             true => Ok(()),
             false => sources::begin(live, &run_log.decode_graph()?, &run_log.record),
         }
@@ -266,21 +267,18 @@ impl ChangedFile {
 
 /// Whether this directory has the pipeline of a run as it was submitted. Then its other files are
 /// those of the project, too.
-pub fn is_project_of(session: &Session, context: &serde_json::Value) -> bool {
-    let file = context["pipeline_file"].as_str();
+pub fn is_project_of(session: &Session, context: &RunContext) -> bool {
     changed_file(session, context).is_none()
-        && file.is_some_and(|file| session.project.root().join(file).is_file())
+        && session.project.root().join(&context.pipeline_file).is_file()
 }
 
 /// Returns a file of the pipeline that has changed since the submission, or else one that is gone.
 /// The run itself never reads it.
-pub fn changed_file(session: &Session, context: &serde_json::Value) -> Option<ChangedFile> {
-    let main = (context["pipeline_file"].as_str()?, context["pipeline_digest"].as_str()?);
-    let nested = context["nested_files"].as_object().into_iter().flatten();
-    let nested = nested.filter_map(|(file, digest)| Some((file.as_str(), digest.as_str()?)));
-    let changed = std::iter::once(main).chain(nested).filter_map(|(file, then)| {
+pub fn changed_file(session: &Session, context: &RunContext) -> Option<ChangedFile> {
+    let main = (&context.pipeline_file, context.pipeline_digest.as_ref()?);
+    let changed = std::iter::once(main).chain(&context.nested_files).filter_map(|(file, then)| {
         let is_gone = match std::fs::read(session.project.root().join(file)) {
-            Ok(text) if Digest::of(&text).to_string() == then => return None,
+            Ok(text) if Digest::of(&text) == *then => return None,
             Ok(_) => false,
             Err(error) if error.kind() == ErrorKind::NotFound => true,
             Err(_) => return None,

@@ -12,7 +12,6 @@ use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
 use dagmar_common::record::words;
-use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::lost_results;
 use dagmar_runs::{blobs, index};
@@ -126,21 +125,18 @@ fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> 
 
 /// Lets the files of this directory travel with a run that has used them in place, and kept none.
 fn add_project(session: &Session, archive: &mut Archive) -> Result<(), Error> {
-    let mut context = archive.manifest.record.context.to_json();
-    let is_elsewhere = || !own::is_project_of(session, &context);
-    if blobs::manifest_of(&context).is_some()
-        || blobs::exported(&context).is_some() && is_elsewhere()
-    {
+    let context = &archive.manifest.record.context;
+    let is_elsewhere = || !own::is_project_of(session, context);
+    if context.code_snapshot.is_some() || context.exported_snapshot.is_some() && is_elsewhere() {
         return Ok(());
     }
     match run::copy_project(session, &archive.graph()?, Verbosity::Quiet) {
         Ok(project) => {
-            context[blobs::EXPORTED] = project.to_string().into();
             causes::tell_changed(session, archive.run_log()?, Some(project))?;
+            archive.manifest.record.context.exported_snapshot = Some(project);
         }
         Err(error) => session.hint(&format!("  without the files of its project: {error}")),
     }
-    archive.manifest.record.context = Value::from_json(&context);
     Ok(())
 }
 
@@ -244,7 +240,7 @@ fn adopt(session: &Session, aside: &Path) -> Result<Vec<RunId>, Error> {
             }
             if place.exists() {
                 check_same(&run, &new, &place)?;
-                if blobs::exported(&archive.manifest.record.context.to_json()).is_some() {
+                if archive.manifest.record.context.exported_snapshot.is_some() {
                     // The first file may have come without the project.
                     fs::rename(new.join(MANIFEST), place.join(MANIFEST))
                         .map_err(|error| Error::storage("write", &place, &error))?;
@@ -269,9 +265,7 @@ fn check_same(run: &RunId, new: &Path, place: &Path) -> Result<(), Error> {
     let manifest = |dir: &Path| -> Result<Result<Manifest, Vec<u8>>, Error> {
         let bytes = files::read_if_exists(&dir.join(MANIFEST))?.unwrap_or_default();
         let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(Err(bytes)) };
-        let mut context = manifest.record.context.to_json();
-        context.as_object_mut().map(|context| context.remove(blobs::EXPORTED));
-        manifest.record.context = Value::from_json(&context);
+        manifest.record.context.exported_snapshot = None;
         Ok(Ok(manifest))
     };
     if manifest(new)? == manifest(place)? {

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, shell_word};
-use dagmar_common::record::{RunSummary, pipeline_of};
+use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{submit_request, wall_time};
 use dagmar_proto::v1;
@@ -71,7 +71,7 @@ fn add(
     let is_foreign = |other: &str| !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
-        && (other.pipeline != pipeline_of(&run::context(&source, &compiled))
+        && (other.pipeline != run::context(&source, &compiled).pipeline()
             || is_foreign(&other.project))
     {
         return Err(taken(other, &shown).into());

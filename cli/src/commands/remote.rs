@@ -76,9 +76,7 @@ pub fn watch(
 /// Reports how a run has ended.
 pub fn tell_end(session: &Session, runs: &dyn RunService, run: &RunId, view: View) -> Done {
     let run_log = runs.run_log(run)?;
-    let context = run_log.record.context.to_json();
-    let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
-    let summary = RunSummary::of(&run_log.record, pipeline);
+    let summary = RunSummary::of(&run_log.record, &run_log.record.context.pipeline_file);
     let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
     for entry in run_log.entries {
         let entry = entry?;

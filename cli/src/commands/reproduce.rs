@@ -9,7 +9,6 @@ use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::compare::{Output, Side, outputs};
 use dagmar_common::record::{RunStatus, Submission, words};
-use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::{
@@ -75,15 +74,14 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
 /// Runs the submission in this directory, and returns the name of the run.
 fn here(session: &Session, asked: Option<RunId>, mut again: Submission) -> Result<RunId, Failure> {
     finish::clean_up(&session.project)?;
-    let mut context = again.context.to_json();
-    let exported = blobs::exported(&context).filter(|_| !own::is_project_of(session, &context));
-    let kept = blobs::manifest_of(&context);
+    let context = &mut again.context;
+    let exported = context.exported_snapshot.filter(|_| !own::is_project_of(session, context));
+    let kept = context.code_snapshot;
     if let Some(manifest) = kept.or(exported) {
-        context[run::CODE] = manifest.to_string().into();
-        for manifest in snapshots::projects(&context) {
+        context.code_snapshot = Some(manifest);
+        for manifest in snapshots::projects(context) {
             check_copies(session, &again.run, manifest)?;
         }
-        again.context = Value::from_json(&context);
     }
     if kept.is_none() {
         check_files(session, &again, exported)?;

@@ -10,14 +10,13 @@ use dagmar_common::ids::check_run_id;
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::{self, First};
-use super::{Session, cancel, finish, remote, retry, run};
+use super::{Session, cancel, finish, remote, retry};
 
 pub fn perform(session: &Session, arguments: &RerunArguments) -> Done {
     Reference::parse_run("rerun", &arguments.run)?;
     let earlier = find(session, &arguments.run)?;
     let asked = arguments.run_id.as_deref().map(check_run_id).transpose()?;
     let run_log = earlier.runs.run_log(&earlier.run)?;
-    let (context, jobs) = (run_log.record.context.to_json(), run::jobs(&run_log.record));
     let mut submission = Submission::again(run_log.record, run_log.graph, cancel::request()?);
     if let Some(cluster) = &session.cluster {
         let follow = RunArguments { amount: arguments.amount, ..RunArguments::default() };
@@ -27,10 +26,10 @@ pub fn perform(session: &Session, arguments: &RerunArguments) -> Done {
     let verbosity = Verbosity::of(arguments.amount);
     retry::choose_project(session, &mut submission, verbosity)?;
     let live = own::claim(&session.project, asked)?;
-    live.note_jobs(jobs)?;
+    live.note_jobs(submission.context.jobs)?;
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{}  repeats {}", live.run(), earlier.run));
-        if let Some(changed) = own::changed_file(session, &context) {
+        if let Some(changed) = own::changed_file(session, &submission.context) {
             changed.tell(session, live.run());
         }
     }

@@ -10,12 +10,11 @@ use dagmar_common::graph::{self, Graph, NodeKind};
 use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
-use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{NoRetry, Plan};
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::{check_files, plan, refusal, steps};
-use dagmar_runs::{blobs, snapshots};
+use dagmar_runs::snapshots;
 use dagmar_storage::Store;
 
 use crate::arguments::RetryArguments;
@@ -45,7 +44,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
             let run_log = found.runs.run_log(&run)?;
             let graph = run_log.decode_graph()?;
             let wanted = wanted(arguments, &run, &graph)?;
-            if !run_log.record.context.to_json()[run::CODE].is_string() {
+            if run_log.record.context.code_snapshot.is_none() {
                 edited::check_live(&session.project, &run, (&graph, run_log.entries), &wanted)?;
             }
             return beside(&*found.runs, &run_log.record, wanted);
@@ -56,12 +55,12 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
         return Err(gone(&run).into());
     };
     let record = archive.manifest.record.clone();
-    let file = own::changed_file(session, &record.context.to_json());
+    let file = own::changed_file(session, &record.context);
     if let Some(file) = file.as_ref().filter(|file| !file.is_gone) {
         return Err(changed(&record, &file.name).into());
     }
     let plan = planned(session, &archive, |graph| wanted(arguments, &run, graph))?;
-    if !record.context.to_json()[run::CODE].is_string() {
+    if record.context.code_snapshot.is_none() {
         edited::check_ended(&session.project, &archive, &plan)?;
     }
 
@@ -81,7 +80,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
     let code = choose_project(session, &mut submission, verbosity)?;
     snapshots::note(&mut submission, &record);
-    live.note_jobs(run::jobs(&record))?;
+    live.note_jobs(record.context.jobs)?;
     if verbosity != Verbosity::Quiet {
         causes::tell_changed(session, archive.run_log()?, code)?;
     }
@@ -96,21 +95,19 @@ pub fn choose_project(
     again: &mut Submission,
     verbosity: Verbosity,
 ) -> Result<Option<Digest>, Error> {
-    let (run, mut context) = (&again.run, again.context.to_json());
-    let is_here = own::is_project_of(session, &context);
-    let kept = code_of(&context).or(blobs::exported(&context)).filter(|_| !is_here);
+    let (run, context) = (&again.run, &mut again.context);
+    let is_here = own::is_project_of(session, context);
+    let kept = context.code_snapshot.or(context.exported_snapshot).filter(|_| !is_here);
     let kept = kept.filter(|kept| reproduce::check_copies(session, run, *kept).is_ok());
     if let Some(kept) = kept {
-        context[run::CODE] = kept.to_string().into();
+        context.code_snapshot = Some(kept);
         if verbosity != Verbosity::Quiet {
             session.hint(&format!("  its project is not here: steps get the files that {run} had"));
         }
-    } else if code_of(&context).is_some() {
-        context[run::CODE] =
-            run::copy_project(session, &again.graph, verbosity)?.to_string().into();
+    } else if context.code_snapshot.is_some() {
+        context.code_snapshot = Some(run::copy_project(session, &again.graph, verbosity)?);
     }
-    again.context = Value::from_json(&context);
-    Ok(code_of(&context))
+    Ok(context.code_snapshot)
 }
 
 /// Plans the next generation of a run of this directory.
@@ -150,19 +147,19 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
         return beside(&**cluster, &run_log.record, wanted);
     }
     let verbosity = Verbosity::of(arguments.amount);
-    let context = run_log.record.context.to_json();
-    let changed = own::changed_file(session, &context);
-    let is_here = own::is_project_of(session, &context);
-    let code = match code_of(&context).filter(|_| is_here) {
+    let context = &run_log.record.context;
+    let changed = own::changed_file(session, context);
+    let is_here = own::is_project_of(session, context);
+    let code = match context.code_snapshot.filter(|_| is_here) {
         Some(then) => {
             Some(run::copy_project(session, &run_log.graph, verbosity)?).filter(|now| *now != then)
         }
         None => None,
     };
-    let (earlier, root) = (git::in_context(&context), session.project.root());
+    let (earlier, root) = (&context.code_identities, session.project.root());
     let new =
-        |manifest| NewCode { manifest, identities: git::for_context(&earlier, root, ls::now()) };
-    let kept = cluster.retry(&found.run, cancel::request()?, wanted, code.map(new))?;
+        |manifest| NewCode { manifest, identities: git::for_context(earlier, root, ls::now()) };
+    let kept = cluster.retry(&found.run, cancel::request()?, wanted, code.map(new), None)?;
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{}  retry: {}", found.run, keeps(kept)));
         if let Some(file) = changed.filter(|file| !file.is_gone) {
@@ -186,8 +183,8 @@ fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> 
         RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
     };
     let run = &record.run_id;
-    runs.retry(run, cancel::request()?, wanted, None)?;
-    let files = match code_of(&record.context.to_json()) {
+    runs.retry(run, cancel::request()?, wanted, None, None)?;
+    let files = match record.context.code_snapshot {
         Some(_) => format!(" with the files that {run} began with"),
         None => String::new(),
     };
@@ -195,11 +192,6 @@ fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> 
     names.iter().try_for_each(|name| writeln!(out, "{run}/{name} runs again{files}"))?;
     out.flush()?;
     Ok(Exit::Success)
-}
-
-/// The files of the project that steps get copies of.
-fn code_of(context: &serde_json::Value) -> Option<Digest> {
-    context[run::CODE].as_str().and_then(Digest::from_hex)
 }
 
 pub fn keeps(steps: u64) -> String {
@@ -306,8 +298,7 @@ fn find_maps(graph: &Graph, section: SectionNo, around: &str, maps: &mut Vec<Str
 
 /// `file` is the pipeline itself, or one that it nests.
 fn changed(record: &RunRecord, file: &str) -> Error {
-    let (run, context) = (&record.run_id, record.context.to_json());
-    let pipeline = context["pipeline_file"].as_str().unwrap_or_default();
+    let (run, pipeline) = (&record.run_id, &record.context.pipeline_file);
     let message = format!("{file} has changed since {run} was submitted");
     Error::new(Code::PipelineChanged, message)
         .with_detail("a retry runs the pipeline that was submitted, and would ignore the change")

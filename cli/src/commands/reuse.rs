@@ -8,7 +8,6 @@ use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::again::{Earlier, StepPlan};
 use dagmar_common::record::{Submission, words};
-use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::Plan;
 use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_runs::archive::Archive;
@@ -26,7 +25,7 @@ use dagmar_standalone::sources;
 use super::causes::task_at;
 use super::find::{choose, gone, interrupted, settled};
 use super::own::First;
-use super::{Session, edited, images, retry, run};
+use super::{Session, edited, images, retry};
 
 /// Steps that are named after `run` and `amend`; `plan` names all.
 const NAMED_MAX: usize = 10;
@@ -59,10 +58,7 @@ pub fn earlier(session: &Session, verb: &str, text: &str) -> Result<Earlier, Err
 
 /// Notes from which run the results come, as Magnus does.
 pub fn note(submission: &mut Submission, earlier: &RunId) {
-    let mut context = submission.context.to_json();
-    context["use_cached"] = true.into();
-    context["original_run_id"] = earlier.as_str().into();
-    submission.context = Value::from_json(&context);
+    submission.context.original_run_id = Some(earlier.to_string());
 }
 
 /// Plans what the submission takes over. `is_new`: as a run of its own, and not as the next
@@ -84,7 +80,7 @@ pub fn plan(
     let values = submission.parameters.iter();
     let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
     let given = sources::given(places, &changed, &submission.context, values)?;
-    let own = project(&submission.context, &store)?;
+    let own = project(submission.context.code_snapshot, &store)?;
     let own = own.map(|own| if has_noted { own.with_facts(&given) } else { own });
     let given = if own.is_some() { given.with_copies() } else { given };
     let now = match &own {
@@ -129,15 +125,15 @@ pub fn plan_to_begin(
 
 /// The files with which the steps of an ended run got their results.
 pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Error> {
-    let read = |context: &Value| Ok(project(context, store)?.unwrap_or_default());
+    let read = |snapshot| Ok(project(snapshot, store)?.unwrap_or_default());
     let mut then = Projects::of(archive, &read)?;
     // Steps without copies have noted their files themselves, those of all generations.
     then.all[0].after(archive.sources()?);
     Ok(then)
 }
 
-fn project(context: &Value, store: &Store) -> Result<Option<Sources>, Error> {
-    blobs::project(&context.to_json(), &|blob| store.content(blob))
+fn project(snapshot: Option<Digest>, store: &Store) -> Result<Option<Sources>, Error> {
+    blobs::project(snapshot, &|blob| store.content(blob))
 }
 
 /// The results that a run begins with. Its files are put where the steps have left them.
@@ -174,7 +170,7 @@ fn restored<'p>(
     plan: &'p Plan,
 ) -> Result<Vec<(&'p DataFile, PathBuf)>, Error> {
     let files = plan.files();
-    if files.is_empty() || submission.context.to_json()[run::CODE].is_string() {
+    if files.is_empty() || submission.context.code_snapshot.is_some() {
         return Ok(Vec::new());
     }
     let graph = graph::decode(&submission.graph);

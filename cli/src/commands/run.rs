@@ -3,17 +3,14 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value as Json, json};
-
 use bytes::Bytes;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
-use dagmar_common::record::{RunRecord, Submission, words};
-use dagmar_common::value::Value;
+use dagmar_common::record::{Submission, words};
 use dagmar_runs::archive::Archive;
-pub use dagmar_runs::blobs::{IDENTITIES, PROJECT as CODE};
 use dagmar_runs::track;
 
 use crate::arguments::{AloneArguments, RunArguments};
@@ -31,11 +28,6 @@ use super::own::First;
 use super::{
     Session, alone, cancel, export, finish, host, images, inside, ls, own, remote, reuse, source,
 };
-
-/// The field with the limit of `--jobs`, which a retry keeps.
-pub const JOBS: &str = "jobs";
-/// The field with the names of the parameters that the user gave.
-pub const GIVEN: &str = "given";
 
 /// `is_local` is the flag `--local`.
 pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
@@ -106,11 +98,6 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     let is_live = session.err.is_live && !debug;
     let session = &Session { err: Screen { is_live, ..session.err }, ..session.clone() };
     own::run_to_end(session, live, first, view)
-}
-
-/// The limit of `--jobs` with which a run began.
-pub fn jobs(record: &RunRecord) -> Option<u32> {
-    record.context.to_json()[JOBS].as_u64().and_then(|jobs| jobs.try_into().ok())
 }
 
 fn no_jobs() -> Error {
@@ -204,9 +191,8 @@ pub fn submission(
     code: Option<Digest>,
 ) -> Result<Submission, Error> {
     let mut context = context(source, &compiled);
-    if let Some(jobs) = arguments.jobs {
-        context[JOBS] = jobs.into();
-    }
+    context.jobs = arguments.jobs;
+    context.code_snapshot = code;
     let name = name.as_ref().map_or("", |name| name.as_str());
     if compiled.puts_inside && session.cluster.is_none() && code.is_none() {
         let tell = |line: &String| (!arguments.amount.quiet).then(|| session.hint(line));
@@ -221,19 +207,14 @@ pub fn submission(
     }
     if session.cluster.is_some() {
         images::note(&mut context, &compiled.graph)?;
-    }
-    if let Some(code) = code {
-        context[CODE] = code.to_string().into();
-    }
-    if session.cluster.is_some() {
-        context[IDENTITIES] = git::for_context(&[], session.project.root(), ls::now());
+        context.code_identities = git::for_context(&[], session.project.root(), ls::now());
     }
     Ok(Submission {
         request: cancel::request()?,
         run: RunId::new(""),
         generated: false,
         tag: arguments.tag.clone(),
-        context: Value::from_json(&context),
+        context,
         graph: compiled.graph,
         parameters: compiled.parameters,
     })
@@ -265,35 +246,26 @@ pub fn change(encoded: &mut Bytes, change: impl FnOnce(&mut Graph)) -> Result<()
     Ok(())
 }
 
-/// The configuration as the run log shows it, under the field names of Magnus.
-pub fn context(source: &PipelineSource, compiled: &Compiled) -> Json {
-    let file = |path: Option<&Path>| path.map(|path| path.display().to_string());
-    let mut context = compiled.services.clone();
-    let nested = compiled.nested.iter();
-    let nested = nested.map(|(file, digest)| (file.clone(), digest.to_string().into()));
-    let others = json!({
-        "pipeline_file": file(Some(&source.file)),
-        "parameters_file": file(source.parameters_file.as_deref()).unwrap_or_default(),
-        "configuration_file":
-            file(source.configuration.files.first().map(PathBuf::as_path)).unwrap_or_default(),
-        "variables": {},
-        "use_cached": false,
-        "original_run_id": "",
-        "pipeline_name": compiled.name,
-        // Without a file, there is none that can change.
-        "pipeline_digest": source.text.is_none().then(|| compiled.source_digest.to_string()),
-        "nested_files": nested.collect::<serde_json::Map<_, _>>(),
-        "program": format!("dagmar {}", env!("CARGO_PKG_VERSION")),
-        "host": rustix::system::uname().nodename().to_string_lossy(),
-    });
-    if let (Json::Object(context), Json::Object(others)) = (&mut context, others) {
-        context.extend(others);
+/// The files and the services of a new run.
+pub fn context(source: &PipelineSource, compiled: &Compiled) -> RunContext {
+    let file =
+        |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
+    RunContext {
+        client: format!("dagmar {}", env!("CARGO_PKG_VERSION")),
+        client_host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        pipeline_name: compiled.name.clone(),
+        pipeline_file: file(Some(&source.file)),
+        pipeline_digest: source.text.is_none().then_some(compiled.source_digest),
+        nested_files: compiled
+            .nested
+            .iter()
+            .map(|(file, digest)| (file.clone(), *digest))
+            .collect(),
+        parameters_file: file(source.parameters_file.as_deref()),
+        configuration_file: file(source.configuration.files.first().map(PathBuf::as_path)),
+        explicit_parameters: given(source).into_iter().map(str::to_owned).collect(),
+        ..compiled.context.clone()
     }
-    let given = given(source);
-    if !given.is_empty() {
-        context[GIVEN] = given.into_iter().collect();
-    }
-    context
 }
 
 /// The parameters that the user gave, in whatever spelling: `amend` gives them again.

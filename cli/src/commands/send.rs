@@ -3,16 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_api::RunService;
+use dagmar_common::context::{Checkpoint, RunTransfer};
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::record::again::RetrySelection;
-use dagmar_common::record::again::{Taken, forget_other_projects};
+use dagmar_common::record::again::Taken;
 use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
-use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::retry::{EDITED, KEPT, taken};
+use dagmar_runs::retry::taken;
 use dagmar_storage::Store;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
@@ -49,7 +49,7 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let archive = reuse::ended(here, "send", &arguments.run)?;
     let (submission, taken, kept) = prepare([here, session], (cluster, on), &archive, verbosity)?;
     let name = submission.run.clone();
-    if let Some(changed) = own::changed_file(here, &archive.manifest.record.context.to_json()) {
+    if let Some(changed) = own::changed_file(here, &archive.manifest.record.context) {
         changed.tell(session, &name);
     }
     // The note comes first, since a run may begin there although no answer arrives.
@@ -87,31 +87,29 @@ fn prepare(
     check_name(cluster, archive, on)?;
     sent::check_is_here(&here.project, &record.run_id)?;
     let plan = retry::planned(here, archive, |_| Ok(RetrySelection::Failed))?;
-    let mut context = record.context.to_json();
+    // Only the current project is sent, and `again` forgets the others.
+    let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
+    let context = &mut submission.context;
     let (code, store) = (
         run::copy_project(session, &archive.graph()?, verbosity)?,
         Store::open(&here.project.catalog())?,
     );
-    context[run::CODE] = code.to_string().into();
-    context[run::IDENTITIES] =
+    context.code_snapshot = Some(code);
+    context.code_identities =
         git::for_context(&archive.manifest.code, here.project.root(), ls::now());
     let (then, now) = (reuse::projects(archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
-    // Only the project of today travels.
-    forget_other_projects(&mut context);
-    context[EDITED] = edited.into_iter().collect();
+    let edited_files = edited.into_iter().map(str::to_owned).collect();
+    let transfer = context.transfer.insert(RunTransfer { edited_files, checkpoints: Vec::new() });
     let given = record.parameters_at_start.iter();
     let given = given.flat_map(|(name, value)| large::blobs_of(name, value));
     let mut blobs: Vec<Digest> = plan.blobs().map(|(blob, ..)| blob).chain(given).collect();
     for (key, list) in kept_folders(&here.project, &store, archive, code)? {
         let files = DataFile::listed(&store.content(list)?)?;
         blobs.extend(files.iter().map(|file| file.blob).chain([list]));
-        context[KEPT][key.to_string()] = list.to_string().into();
+        transfer.checkpoints.push(Checkpoint { key: Some(key), listing: Some(list) });
     }
     cluster.send_blobs(&store, blobs.into_iter())?;
-
-    let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
-    submission.context = Value::from_json(&context);
     Ok((submission, taken(&plan, record.generation + 1)?, plan.kept()))
 }
 
@@ -125,7 +123,7 @@ fn kept_folders(
 ) -> Result<Vec<(Digest, Digest)>, Error> {
     let run_log = archive.run_log()?;
     let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
-    if run_log.record.context.to_json()[run::CODE].is_string() {
+    if run_log.record.context.code_snapshot.is_some() {
         let lists = live::kept_lists(project, run).into_iter();
         return Ok(lists.filter(|(_, list)| store.has(*list)).collect());
     }

@@ -13,15 +13,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use dagmar_api::RunLog;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::again::forget_other_projects;
 use dagmar_common::record::{RunLogEntry, Submission, spread};
-use dagmar_common::value::Value;
-use dagmar_runs::{blobs, snapshots};
+use dagmar_runs::snapshots;
 use dagmar_worker::container;
-use serde_json::Value as Json;
 
 use crate::arguments::ShellArguments;
 use crate::exit::Exit;
@@ -49,7 +47,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
         return Err(error.with_help(format!("dagmar shell {}/STEP", found.run)).into());
     };
     let RunLog { record, graph, entries } = images::pinned_story(&found)?;
-    let (run, mut context) = (record.run_id.clone(), record.context.to_json());
+    let (run, mut context) = (record.run_id.clone(), record.context.clone());
     choose_project(&found, &path, &mut context)?;
     let whole = graph::decode(&graph);
     let whole = whole.map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
@@ -66,14 +64,13 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     if let Some(cluster) = &session.cluster {
         download::bring_for(&here.project, cluster, &context, &parameters)?;
     }
-    context[run::CODE] = match arguments.in_place {
-        true => Json::Null,
-        false => code(&here, (&run, &path), &graph, &context)?.to_string().into(),
-    };
+    context.code_snapshot =
+        (!arguments.in_place).then(|| code(&here, (&run, &path), &graph, &context)).transpose()?;
+    context.submitter = None;
     let live = own::claim(&here.project, None)?;
     live.note_terminal(Some(&begin(&live)?))?;
     let again = Submission::again(record, graph, cancel::request()?);
-    let (run, context) = (live.run().clone(), Value::from_json(&context));
+    let run = live.run().clone();
     let submission = Submission { run: run.clone(), context, parameters, ..again };
     let exit = own::run_to_end(&here, live, First::Submit(submission), View::of(Verbosity::Quiet))?;
     // The session has values and files of the earlier run, which must not outlive that run. The
@@ -85,7 +82,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
 }
 
 /// Leaves only the project that the step had in the context of a mended run.
-fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), Error> {
+fn choose_project(found: &Found, path: &str, context: &mut RunContext) -> Result<(), Error> {
     if snapshots::projects(context).len() > 1 {
         for entry in found.runs.run_log(&found.run)?.entries {
             spread(entry?, &mut |entry| {
@@ -93,13 +90,13 @@ fn choose_project(found: &Found, path: &str, context: &mut Json) -> Result<(), E
                     && *node.path == *path
                     && let Some(own) = snapshots::other_project(context, &node, found.attempt)
                 {
-                    context[run::CODE] = own.to_string().into();
+                    context.code_snapshot = Some(own);
                 }
                 Ok::<(), Error>(())
             })?;
         }
     }
-    forget_other_projects(context);
+    context.forget_other_snapshots();
     Ok(())
 }
 
@@ -109,10 +106,10 @@ fn code(
     here: &Session,
     (run, path): (&RunId, &str),
     graph: &[u8],
-    context: &Json,
+    context: &RunContext,
 ) -> Result<Digest, Error> {
-    let exported = || blobs::exported(context).filter(|_| !own::is_project_of(here, context));
-    if let Some(manifest) = blobs::manifest_of(context).or_else(exported) {
+    let exported = || context.exported_snapshot.filter(|_| !own::is_project_of(here, context));
+    if let Some(manifest) = context.code_snapshot.or_else(exported) {
         reproduce::check_copies(here, run, manifest)?;
         here.hint(&format!("a copy of the project as {run} had it; it goes when you leave"));
         return Ok(manifest);

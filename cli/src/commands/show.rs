@@ -88,9 +88,8 @@ fn eta(session: &Session, found: &Found, summary: &RunSummary) -> Result<Option<
 
 fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     let run_log = found.runs.run_log(&found.run)?;
-    let context = run_log.record.context.to_json();
     let pipeline = match found.pipeline.as_str() {
-        "" => context["pipeline_file"].as_str().unwrap_or_default(),
+        "" => &run_log.record.context.pipeline_file,
         pipeline => pipeline,
     };
     let summary = RunSummary::of(&run_log.record, pipeline);
@@ -114,6 +113,7 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     selection.found(found)?;
     let mut out = stdout();
     let origin = Origin {
+        submitter: run_log.record.context.submitter.as_ref(),
         parameters: &run_log.record.parameters_at_start,
         code: &found.code_of(&run_log.record),
     };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use dagmar_common::context::Submitter;
 use dagmar_common::record::json::Names;
 use dagmar_common::record::{
     AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, words,
@@ -402,6 +403,7 @@ pub fn head(
     field("parameters", origin.parameters());
     field("code", origin.code());
     field("tag", escaped(&summary.tag));
+    field("submitter", origin.submitter.map(|it| escaped(&it.to_string())).unwrap_or_default());
     field("began", summary.submitted.rfc3339());
     if let Some(ended) = summary.ended {
         let took = words::format_span_short(ended.since(summary.submitted));
@@ -414,6 +416,7 @@ pub fn head(
 /// The inputs of a run besides its pipeline.
 #[derive(Clone, Copy, Default)]
 pub struct Origin<'a> {
+    pub submitter: Option<&'a Submitter>,
     pub parameters: &'a [(Arc<str>, Value)],
     /// The code in the directory, for each process that worked on the run.
     pub code: &'a [CodeIdentity],

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crossbeam_channel::Receiver;
 
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, decode};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::record::CodeIdentity;
 use dagmar_common::record::again::{Earlier, Planned, Taken};
 use dagmar_common::record::eta::{self, Eta};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
@@ -117,12 +119,14 @@ pub trait RunService: Send + Sync + 'static {
     /// Begins the next generation of an ended run, and returns how many steps keep their results.
     /// With `code`, steps find these files in place of those of the run.
     /// In a run that goes on, named steps run again beside the others.
+    /// `submitter` is the caller that a server has authenticated; None for this process itself.
     fn retry(
         &self,
         run: &RunId,
         _request: RequestId,
         _wanted: RetrySelection,
         _code: Option<NewCode>,
+        _submitter: Option<Submitter>,
     ) -> Result<u64, Error> {
         Err(goes_on(run))
     }
@@ -141,8 +145,8 @@ pub fn goes_on(run: &RunId) -> Error {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewCode {
     pub manifest: Digest,
-    /// The commits of all generations, for the context of the run; null if they are not known.
-    pub identities: serde_json::Value,
+    /// The commits of all generations, for the context of the run.
+    pub identities: Vec<CodeIdentity>,
 }
 
 /// The answer to a step that waits for an approval.

@@ -21,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::connection::{self, Certificate, Connection, Credentials, Places};
 use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::again::RetrySelection;
@@ -414,6 +415,7 @@ impl RunService for Client {
         request: RequestId,
         wanted: RetrySelection,
         code: Option<NewCode>,
+        _submitter: Option<Submitter>,
     ) -> Result<u64, Error> {
         let all_failed = wanted == RetrySelection::AllFailed;
         let steps = match wanted {
@@ -421,15 +423,15 @@ impl RunService for Client {
             RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
         };
         let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
-        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities.to_string()));
-        let (code_snapshot, code_identities_json) = code.unwrap_or_default();
+        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities));
+        let (code_snapshot, code_identities) = code.unwrap_or_default();
         let request = v1::RetryRunRequest {
             request_id,
             run_id,
             steps,
             all_failed,
             code_snapshot,
-            code_identities_json,
+            code_identities,
         };
         // A large run is read twice for the answer.
         let retry =

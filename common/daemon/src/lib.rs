@@ -7,6 +7,7 @@ pub mod log;
 pub mod manager;
 pub mod panics;
 pub mod program;
+pub mod user;
 
 use dagmar_common::error::{Code, Error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -20,7 +20,7 @@ use crate::value::Value;
 /// The messages of `proto/dagmar/v1/graph.proto`.
 #[allow(clippy::doc_markdown, clippy::all)]
 pub(super) mod wire {
-    include!(concat!(env!("OUT_DIR"), "/dagmar.v1.rs"));
+    include!(concat!(env!("OUT_DIR"), "/graph/dagmar.v1.rs"));
 }
 
 pub(super) const VERSION: u32 = 1;

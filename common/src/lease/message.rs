@@ -211,9 +211,6 @@ pub struct Start {
     pub before: Option<Arc<Before>>,
 }
 
-/// The field of a run's context with a [`Before`], for a run of one step alone.
-pub const BEFORE: &str = "steps_before";
-
 /// How the steps before a handler or a closing step have ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Before {

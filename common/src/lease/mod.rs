@@ -7,7 +7,7 @@ use crate::limits::{LOST_AFTER_MIN, TIME_LIMIT_MAX};
 use crate::time::Span;
 
 pub use message::{
-    BEFORE, Before, Begun, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, MapNames,
+    Before, Begun, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, MapNames,
     Numbered, PROTOCOL, Returned, Start, ToWorker, TrialName, Verdict, bounded_reason,
 };
 pub use outcome::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};

@@ -3,29 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::NodeRecord;
-use crate::ids::{Digest, RunId};
-use crate::value::Value;
-
-/// The key under which the context of a run has the projects that retries have replaced, the oldest
-/// first: pairs of the time until which one counted, and its manifest.
-pub const REPLACED: &str = "replaced_projects";
-/// The key for steps that get another project than their run: manifests by dot path.
-pub const OF_STEPS: &str = "projects_of_steps";
-
-/// Leaves a context with one project for all steps.
-pub fn forget_other_projects(context: &mut serde_json::Value) {
-    if let Some(context) = context.as_object_mut() {
-        context.retain(|key, _| key != REPLACED && key != OF_STEPS);
-    }
-}
-
-/// Finds the project of a step in the text of a context, which is too long to parse for each trial.
-pub fn project_of_step(context: &Value, path: &str) -> Option<Digest> {
-    let (_, steps) = context.spelled().split_once(&format!("\"{OF_STEPS}\": {{"))?;
-    let (steps, _) = steps.split_once("\"}")?;
-    let (_, rest) = steps.split_once(&format!("{}: \"", Value::text(path).spelled()))?;
-    Digest::from_hex(rest.split('"').next()?)
-}
+use crate::ids::RunId;
 
 /// The run whose results a submission takes where nothing has changed since.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use super::{
     AttemptRecord, AttemptStatus, CodeIdentity, Counts, FrameRecord, NodeRecord, NodeStatus,
     RunLogEntry, RunRecord, RunStatus,
 };
+use crate::context::{ExecutorConfig, RunContext, Submitter};
 use crate::ids::{Digest, Fence, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace};
 use crate::time::{Span, WallTime};
@@ -30,11 +31,16 @@ pub fn record() -> RunRecord {
         ended: Some(WallTime(NOON + 1_200_000)),
         parameters_at_start: values(&[("items", "[1,2]"), ("n", "4")]),
         parameters_at_end: values(&[("items", "[1,2]"), ("n", "5")]),
-        context: Value::from_loose(
-            r#"{"executor":{"service_name":"local","service_type":"executor"},
-                "pipeline_file":"hello.yaml","parameters_file":"","variables":{},
-                "host":"here"}"#,
-        ),
+        context: RunContext {
+            submitter: Some(Submitter { name: "anna".to_owned(), role: "operator".to_owned() }),
+            client_host: "here".to_owned(),
+            pipeline_file: "hello.yaml".to_owned(),
+            executor: Some(ExecutorConfig {
+                kind: "local".to_owned(),
+                ..ExecutorConfig::default()
+            }),
+            ..RunContext::default()
+        },
         counts: Counts { succeeded: 2, failed: 2, skipped: 1, ..Counts::default() },
         first_index: LogIndex(2),
         last_index: LogIndex(9),

@@ -18,11 +18,10 @@ pub mod words;
 
 use std::sync::Arc;
 
-pub use run_log::{
-    Alike, FIRST_SUBMITTED, Folder, FrameRecord, RunLogEntry, RunSummary, pipeline_of, spread,
-};
+pub use run_log::{Alike, Folder, FrameRecord, RunLogEntry, RunSummary, spread};
 pub use submission::Submission;
 
+use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace, OutputWay};
 use crate::time::{Span, WallTime};
@@ -43,27 +42,32 @@ pub struct RunRecord {
     /// Sorted by name.
     pub parameters_at_start: Vec<(Arc<str>, Value)>,
     pub parameters_at_end: Vec<(Arc<str>, Value)>,
-    /// JSON recorded by the submitter: configuration, files, code identity.
-    pub context: Value,
+    pub context: RunContext,
     pub counts: Counts,
     pub first_index: LogIndex,
     pub last_index: LogIndex,
 }
 
 /// The code in the run's directory when steps began to run; there is one for each process that has
-/// owned the run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// owned the run. This is the message `dagmar.v1.CodeIdentity`.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CodeIdentity {
-    /// Steps that began at this time or later ran this code.
+    /// Steps that started at this time or later ran this code.
+    #[prost(message, required, tag = "1")]
     pub since: WallTime,
     /// The commit; empty if there is none.
+    #[prost(string, tag = "2")]
     pub identifier: String,
     /// The kind of identifier: `git` or `docker`.
+    #[prost(string, tag = "3")]
     pub kind: String,
     /// True if no tracked file was changed.
+    #[prost(bool, tag = "4")]
     pub dependable: bool,
+    #[prost(string, tag = "5")]
     pub url: String,
     /// The changed files, or why the identity is unknown.
+    #[prost(string, tag = "6")]
     pub message: String,
 }
 

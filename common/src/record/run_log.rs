@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use serde_json::Value as Json;
-
 use super::{Counts, NodeRecord, NodeStatus, RunRecord, RunStatus};
 use crate::ids::{Digest, RunId};
 use crate::limits::ALIKE_ITEMS_MAX;
@@ -25,15 +23,6 @@ pub struct RunSummary {
     pub first: Option<WallTime>,
     pub ended: Option<WallTime>,
     pub counts: Counts,
-}
-
-/// The time of the first submission in the context of a retried run, in microseconds.
-pub const FIRST_SUBMITTED: &str = "first_submitted";
-
-/// The name by which people know the pipeline of a run: its own, or that of its file.
-pub fn pipeline_of(context: &Json) -> &str {
-    let text = |key: &str| context[key].as_str().filter(|text| !text.is_empty());
-    text("pipeline_name").or(text("pipeline_file")).unwrap_or_default()
 }
 
 impl RunSummary {
@@ -58,7 +47,7 @@ impl RunSummary {
             first: match record.generation {
                 // The context of a run that repeats another one has the time of that one.
                 0 => None,
-                _ => record.context.to_json()[FIRST_SUBMITTED].as_i64().map(WallTime),
+                _ => record.context.first_submit_time,
             },
             ended: record.ended,
             counts: record.counts,

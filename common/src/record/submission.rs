@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::again::forget_other_projects;
-use super::{FIRST_SUBMITTED, RunRecord};
+use super::RunRecord;
+use crate::context::RunContext;
 use crate::ids::{RequestId, RunId};
 use crate::value::Value;
 
@@ -21,17 +21,17 @@ pub struct Submission {
     pub graph: Bytes,
     /// Sorted by name, without duplicates.
     pub parameters: Vec<(Arc<str>, Value)>,
-    /// JSON recorded with the run: configuration, files.
-    pub context: Value,
+    pub context: RunContext,
 }
 
 impl Submission {
     /// Submits an earlier run once more, under its name.
     pub fn again(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
-        let mut context = record.context.to_json();
-        forget_other_projects(&mut context);
+        let mut context = record.context;
+        context.submitter = None;
+        context.forget_other_snapshots();
         if record.generation == 0 {
-            context[FIRST_SUBMITTED] = record.submitted.0.into();
+            context.first_submit_time = Some(record.submitted);
         }
         Submission {
             request,
@@ -40,7 +40,7 @@ impl Submission {
             tag: record.tag,
             graph,
             parameters: record.parameters_at_start,
-            context: Value::from_json(&context),
+            context,
         }
     }
 }

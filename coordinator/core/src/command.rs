@@ -8,7 +8,6 @@ use dagmar_common::ids::{
 };
 use dagmar_common::lease::{HeldFence, Outcome, Returned};
 use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_common::value::Value;
 
 use crate::ruleset::Ruleset;
 
@@ -155,8 +154,8 @@ pub struct Submit {
     pub graph: Payload,
     /// Initial values as [`encode_parameters`](crate::stored) bytes, already merged and checked.
     pub parameters: Payload,
-    /// Facts that the submitter records with the run: configuration, files, code identity. JSON.
-    pub context: Value,
+    /// An encoded [`RunContext`](dagmar_common::context::RunContext).
+    pub context: Vec<u8>,
 }
 
 /// A run that takes over steps of an archived one: the next generation of a failed run, or a new
@@ -294,7 +293,7 @@ impl Submit {
     fn weight(&self) -> usize {
         self.graph.weight()
             + self.parameters.weight()
-            + self.context.spelled().len()
+            + self.context.len()
             + self.tag.len()
             + self.run.as_str().len()
     }

@@ -12,14 +12,6 @@ use dagmar_storage::{Manifest, Sources};
 use crate::snapshots;
 use dagmar_api::{Entries, RunLog};
 
-/// The key under which the context of a run names the manifest of its project.
-pub const PROJECT: &str = "code_snapshot";
-/// The field with the commits from which the projects of a run were copied, the oldest first.
-pub const IDENTITIES: &str = "code_identities";
-
-/// The key for the manifest of a project that was exported with a run. Its steps had run in place.
-pub const EXPORTED: &str = "exported_project";
-
 /// Visits every blob that a run names, some of them more than once. `read` returns the content of
 /// one.
 pub fn each(
@@ -30,8 +22,8 @@ pub fn each(
     let record = &run_log.record;
     each_in(&record.parameters_at_start, visit);
     each_in(&record.parameters_at_end, visit);
-    let context = record.context.to_json();
-    for manifest in snapshots::projects(&context).into_iter().chain(exported(&context)) {
+    let context = &record.context;
+    for manifest in snapshots::projects(context).into_iter().chain(context.exported_snapshot) {
         each_of_project(manifest, read, visit)?;
     }
     each_of_steps(run_log.entries, visit)
@@ -43,16 +35,6 @@ pub fn check_readable(damage: &[String]) -> Result<(), Error> {
     Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
         .with_detail(damage.clone())
         .with_detail("its files would look as if no run named them"))
-}
-
-/// The manifest of the project whose files each step of a run gets a copy of.
-pub fn manifest_of(context: &serde_json::Value) -> Option<Digest> {
-    context[PROJECT].as_str().and_then(Digest::from_hex)
-}
-
-/// The manifest of the project that was exported with a run.
-pub fn exported(context: &serde_json::Value) -> Option<Digest> {
-    context[EXPORTED].as_str().and_then(Digest::from_hex)
 }
 
 /// Visits the manifest of a project, and its files.
@@ -73,11 +55,11 @@ pub fn each_of_project(
 
 /// The files of the project that each step of a run gets a copy of; None if steps run in place.
 pub fn project(
-    context: &serde_json::Value,
+    snapshot: Option<Digest>,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
 ) -> Result<Option<Sources>, Error> {
     let sources = |manifest| Ok(Sources::of(&Manifest::decode(&read(manifest)?)?));
-    manifest_of(context).map(sources).transpose()
+    snapshot.map(sources).transpose()
 }
 
 /// Visits the blobs that the steps of a run have got and handed on. A run of a single step has got
@@ -133,8 +115,7 @@ mod tests {
         let mut step = node("step", NodeStatus::Succeeded);
         step.outputs = vec![(output.name, output.value), ("x".into(), large::reference(text, 9))];
         let mut run_log = story_of(vec![RunLogEntry::Node(step)]);
-        run_log.record.context =
-            Value::from_json(&serde_json::json!({PROJECT: of_project.to_string()}));
+        run_log.record.context.code_snapshot = Some(of_project);
 
         let (mut found, read) = (Vec::new(), |_| Ok(project.clone()));
         each(run_log, &read, &mut |blob| found.push(blob)).unwrap();

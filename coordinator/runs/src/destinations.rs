@@ -7,11 +7,11 @@
 use std::env;
 use std::fmt::{self, Display};
 
+use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::plugin::Plugin;
 use dagmar_integrations::WebUrl;
 use dagmar_integrations::sql::Database;
-use serde_json::Value as Json;
 
 /// The operator's rules. By default, runs can use no destination.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -95,11 +95,7 @@ impl Destinations {
     }
 
     /// Refuses a submission that selects a destination which is invalid or not allowed.
-    pub fn check(&self, context: &Json) -> Result<(), Error> {
-        // A retry adds fields to the context.
-        if !context.is_object() && !context.is_null() {
-            return Err(Error::new(Code::Usage, "the context of a run must be a JSON object"));
-        }
+    pub fn check(&self, context: &RunContext) -> Result<(), Error> {
         let refusals = [
             self.notifier(context).err(),
             self.tracker(context).err(),
@@ -115,42 +111,39 @@ impl Destinations {
         self.notify.clone().map(|target| Destination { target, origin: Origin::Operator })
     }
 
-    pub fn notifier(&self, context: &Json) -> Result<Option<Destination<Notifier>>, Refusal> {
-        let service = Some(&context[NOTIFIER]).filter(|service| service.is_object());
-        service.map(|service| self.resolve(service, "url", &self.notifier)).transpose()
+    pub fn notifier(&self, context: &RunContext) -> Result<Option<Destination<Notifier>>, Refusal> {
+        context.notifier_address().map(|it| self.resolve(it, &self.notifier)).transpose()
     }
 
-    pub fn tracker(&self, context: &Json) -> Result<Option<Destination<WebUrl>>, Refusal> {
-        let is_selected = |it: &&Json| it["name"].is_string() || it["server_url"].is_string();
-        let service = Some(&context[TRACKER]).filter(is_selected);
-        service.map(|service| self.resolve(service, "server_url", &self.tracker)).transpose()
+    pub fn tracker(&self, context: &RunContext) -> Result<Option<Destination<WebUrl>>, Refusal> {
+        context.tracker_address().map(|it| self.resolve(it, &self.tracker)).transpose()
     }
 
-    pub fn database(&self, context: &Json) -> Result<Option<Destination<Database>>, Refusal> {
-        let service = Some(&context[STORE]).filter(|store| store["service_name"] == "database");
-        service.map(|service| self.resolve(service, "url", &self.database)).transpose()
+    pub fn database(&self, context: &RunContext) -> Result<Option<Destination<Database>>, Refusal> {
+        context.database_address().map(|it| self.resolve(it, &self.database)).transpose()
     }
 
     fn resolve<T: Target>(
         &self,
-        service: &Json,
-        url_key: &str,
+        address: &ServiceAddress,
         defined: &[(String, T)],
     ) -> Result<Destination<T>, Refusal> {
         let names = || defined.iter().map(|(name, _)| name.clone()).collect();
         let refuse = |reason| Refusal { kind: T::KIND, reason, defined: names() };
-        if let Some(name) = service["name"].as_str() {
-            let found = defined.iter().rfind(|(known, _)| known == name);
-            let (_, target) = found.ok_or_else(|| refuse(Reason::Unknown(name.to_owned())))?;
-            return Ok(Destination { target: target.clone(), origin: Origin::Operator });
-        }
-        let text = match (service["program"].as_str(), service["url_variable"].as_str()) {
-            (Some(program), _) => format!("{EXEC}{program}"),
-            (None, Some(_)) if !self.allow_any_url => return Err(refuse(Reason::Variable)),
-            (None, Some(name)) => {
-                env::var(name).map_err(|_| refuse(Reason::Unset(name.to_owned())))?
+        let text = match address {
+            ServiceAddress::Name(name) => {
+                let found = defined.iter().rfind(|(known, _)| known == name);
+                let (_, target) = found.ok_or_else(|| refuse(Reason::Unknown(name.clone())))?;
+                return Ok(Destination { target: target.clone(), origin: Origin::Operator });
             }
-            (None, None) => service[url_key].as_str().unwrap_or_default().to_owned(),
+            ServiceAddress::Url(url) => url.clone(),
+            ServiceAddress::UrlVariable(_) if !self.allow_any_url => {
+                return Err(refuse(Reason::Variable));
+            }
+            ServiceAddress::UrlVariable(name) => {
+                env::var(name).map_err(|_| refuse(Reason::Unset(name.clone())))?
+            }
+            ServiceAddress::Program(program) => format!("{EXEC}{program}"),
         };
         let target = T::parse(&text).map_err(|why| refuse(Reason::Invalid(why)))?;
         if self.allow_any_url {
@@ -162,11 +155,6 @@ impl Destinations {
         Ok(Destination { target, origin: Origin::Run })
     }
 }
-
-/// Fields of the context of a run, as Magnus names them.
-pub const NOTIFIER: &str = "notifier";
-pub const TRACKER: &str = "experiment_tracker";
-const STORE: &str = "run_log_store";
 
 const EXEC: &str = "exec:";
 

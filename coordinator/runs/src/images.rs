@@ -3,17 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::code;
+use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, spread};
-use dagmar_common::value::Value;
 
 use super::archive::Archive;
 use dagmar_api::Entries;
-
-/// The key under which the context of a run on a cluster has the [`Digests`] of its client.
-pub const OF_CLIENT: &str = "images_of_client";
 
 /// The digests of the images that one machine has, by name.
 pub type Digests = BTreeMap<String, Vec<String>>;
@@ -40,13 +37,11 @@ impl Images {
 
     /// The same for a submission with this context. A client may have had other images than the
     /// workers all along, so only names that have moved there count.
-    pub fn of_client(archive: &Archive, context: &Value) -> Result<Images, Error> {
-        let [before, mut now] = [&archive.manifest.record.context, context].map(|context| {
-            let noted = context.to_json()[OF_CLIENT].clone();
-            serde_json::from_value::<Digests>(noted).unwrap_or_default()
-        });
-        now.retain(|name, digests| before.get(name) != Some(&*digests));
-        Images::of(archive, now)
+    pub fn of_client(archive: &Archive, context: &RunContext) -> Result<Images, Error> {
+        let before = &archive.manifest.record.context.client_images;
+        let moved =
+            context.client_images.iter().filter(|(name, now)| before.get(*name) != Some(*now));
+        Images::of(archive, moved.map(|(name, now)| (name.clone(), now.digests.clone())).collect())
     }
 
     /// Names the image of the task at a path, if the task got a result in another one.

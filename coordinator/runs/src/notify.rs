@@ -1,5 +1,6 @@
 //! Notifications: their messages, and one attempt to deliver them to a webhook or a program.
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::json::{JsonWriter, write_summary};
@@ -13,25 +14,24 @@ use serde_json::{Value as Json, json};
 
 use super::History;
 use super::archive::Archive;
-use crate::destinations::{Destinations, NOTIFIER, Notifier};
+use crate::destinations::{Destinations, Notifier};
 
 /// Failed steps that a notice names.
 const FAILED_MAX: usize = 10;
 
 /// Whether the notifier in the context of a run wants to know of an end with this status.
-pub fn is_wanted(status: RunStatus, context: &Json) -> bool {
-    let notifier = &context[NOTIFIER];
-    notifier.is_object() && (notifier["when"] != "failure" || status != RunStatus::Succeeded)
+pub fn is_wanted(status: RunStatus, context: &RunContext) -> bool {
+    context.notifier.as_ref().is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
 }
 
 /// Notifies the notifier of an archived run of its end.
 pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let (summary, context) = (archive.summary(), archive.manifest.record.context.to_json());
-    if !is_wanted(summary.status, &context) {
+    let (summary, context) = (archive.summary(), &archive.manifest.record.context);
+    if !is_wanted(summary.status, context) {
         return Ok(());
     }
-    let Some(notifier) = destinations.notifier(&context)? else { return Ok(()) };
+    let Some(notifier) = destinations.notifier(context)? else { return Ok(()) };
     let failed = match summary.counts.failed {
         0 => Vec::new(),
         _ => failed_steps(archive.entries())?,

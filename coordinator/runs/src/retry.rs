@@ -21,15 +21,8 @@ use dagmar_coordinator_core::retry::{
 use dagmar_storage::{Sources, Store};
 
 use super::archive::Archive;
-use super::blobs;
 use crate::snapshots;
 
-/// The key under which the context of a sent run names the files that were edited after its steps
-/// had run. The cluster has no archive of the generations before.
-pub const EDITED: &str = "edited_before_send";
-/// The key under which a sent run brings the folders that its steps keep: lists of files, by the
-/// keys that workers ask for. The coordinator takes these out of the context.
-pub const KEPT: &str = "kept_before_send";
 /// Missing results that are named.
 const NAMED_MAX: usize = 5;
 /// The times of files lag behind the clock by up to this many microseconds.
@@ -71,21 +64,20 @@ pub struct Projects {
 }
 
 impl Projects {
-    /// `read` finds the files of the project that a context names.
+    /// `read` finds the files of the project in a code snapshot.
     pub fn of(
         archive: &Archive,
-        read: &dyn Fn(&Value) -> Result<Sources, Error>,
+        read: &dyn Fn(Option<Digest>) -> Result<Sources, Error>,
     ) -> Result<Projects, Error> {
         let newest = &archive.manifest.record;
         let (mut all, mut earlier) =
-            (vec![read(&newest.context)?], BTreeMap::<_, BTreeSet<_>>::new());
-        let last = newest.context.to_json();
-        let mut places = BTreeMap::from([(blobs::manifest_of(&last), 0)]);
+            (vec![read(newest.context.code_snapshot)?], BTreeMap::<_, BTreeSet<_>>::new());
+        let last = &newest.context;
+        let mut places = BTreeMap::from([(last.code_snapshot, 0)]);
         let mut place_of = |manifest: Option<Digest>, all: &mut Vec<Sources>| {
             *places.entry(manifest).or_insert_with(|| {
-                let own = serde_json::json!({ blobs::PROJECT: manifest.map(|it| it.to_string()) });
                 // Against a project that is gone everything has changed.
-                all.push(read(&Value::from_json(&own)).unwrap_or_default());
+                all.push(read(manifest).unwrap_or_default());
                 all.len() - 1
             })
         };
@@ -95,30 +87,32 @@ impl Projects {
         let older = older.iter().map(|older| &older.manifest.record);
         let mut records = std::iter::once(newest).chain(older).peekable();
         while let Some(record) = records.next() {
-            let context = record.context.to_json();
-            let place = place_of(blobs::manifest_of(&context), &mut all);
+            let context = &record.context;
+            let place = place_of(context.code_snapshot, &mut all);
             since.push((record.submitted, place));
-            for (path, manifest) in snapshots::of_steps(&context) {
-                let place = place_of(manifest.as_str().and_then(Digest::from_hex), &mut all);
+            for (path, manifest) in &context.step_snapshots {
+                let place = place_of(Some(*manifest), &mut all);
                 earlier.entry(general(path)).or_default().insert(place);
             }
             let before = records.peek();
             let was_sent = before.map_or(0, |before| before.generation + 1) < record.generation;
-            if was_sent && let Some(edited) = context[EDITED].as_array() {
+            if was_sent && let Some(transfer) = &context.transfer {
                 since.push((before.and_then(|it| it.ended).unwrap_or(WallTime(0)), all.len()));
                 all.push(
-                    all[place].clone().with_edited(edited.iter().filter_map(|it| it.as_str())),
+                    all[place]
+                        .clone()
+                        .with_edited(transfer.edited_files.iter().map(String::as_str)),
                 );
             }
         }
-        if all.len() == 1 && snapshots::projects(&last).len() <= 1 {
+        if all.len() == 1 && snapshots::projects(last).len() <= 1 {
             return Ok(Projects { all, earlier });
         }
         for entry in archive.entries() {
             let read = spread(entry?, &mut |entry| {
                 let RunLogEntry::Node(node) = entry else { return Ok(()) };
                 // A run that was fetched has no archives of its earlier generations.
-                let noted = snapshots::other_project(&last, &node, None);
+                let noted = snapshots::other_project(last, &node, None);
                 let noted = noted.map(|manifest| place_of(Some(manifest), &mut all));
                 let archived = node.attempts.last().map(|attempt| {
                     let place = since.iter().find(|(since, _)| *since <= attempt.began);

@@ -35,7 +35,7 @@ pub fn record() -> RunRecord {
         ended: Some(WallTime(9)),
         parameters_at_start: Vec::new(),
         parameters_at_end: vec![("items".into(), Value::from_loose("[1,2]"))],
-        context: Value::from_loose("{}"),
+        context: Default::default(),
         counts: Counts { succeeded: 2, failed: 1, ..Counts::default() },
         first_index: LogIndex(2),
         last_index: LogIndex(9),

@@ -9,7 +9,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{AttemptStatus, NodeRecord, RunLogEntry, RunStatus, spread, words};
 use dagmar_common::time::WallTime;
-use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, exported, span_id, trace_id};
+use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
 use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
@@ -129,7 +129,7 @@ fn spans(archive: &Archive) -> Result<Vec<Json>, Error> {
     let is_good = record.status == RunStatus::Succeeded;
     root["status"] = json!({ "code": if is_good { STATUS_OK } else { STATUS_ERROR } });
     spans.push(root);
-    let id = trace_id(run, exported(&record.context).unwrap_or(record.submitted));
+    let id = trace_id(run, record.context.export_time.unwrap_or(record.submitted));
     for span in &mut spans {
         span["traceId"] = id.as_str().into();
     }

@@ -1,6 +1,7 @@
 //! MLflow, if the configuration of a run names a tracking server: its steps find a run of MLflow in
 //! their environment, and that gets the metrics of all steps when the run has ended.
 
+use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
@@ -12,32 +13,36 @@ use serde_json::Value as Json;
 
 use super::History;
 use super::archive::Archive;
-use crate::destinations::{Destination, Origin, TRACKER};
+use crate::destinations::{Destination, Origin};
 use dagmar_daemon::clock;
 
-/// The field of the tracker in a run's context with the run of MLflow.
-const RUN: &str = "run_id";
 /// The experiment of runs without a tag.
 const EXPERIMENT: &str = "Default";
 
 /// Creates a run of MLflow, and notes it in the context. Returns the variables with which steps
 /// find it: the client of MLflow reads them.
-pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, String)>, Error> {
+pub fn begin(
+    context: &mut RunContext,
+    tag: &str,
+    name: &str,
+) -> Result<Vec<(String, String)>, Error> {
     // Only a coordinator knows the URL of a named tracker.
-    let url = context[TRACKER]["server_url"].as_str().map(str::to_owned);
-    let Some(url) = url else { return Ok(Vec::new()) };
+    let address = context.tracker_address().cloned();
+    let (Some(ServiceAddress::Url(url)), Some(tracker)) = (address, &mut context.tracker) else {
+        return Ok(Vec::new());
+    };
     let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
     let run = Mlflow::at(&server, Credentials::FromEnvironment)
         .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
         .map_err(|why| unreachable(&why))?;
-    context[TRACKER][RUN] = run.as_str().into();
+    tracker.mlflow_run_id = Some(run.clone());
     let mut variables = vec![
         ("MLFLOW_TRACKING_URI", url.as_str()),
         ("MLFLOW_RUN_ID", &run),
         // The client of MLflow removes its own variable when it has read it.
         ("MLFLOW_DAGMAR_RUN", &run),
     ];
-    if context[TRACKER]["autolog"] == true {
+    if tracker.autolog {
         variables.push(("MLFLOW_DAGMAR_AUTOLOG", "mlflow"));
     }
     Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
@@ -47,8 +52,7 @@ pub fn begin(context: &mut Json, tag: &str, name: &str) -> Result<Vec<(String, S
 pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Error> {
     let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
     let record = &archive.manifest.record;
-    let context = record.context.to_json();
-    let begun = context[TRACKER][RUN].as_str();
+    let begun = record.context.tracker.as_ref().and_then(|it| it.mlflow_run_id.as_deref());
     let (credentials, begun) = match tracker.origin {
         // A submitter must not choose the run of MLflow that the operator's credentials change.
         Origin::Operator => (Credentials::FromEnvironment, None),

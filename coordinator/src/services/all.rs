@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Task};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
@@ -16,7 +17,6 @@ use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_storage::{Comparison, Given, HandedOn, Sources};
 
 use dagmar_common::record::again::RetrySelection;
-use dagmar_common::value::Value;
 
 use super::blobs::Beginning;
 use super::{Blobs, LiveRuns};
@@ -69,18 +69,21 @@ impl AllRuns {
         AllRuns { destinations: messenger.destinations().clone(), ..self }
     }
 
-    /// The files of a project, by its place in the context of a run.
-    fn project(&self, context: &Value) -> Result<Sources, Error> {
+    /// The files of a project, by its code snapshot.
+    fn project(&self, snapshot: Option<Digest>) -> Result<Sources, Error> {
         let Some(blobs) = &self.blobs else { return Ok(Sources::default()) };
-        let sources = blobs::project(&context.to_json(), &|blob| blobs.read(blob))?;
+        let sources = blobs::project(snapshot, &|blob| blobs.read(blob))?;
         Ok(sources.unwrap_or_default())
     }
 
     /// Checks the destinations of a run, and keeps removals of files away until it is in the state.
     /// Every way to start a run comes through here.
     fn admit(&self, submission: &Submission) -> Result<Option<Beginning<'_>>, Error> {
-        self.destinations.check(&submission.context.to_json())?;
-        self.blobs.as_ref().map(|blobs| blobs.turn_to_begin(&submission.context)).transpose()
+        self.destinations.check(&submission.context)?;
+        self.blobs
+            .as_ref()
+            .map(|blobs| blobs.turn_to_begin(submission.context.code_snapshot))
+            .transpose()
     }
 
     /// Asks the state, and the archive if the run is not in the state. A run leaves the state only
@@ -145,14 +148,14 @@ impl RunService for AllRuns {
             return self.live.submit_after(submission, earlier);
         };
         let record = &archive.manifest.record;
-        let then = Projects::of(&archive, &|context| self.project(context))?;
-        let now = self.project(&submission.context)?;
+        let then = Projects::of(&archive, &|snapshot| self.project(snapshot))?;
+        let now = self.project(submission.context.code_snapshot)?;
         let graph = graph::decode(&submission.graph);
         let graph = graph.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
-        let pipeline = submission.context.to_json()["pipeline_file"].to_string();
+        let pipeline = &submission.context.pipeline_file;
         let values = submission.parameters.iter();
         let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
-        let given = Given::new(pipeline.trim_matches('"'), values).through(&graph).with_copies();
+        let given = Given::new(pipeline, values).through(&graph).with_copies();
         let text = |_: &str, blob: Option<Digest>| {
             dagmar_storage::text(self.blobs.as_ref()?.read(blob?).ok()?)
         };
@@ -295,6 +298,7 @@ impl RunService for AllRuns {
         request: RequestId,
         wanted: RetrySelection,
         code: Option<NewCode>,
+        submitter: Option<Submitter>,
     ) -> Result<u64, Error> {
         self.until_archived(run)?;
         let standing = self.live.progress(run, 0);
@@ -303,7 +307,7 @@ impl RunService for AllRuns {
             _ => None,
         };
         let Some(archive) = archive else {
-            return standing.and_then(|_| self.live.retry(run, request, wanted, code));
+            return standing.and_then(|_| self.live.retry(run, request, wanted, code, submitter));
         };
         let record = archive.manifest.record.clone();
         let run_log = archive.run_log()?;
@@ -318,11 +322,10 @@ impl RunService for AllRuns {
         }
         let generation = record.generation + 1;
         let mut submission = Submission::again(record, run_log.graph, request);
+        submission.context.submitter = submitter;
         if let Some(code) = code {
-            let mut context = submission.context.to_json();
-            context[blobs::PROJECT] = code.manifest.to_string().into();
-            context[blobs::IDENTITIES] = code.identities;
-            submission.context = Value::from_json(&context);
+            submission.context.code_snapshot = Some(code.manifest);
+            submission.context.code_identities = code.identities;
         }
         snapshots::note(&mut submission, &archive.manifest.record);
         let steps = retry::steps(&plan, self.live.level()?)?;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::again::RetrySelection;
@@ -28,6 +29,11 @@ use dagmar_runs::explain;
 
 /// Steps that wait for an approval, as an error names them.
 const APPROVALS_NAMED_MAX: usize = 5;
+
+/// The operating system user of this process.
+pub fn local_submitter() -> Submitter {
+    Submitter { name: dagmar_daemon::user::name().to_owned(), role: String::new() }
+}
 
 impl LiveRuns {
     /// The step that an answer of a person belongs to.
@@ -110,6 +116,11 @@ impl LiveRuns {
         submission: &Submission,
         command: impl Fn(Submit) -> Result<Option<Command>, Error>,
     ) -> Result<RunId, Error> {
+        let mut context = submission.context.clone();
+        // Only a submission of this process itself has no submitter yet.
+        context.submitter.get_or_insert_with(local_submitter);
+        context.validate()?;
+        let context = Vec::from(context.to_bytes());
         let bytes = stored::encode_parameters(&submission.parameters);
         for _ in 0..TRIES_MAX {
             let graph = self.payload(StagedPart::Graph, &submission.graph)?;
@@ -122,7 +133,7 @@ impl LiveRuns {
                 tag: submission.tag.clone(),
                 graph,
                 parameters,
-                context: submission.context.clone(),
+                context: context.clone(),
             })?
             else {
                 continue;
@@ -243,6 +254,7 @@ impl RunService for LiveRuns {
         request: RequestId,
         wanted: RetrySelection,
         _code: Option<NewCode>,
+        _submitter: Option<Submitter>,
     ) -> Result<u64, Error> {
         let RetrySelection::Named(steps) = wanted else { return Err(goes_on(run)) };
         // Each step is a request of its own, with the same id when the client repeats all.

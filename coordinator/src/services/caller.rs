@@ -1,8 +1,11 @@
 //! The caller of a method, as the daemon's gate has found out.
 
+use dagmar_common::context::Submitter;
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::{MemberName, Role};
 use tonic::Extensions;
+
+use super::answers::local_submitter;
 
 /// The source of a call. The gate puts it into the extensions of each request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +22,18 @@ impl Caller {
     /// The socket of a local run has no gate: only its user can open it.
     pub fn of(extensions: &Extensions) -> Caller {
         extensions.get::<Caller>().cloned().unwrap_or(Caller::Local)
+    }
+
+    /// The identity that the caller's runs record. A local caller has read the token or opened the
+    /// socket of this process, so it has the rights of this process's user.
+    pub fn submitter(&self) -> Submitter {
+        match self {
+            Caller::Local => local_submitter(),
+            Caller::Member(member) => {
+                Submitter { name: member.name.clone(), role: member.role.to_string() }
+            }
+            Caller::Nobody => Submitter { name: "anonymous".to_owned(), role: String::new() },
+        }
     }
 
     /// Whether the caller may speak for a worker.

@@ -10,7 +10,7 @@ use dagmar_common::graph::encode;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::limits::{STAGE_CHUNK_BYTES, SUBMIT_INLINE_BYTES_MAX};
 use dagmar_common::record::follow::{Progress, choose};
-use dagmar_common::record::{Folder, RunLogEntry, RunRecord, RunSummary, pipeline_of, words};
+use dagmar_common::record::{Folder, RunLogEntry, RunRecord, RunSummary, words};
 use dagmar_common::time::LogTime;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{RunView, RunningTrials};
@@ -220,9 +220,8 @@ fn entries(
 
 pub(crate) fn summary(view: &RunView<'_>) -> RunSummary {
     let record = light_record(view);
-    let context = record.context.to_json();
     // The same name as in the archive.
-    let name = Some(pipeline_of(&context)).filter(|name| !name.is_empty());
+    let name = Some(record.context.pipeline()).filter(|name| !name.is_empty());
     RunSummary::of(&record, name.unwrap_or(&view.graph().name))
 }
 

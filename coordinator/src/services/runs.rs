@@ -93,11 +93,12 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
+        let submitter = Caller::of(request.extensions()).submitter();
         let mut request = request.into_inner();
         let earlier = request.earlier.take().map(Earlier::from);
         let taken = request.taken.take().map(Taken::try_from).transpose().map_err(malformed)?;
         let submit = move |runs: &dyn RunService| {
-            let submission = submission(source::compiled(request)?);
+            let submission = submission(source::compiled(request, submitter)?);
             let submission = submission.map_err(|fault| unreadable(&fault))?;
             // The name becomes a directory.
             check_run_id(submission.run.as_str())?;
@@ -293,6 +294,7 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::RetryRunRequest>,
     ) -> Result<Response<v1::RetryRunResponse>, Status> {
+        let submitter = Caller::of(request.extensions()).submitter();
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
@@ -303,9 +305,10 @@ impl run_service_server::RunService for RunGrpc {
         };
         let code = (!request.code_snapshot.is_empty()).then_some(request.code_snapshot);
         let code = digests(code.as_slice()).map_err(malformed)?.pop();
-        let identities = serde_json::from_str(&request.code_identities_json).unwrap_or_default();
+        let identities = request.code_identities;
         let code = code.map(|manifest| NewCode { manifest, identities });
-        let kept = self.ask(move |runs| runs.retry(&run, id, wanted, code)).await?;
+        let kept =
+            self.ask(move |runs| runs.retry(&run, id, wanted, code, Some(submitter))).await?;
         Ok(Response::new(v1::RetryRunResponse { kept }))
     }
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use dagmar_common::context::{RunContext, Submitter};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph;
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::limits::SUBMIT_INLINE_BYTES_MAX;
-use dagmar_common::record::pipeline_of;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::time::WallTime;
 use dagmar_compiler::{latest_time, next_time};
@@ -19,8 +19,8 @@ use prost::Message as _;
 use tonic::{Request, Response, Status};
 
 use super::here::{TRIES_MAX, deposed, refused};
-use super::source;
 use super::worker::blocking;
+use super::{Caller, source};
 use crate::handle::Handle;
 use crate::messenger::Messenger;
 use crate::notes;
@@ -72,17 +72,17 @@ impl Kept {
         Ok(all.filter_map(|(_, kept)| v1::Schedule::decode(&*kept).ok()).collect())
     }
 
-    fn set(&self, wanted: v1::Schedule) -> Result<WallTime, Error> {
+    fn set(&self, wanted: v1::Schedule, submitter: Submitter) -> Result<WallTime, Error> {
         let times = times_of(&wanted)?;
         check_run_id(&wanted.name)?;
         if wanted.name.len() > NAME_BYTES_MAX {
             let message = format!("the name of a schedule has at most {NAME_BYTES_MAX} bytes");
             return Err(Error::new(Code::Usage, message));
         }
-        let request = source::compiled(wanted.submission.unwrap_or_default())?;
+        let request = source::compiled(wanted.submission.unwrap_or_default(), submitter)?;
         let malformed = |why: String| Error::new(Code::Usage, format!("its run: {why}"));
         let run = submission(request.clone()).map_err(|fault| malformed(fault.to_string()))?;
-        self.destinations.check(&run.context.to_json())?;
+        self.destinations.check(&run.context)?;
         graph::decode(&request.graph).map_err(|error| malformed(error.to_string()))?;
         let now = clock::wall();
         // With the same times, a schedule keeps its past.
@@ -108,19 +108,19 @@ impl Kept {
         let (times, now) = (times_of(&schedule).ok()?, clock::wall());
         let find = |run: &RunId| Some((&self.runs.progress(run, 0).ok()?.summary).into());
         let recent = recent(&schedule.name, &times, past, now, &find);
-        let context = schedule.submission.map(|run| run.context_json).unwrap_or_default();
-        let context: serde_json::Value = serde_json::from_str(&context).unwrap_or_default();
+        let context = schedule.submission.map(|run| run.context).unwrap_or_default();
+        let context = RunContext::from_bytes(&context).unwrap_or_default();
         Some(v1::ScheduleSummary {
             name: schedule.name,
             cron: schedule.cron,
             time_zone: schedule.time_zone,
-            pipeline: pipeline_of(&context).to_owned(),
+            pipeline: context.pipeline().to_owned(),
             next_time: next_time(&times, now).map(timestamp),
             recent,
             overlaps: schedule.overlaps,
             skips_missed: schedule.skips_missed,
             project: schedule.project,
-            file: context["pipeline_file"].as_str().unwrap_or_default().to_owned(),
+            file: context.pipeline_file,
         })
     }
 }
@@ -151,8 +151,11 @@ impl ScheduleService for Schedules {
         &self,
         request: Request<v1::SetScheduleRequest>,
     ) -> Result<Response<v1::SetScheduleResponse>, Status> {
+        let submitter = Caller::of(request.extensions()).submitter();
         let wanted = request.into_inner().schedule.unwrap_or_default();
-        let next = blocking(&self.0, move |schedules| isolated(|| schedules.set(wanted))).await?;
+        let next =
+            blocking(&self.0, move |schedules| isolated(|| schedules.set(wanted, submitter)))
+                .await?;
         Ok(Response::new(v1::SetScheduleResponse { next_time: Some(timestamp(next)) }))
     }
 

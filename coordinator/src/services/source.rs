@@ -1,18 +1,25 @@
 //! Submissions with a pipeline as YAML: compiled here, before anything is proposed.
 
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
 use dagmar_compiler::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
+use dagmar_proto::convert::submitted_context;
 use dagmar_proto::v1;
 use prost::Message as _;
-use serde_json::json;
 
 /// The name of the source in messages, since the text has no file here.
 const NAME: &str = "pipeline.yaml";
 
-/// Replaces a pipeline by its graph and its merged parameters. Other submissions stay as they are.
-pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Error> {
+/// Validates the context and records the submitter in it, and replaces a pipeline by its graph and
+/// its merged parameters.
+pub fn compiled(
+    mut request: v1::SubmitRequest,
+    submitter: Submitter,
+) -> Result<v1::SubmitRequest, Error> {
+    let mut context = submitted_context(&request.context)?;
+    context.submitter = Some(submitter);
     if request.run_id.is_empty() {
         // The same for every retry of the request.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));
@@ -24,9 +31,7 @@ pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Err
                 .with_help("`pipeline`: the text of a pipeline in YAML")),
             false => {
                 check_graph(&request.graph)?;
-                if request.context_json.is_empty() {
-                    request.context_json = "{}".to_owned();
-                }
+                request.context = context.to_bytes();
                 Ok(request)
             }
         };
@@ -42,9 +47,10 @@ pub fn compiled(mut request: v1::SubmitRequest) -> Result<v1::SubmitRequest, Err
     else {
         return Err(rejected(&diagnostics));
     };
-    if request.context_json.is_empty() {
-        request.context_json = json!({ "pipeline_file": graph.name }).to_string();
+    if context.pipeline().is_empty() {
+        context.pipeline_file.clone_from(&graph.name);
     }
+    request.context = context.to_bytes();
     request.graph = encode(&graph).into();
     let value = |(name, value): (std::sync::Arc<str>, dagmar_common::value::Value)| {
         v1::NamedValue { name: name.to_string(), json: value.spelled().to_owned() }
@@ -97,12 +103,15 @@ mod tests {
             name: (*name).to_owned(),
             json: (*json).to_owned(),
         });
-        compiled(v1::SubmitRequest {
-            request_id: vec![7; 16],
-            pipeline: pipeline.to_owned(),
-            parameters: parameters.collect(),
-            ..v1::SubmitRequest::default()
-        })
+        compiled(
+            v1::SubmitRequest {
+                request_id: vec![7; 16],
+                pipeline: pipeline.to_owned(),
+                parameters: parameters.collect(),
+                ..v1::SubmitRequest::default()
+            },
+            Submitter::default(),
+        )
     }
 
     #[test]
@@ -113,14 +122,19 @@ mod tests {
         assert_eq!(values.collect::<Vec<_>>(), [("x", "1"), ("y", "3")]);
         assert!(!request.graph.is_empty() && request.pipeline.is_empty());
         assert_eq!(request.run_id, submitted(pipeline, &[]).unwrap().run_id);
-        let graph = v1::SubmitRequest { context_json: String::new(), ..request };
-        assert!(dagmar_proto::convert::submission(compiled(graph).unwrap()).is_ok());
+        let graph = v1::SubmitRequest { context: Default::default(), ..request };
+        assert!(
+            dagmar_proto::convert::submission(compiled(graph, Submitter::default()).unwrap())
+                .is_ok()
+        );
     }
 
     #[test]
     fn the_conditions_of_a_compiled_graph_are_checked() {
         let mut graph = compile(NAME, "steps: {a: {type: stub, when: params.x}}").graph.unwrap();
-        let submit = |graph| compiled(v1::SubmitRequest { graph, ..Default::default() });
+        let submit = |graph| {
+            compiled(v1::SubmitRequest { graph, ..Default::default() }, Submitter::default())
+        };
         assert!(submit(encode(&graph).into()).is_ok());
         graph.conditions[0].when = Some(format!("params.x{}", "[0]".repeat(1_300)));
         let error = submit(encode(&graph).into()).unwrap_err();

@@ -6,7 +6,6 @@ use dagmar_common::ids::{Fence, RequestId, RunId};
 use dagmar_common::lease::LogPlace;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::LogText;
-use dagmar_common::value::Value;
 
 use dagmar_runs::logs::{Live, Logs};
 
@@ -19,7 +18,7 @@ pub(crate) fn submission(run: &str, request: u128, graph: Graph) -> Submission {
         tag: String::new(),
         graph: encode(&graph.finish()).into(),
         parameters: Vec::new(),
-        context: Value::from_spelled("null".to_owned()),
+        context: Default::default(),
     }
 }
 

@@ -3,6 +3,7 @@
 mod access;
 mod basics;
 mod blob;
+mod context;
 mod error;
 mod follow;
 mod list;
@@ -16,6 +17,7 @@ use thiserror::Error;
 pub use access::{role, role_number};
 pub use basics::{duration, id_bytes, request_id, span, system_time, timestamp, wall_time};
 pub use blob::{blob_piece, blob_pieces, digest_bytes, digests};
+pub use context::submitted_context;
 pub use error::{from_status, is_broken, to_status};
 pub use list::{list_question, list_request};
 pub use run::{submission, submit_request};

@@ -1,5 +1,6 @@
 //! Conversion of run records, histories and submissions.
 
+use dagmar_common::context::RunContext;
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::again::{Earlier, Planned, StepPlan, Taken};
 use dagmar_common::record::{
@@ -8,7 +9,7 @@ use dagmar_common::record::{
 
 use super::Malformed;
 use super::basics::{
-    attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, json, needed,
+    attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, needed,
     node_status, node_status_back, request_id, run_status, run_status_back, span, timestamp,
     values, values_back, wall_time,
 };
@@ -22,7 +23,7 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRequest {
         tag: submission.tag,
         graph: submission.graph,
         parameters: values(&submission.parameters),
-        context_json: submission.context.spelled().to_owned(),
+        context: submission.context.to_bytes(),
         pipeline: String::new(),
         earlier: None,
         taken: None,
@@ -107,7 +108,7 @@ pub fn submission(message: v1::SubmitRequest) -> Result<Submission, Malformed> {
         tag: message.tag,
         graph: message.graph,
         parameters,
-        context: json(&message.context_json).map_err(|_| Malformed("context_json"))?,
+        context: RunContext::from_bytes(&message.context).map_err(|_| Malformed("context"))?,
     })
 }
 
@@ -155,7 +156,7 @@ impl From<&RunRecord> for v1::RunRecord {
             summary: Some((&RunSummary::of(record, "")).into()),
             parameters_at_start: values(&record.parameters_at_start),
             parameters_at_end: values(&record.parameters_at_end),
-            context_json: record.context.spelled().to_owned(),
+            context: Some(record.context.clone()),
             first_index: record.first_index.0,
             last_index: record.last_index.0,
         }
@@ -178,7 +179,7 @@ impl TryFrom<v1::RunRecord> for RunRecord {
             ended: summary.ended,
             parameters_at_start: values_back(message.parameters_at_start)?,
             parameters_at_end: values_back(message.parameters_at_end)?,
-            context: json(&message.context_json)?,
+            context: message.context.unwrap_or_default(),
             counts: summary.counts,
             first_index: LogIndex(message.first_index),
             last_index: LogIndex(message.last_index),

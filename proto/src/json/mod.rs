@@ -4,20 +4,18 @@ mod codec;
 mod openapi;
 mod value;
 
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 use dagmar_common::error::{Code, Error, shown};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
 use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 
-use crate::DESCRIPTORS;
+use crate::POOL;
 use crate::convert::{from_status, to_status};
 use codec::Messages;
 
@@ -29,12 +27,9 @@ const LINES: &str = "application/x-ndjson";
 const REQUEST_BYTES_MAX: usize = 64 << 20;
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-static METHODS: LazyLock<Option<DescriptorPool>> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).ok());
-
 /// The description of all methods for generators of clients.
 pub fn openapi() -> serde_json::Value {
-    METHODS.as_ref().map(openapi::describe).unwrap_or_default()
+    POOL.as_ref().map(openapi::describe).unwrap_or_default()
 }
 
 /// Whether a request is a method call that wants JSON: every call but those of gRPC.
@@ -127,7 +122,7 @@ where
 /// The method at `/dagmar.v1.RunService/ListRuns`.
 fn find(path: &str) -> Option<MethodDescriptor> {
     let (service, name) = path.strip_prefix('/')?.split_once('/')?;
-    let service = METHODS.as_ref()?.get_service_by_name(service)?;
+    let service = POOL.as_ref()?.get_service_by_name(service)?;
     // Browsers and scripts cannot send a stream.
     service.methods().find(|method| method.name() == name && !method.is_client_streaming())
 }

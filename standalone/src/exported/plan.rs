@@ -1,5 +1,6 @@
 //! The plan of an exported run: its graph, its files and its configuration, in the shared store.
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::record::CodeIdentity;
@@ -13,7 +14,7 @@ pub struct Plan {
     /// A graph as `dagmar compile` writes it.
     pub graph: Digest,
     /// The configuration that the run log shows, with the hash of the project's files.
-    pub context: Json,
+    pub context: RunContext,
     pub code: CodeIdentity,
 }
 
@@ -22,7 +23,8 @@ impl Plan {
     pub fn send(&self, depot: &Depot) -> Result<Digest, Error> {
         let graph = self.graph.to_string();
         let code = git::to_json(&self.code);
-        let plan = json!({ "graph": graph, "context": self.context, "code": code });
+        let plan =
+            json!({ "graph": graph, "context": self.context.to_bytes().to_vec(), "code": code });
         depot.keep(plan.to_string().as_bytes())
     }
 
@@ -35,6 +37,8 @@ impl Plan {
         let plan: Json = serde_json::from_slice(&depot.content(digest)?).map_err(|_| bad())?;
         let graph = plan["graph"].as_str().and_then(Digest::from_hex).ok_or_else(bad)?;
         let code = git::from_json(&plan["code"]).ok_or_else(bad)?;
-        Ok(Plan { graph, context: plan["context"].clone(), code })
+        let context: Vec<u8> =
+            serde_json::from_value(plan["context"].clone()).map_err(|_| bad())?;
+        Ok(Plan { graph, context: RunContext::from_bytes(&context)?, code })
     }
 }

@@ -16,7 +16,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         tag: "weekly".into(),
         graph: vec![1, 2, 3].into(),
         parameters: vec![("n".into(), Value::from_loose("[1, \"two\", 1e400, {\"k\": null}]"))],
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     };
     let mut seeds = vec![submit_request(submission).encode_to_vec()];
     let run_log = super::segment::run_log();

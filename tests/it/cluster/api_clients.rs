@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use serde_json::{Value as Json, json};
+
+use crate::integrations::destinations::{assert_refused, call};
 use crate::support::cluster::Cluster;
 use crate::support::project::TestProject;
 use crate::support::strace::skip;
@@ -63,9 +66,15 @@ fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
     }
     let protos = file("proto").display().to_string();
     let ours = ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
-    let made =
-        python(project, &[&ours[..], &["dagmar/v1/run.proto", "dagmar/v1/control.proto"]].concat())
-            .output();
+    let made = python(
+        project,
+        &[
+            &ours[..],
+            &["dagmar/v1/run.proto", "dagmar/v1/control.proto", "dagmar/v1/context.proto"],
+        ]
+        .concat(),
+    )
+    .output();
     said(&made.expect("python runs"));
     let client = file("examples/clients/python/submit.py").display().to_string();
     let ways = [
@@ -93,7 +102,7 @@ fn the_example_in_go_builds_a_graph_and_submits_it() {
     command.env("DAGMAR_ADDR", &cluster.address);
     command.env("DAGMAR_TOKEN_FILE", cluster.project.path("c/token"));
     let answer = said(&command.output().expect("go runs"));
-    let answer: serde_json::Value = serde_json::from_str(&answer).expect("the answer is JSON");
+    let answer: Json = serde_json::from_str(&answer).expect("the answer is JSON");
     let run = answer["runId"].as_str().expect("the run has a name");
     assert_eq!(cluster.dagmar(&["watch", run]).code, Some(0));
     let logs = |step| cluster.dagmar(&["logs", &format!("{run}/{step}")]).out;
@@ -115,4 +124,44 @@ fn a_client_that_knows_only_reflection_finds_and_uses_every_method() {
     let ran = python(project, &[&client, &cluster.address, &certificate]).output();
     let output = said(&ran.expect("python runs"));
     assert!(output.ends_with("all is well\n"), "{output}");
+}
+
+#[test]
+fn an_invalid_run_context_is_refused() {
+    let cluster = Cluster::with(PIPELINE);
+    for (context, why) in [
+        (json!({"pipelineFlie": "a.yaml"}), "pipelineFlie"),
+        (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
+        (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
+        (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
+        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "the limit is 1048576"),
+    ] {
+        assert_refused(&cluster, &context, why);
+    }
+}
+
+#[test]
+fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
+    let cluster = Cluster::with(PIPELINE);
+    let submitter = || {
+        let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+        serde_json::from_str::<Json>(&log).unwrap()["run_config"]["submitter"].clone()
+    };
+    let request = json!({
+        "requestId": "AAECAwQFBgcICQoLDA0ODw==",
+        "runId": "r",
+        "pipeline": "steps: {a: {command: 'false'}}",
+        "context": {"submitter": {"name": "mallory", "role": "admin"}},
+    });
+    let answer = call(&cluster, "RunService/Submit", &request);
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    cluster.dagmar(&["watch", "r"]);
+    let user = said(&Command::new("id").arg("-un").output().unwrap());
+    assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
+
+    join(&cluster, "operator");
+    let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
+    retry.env("XDG_CONFIG_HOME", cluster.project.path("home")).output().unwrap();
+    assert_eq!(submitter()["role"], "operator");
+    assert!(cluster.dagmar(&["show", "r"]).out.contains(" (operator)\n"));
 }

@@ -77,7 +77,7 @@ fn answer(connection: TcpStream, recorded: &Mutex<Vec<String>>) -> std::io::Resu
 }
 
 /// Calls a method as JSON, without the checks of our client, and returns the whole answer.
-fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
+pub fn call(cluster: &Cluster, method: &str, request: &Json) -> String {
     let (token, body) = (cluster.project.read("c/token"), request.to_string());
     let mut connection = TcpStream::connect(&cluster.address).expect("the coordinator listens");
     let request = format!(
@@ -98,13 +98,13 @@ fn raw_submission(context: &Json) -> Json {
         "requestId": "AAECAwQFBgcICQoLDA0ODw==",
         "runId": "raw",
         "pipeline": "steps: {a: {type: approval}}",
-        "contextJson": context.to_string(),
+        "context": context,
     })
 }
 
 /// Asserts that neither a run nor a schedule can have this context.
 #[track_caller]
-fn assert_refused(cluster: &Cluster, context: &Json, why: &str) {
+pub fn assert_refused(cluster: &Cluster, context: &Json, why: &str) {
     let submission = raw_submission(context);
     let schedule =
         json!({"schedule": {"name": "s", "cron": "0 6 * * *", "submission": submission}});
@@ -135,7 +135,7 @@ fn an_invalid_url_fails_lint() {
 fn an_invalid_url_is_refused_at_submission() {
     let cluster = Cluster::with(SUCCEEDS);
     for url in ["http://127.0.0.1:80800/hook", "http://1.2.3.999/", "http://a{b/", "/hook", ""] {
-        assert_refused(&cluster, &json!({"notifier": {"url": url}}), "is invalid");
+        assert_refused(&cluster, &json!({"notifier": {"target": {"url": url}}}), "is invalid");
         assert_refused(&cluster, &json!({"experiment_tracker": {"server_url": url}}), "is invalid");
     }
     assert_refused(&cluster, &json!([]), "must be a JSON object");
@@ -160,22 +160,25 @@ fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
 #[test]
 fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
     let cluster = Cluster::with(SUCCEEDS);
-    let database =
-        |key: &str, value: &str| json!({"run_log_store": {"service_name": "database", key: value}});
+    let database = |key: &str, value: &str| json!({"runLogStore": {"kind": "database", "database": {key: value}}});
     for context in [
         database("url", "sqlite:stolen.db"),
         database("url", "postgres://me@127.0.0.1/runs"),
         database("url", "host=/run/postgresql"),
         database("url_variable", "HOME"),
-        json!({"experiment_tracker": {"server_url": "http://127.0.0.1:1"}}),
-        json!({"notifier": {"url": "http://127.0.0.1:1"}}),
-        json!({"notifier": {"url_variable": "HOME"}}),
-        json!({"notifier": {"program": "mail"}}),
-        json!({"notifier": {"url": "exec:mail"}}),
+        json!({"tracker": {"target": {"url": "http://127.0.0.1:1"}}}),
+        json!({"notifier": {"target": {"url": "http://127.0.0.1:1"}}}),
+        json!({"notifier": {"target": {"url_variable": "HOME"}}}),
+        json!({"notifier": {"target": {"program": "mail"}}}),
+        json!({"notifier": {"target": {"url": "exec:mail"}}}),
     ] {
         assert_refused(&cluster, &context, "does not allow");
     }
-    assert_refused(&cluster, &json!({"notifier": {"name": "team"}}), "no notifier named `team`");
+    assert_refused(
+        &cluster,
+        &json!({"notifier": {"target": {"name": "team"}}}),
+        "no notifier named `team`",
+    );
     let said = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
     assert!(said.code == Some(4) && said.err.contains("--database NAME=URL"), "{said:?}");
 }
@@ -230,7 +233,7 @@ fn an_allowed_url_gets_no_credentials_and_no_redirects() {
     let config = format!("allow-url = ['{url}/lab', '{url}/moved']\ntracker.lab = '{url}/lab'");
     let cluster = configured(TestProject::with(SUCCEEDS), &config, &[TOKEN]);
     for path in ["/labs", "/lab/../admin", "/lab/..%2Fadmin", ".evil.example/lab", "@evil/lab"] {
-        let context = json!({"notifier": {"url": format!("{url}{path}")}});
+        let context = json!({"notifier": {"target": {"url": format!("{url}{path}")}}});
         assert_refused(&cluster, &context, "the run's notifier");
     }
     let tracker = format!("experiment_tracker: {{type: mlflow, server_url: '{url}/lab'}}");

@@ -88,7 +88,7 @@ pub fn draw_submit(id: RequestId, gallery: &mut Gallery, random: &mut Random) ->
         tag: String::new(),
         graph,
         parameters: Payload::Inline(stored::encode_parameters(&given)),
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     });
     Request { id, command, chunks }
 }

@@ -130,7 +130,7 @@ pub fn submission(number: u64, steps: u32, care: Care, cpu_millis: u32) -> Submi
         tag: String::new(),
         graph: Payload::Inline(graph::encode(&graph.finish())),
         parameters: Payload::Inline(stored::encode_parameters(&none)),
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Golden tables, and names and states that are never cut.
 
+use dagmar_common::context::Submitter;
 use dagmar_common::record::Counts;
 
 use super::*;
@@ -102,7 +103,9 @@ fn many_steps_are_counted() {
 #[test]
 fn a_run_has_a_head() {
     let parameters = [("n".into(), Value::from_loose("5")), ("who".into(), Value::text("anna"))];
+    let submitter = Submitter { name: "anna".to_owned(), role: "operator".to_owned() };
     let origin = Origin {
+        submitter: Some(&submitter),
         parameters: &parameters,
         code: &[dagmar_fixtures::code(), dagmar_fixtures::code()],
     };
@@ -117,6 +120,7 @@ etl-2041  ✗ failed
   parameters  n=5  who=anna
   code        ff60e7fa379c
   tag         weekly
+  submitter   anna (operator)
   began       2025-11-20T12:02:11.869Z
   ended       2025-11-20T12:02:13.069Z  after 1.2s
   steps       3 done, 1 failed"

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use dagmar_common::context::ExecutorConfig;
 use dagmar_common::graph::{Environment, Task};
-use serde_json::{Map as Members, Value as Json, json};
+use serde_json::{Map as Members, Value as Json};
 
 use super::apply::choice_of;
 use super::kubernetes;
@@ -201,7 +202,11 @@ impl Argo {
     }
 
     /// The executor as run logs show it.
-    pub(super) fn record(&self) -> Json {
-        json!({ "service_name": "argo", "service_type": "executor", "image": self.image })
+    pub(super) fn record(&self) -> ExecutorConfig {
+        ExecutorConfig {
+            kind: "argo".to_owned(),
+            pod_image: self.image.clone().into(),
+            ..ExecutorConfig::default()
+        }
     }
 }

@@ -13,9 +13,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use dagmar_common::context::{
+    ExecutorConfig, NotifierConfig, RunContext, SecretsConfig, ServiceAddress, StoreConfig,
+    TrackerConfig,
+};
 use dagmar_common::graph::{Return, SecretSource};
 use dagmar_common::plugin::Plugin;
-use serde_json::{Value as Json, json};
 
 use crate::diagnostic::{Diagnostics, Report};
 use crate::source::Source;
@@ -140,20 +143,9 @@ enum Tracker {
 /// The one who is told of the end of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Notifier {
-    way: NoticeWay,
+    way: ServiceAddress,
     /// Successes are not told.
     is_for_failures: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum NoticeWay {
-    /// One that the operator of a cluster has defined.
-    Named(String),
-    Url(String),
-    /// The environment variable with the URL, which then is in no run log.
-    UrlVariable(String),
-    /// The program `dagmar-NAME`.
-    Program(String),
 }
 
 /// Reads configuration files, each with its name and text. A service is taken from the first file
@@ -189,52 +181,40 @@ impl Configuration {
         named.or_else(logs)
     }
 
-    /// The services as run logs show them, under the field names of Magnus.
-    pub fn record(&self) -> Json {
-        let service = |kind: &str, name: &str| json!({"service_name": name, "service_type": kind});
-        let mut executor = service("executor", "local");
-        executor["enable_parallel"] = true.into();
-        match &self.executor {
-            Some(Executor::Local(local)) => {
-                executor["enable_parallel"] = local.enable_parallel.unwrap_or(true).into();
-                if let Some(containers) = &local.containers {
-                    executor["service_name"] = containers::NAME.into();
-                    executor["docker_image"] = containers.image.clone().into();
-                }
-            }
-            Some(Executor::Plugin(plugin)) => {
-                executor["service_name"] = plugin.type_name().into();
-                executor["config"] = plugin.config();
-            }
-            Some(Executor::Mocked(patches)) => {
-                executor["service_name"] = "mocked".into();
-                executor["patches"] = patches.keys().cloned().collect();
-            }
-            Some(Executor::ExportTarget(engine)) => {
-                executor = match &**engine {
-                    ExportTarget::Argo(argo) => argo.record(),
-                    ExportTarget::StepFunctions(settings) => settings.record(),
-                };
-            }
-            None => {}
-        }
-        let store = |kind: &str, store: &Option<Store>, folder: &str| {
-            let name = store.as_ref().map_or("file-system", |store| &store.kind);
-            let mut recorded = service(kind, name);
-            if let Some(own) = store.as_ref().and_then(|store| store.folder.as_ref()) {
-                recorded[folder] = own.as_str().into();
-            }
-            match store.as_ref().and_then(|store| store.database.as_ref()) {
-                Some(Database::Named(name)) => recorded["name"] = name.as_str().into(),
-                Some(Database::Url(url)) => recorded["url"] = url.as_str().into(),
-                Some(Database::UrlVariable(name)) => {
-                    recorded["url_variable"] = name.as_str().into()
-                }
-                None => {}
-            }
-            recorded
+    /// A run context with only the selected services.
+    pub fn run_context(&self) -> RunContext {
+        let local = |kind: &str, enable_parallel: Option<bool>| ExecutorConfig {
+            kind: kind.to_owned(),
+            enable_parallel: enable_parallel.or(Some(true)),
+            ..ExecutorConfig::default()
         };
-        let (kind, place) = match self.secrets.clone().unwrap_or_default() {
+        let executor = match &self.executor {
+            None => local("local", None),
+            Some(Executor::Local(Local { enable_parallel, containers, .. })) => match containers {
+                Some(containers) => ExecutorConfig {
+                    docker_image: containers.image.clone(),
+                    ..local(containers::NAME, *enable_parallel)
+                },
+                None => local("local", *enable_parallel),
+            },
+            Some(Executor::Plugin(plugin)) => ExecutorConfig {
+                plugin_config_json: Some(plugin.config().to_string()),
+                ..local(&plugin.type_name(), None)
+            },
+            Some(Executor::Mocked(patches)) => ExecutorConfig {
+                patched_steps: patches.keys().cloned().collect(),
+                ..local("mocked", None)
+            },
+            Some(Executor::ExportTarget(engine)) => match &**engine {
+                ExportTarget::Argo(argo) => argo.record(),
+                ExportTarget::StepFunctions(settings) => settings.record(),
+            },
+        };
+        let store = |store: &Option<Store>| match store {
+            Some(store) => store.record(),
+            None => StoreConfig { kind: "file-system".to_owned(), ..StoreConfig::default() },
+        };
+        let (kind, location) = match self.secrets.clone().unwrap_or_default() {
             SecretSource::Environment { .. } => ("env-secrets", None),
             SecretSource::Dotenv { file } => ("dotenv", Some(file)),
             SecretSource::Files { folder } => ("files", Some(folder)),
@@ -242,22 +222,15 @@ impl Configuration {
             SecretSource::Plugin(plugin) => ("exec", Some(plugin.type_name())),
             SecretSource::Aws { location, .. } => ("aws-secrets-manager", Some(location)),
         };
-        let mut secrets = service("secrets", kind);
-        if let Some(place) = place {
-            secrets["location"] = place.into();
+        RunContext {
+            executor: Some(executor),
+            run_log_store: Some(store(&self.run_log_store)),
+            catalog: Some(store(&self.catalog)),
+            secrets: Some(SecretsConfig { kind: kind.to_owned(), location }),
+            tracker: self.tracker.as_ref().map(Tracker::record),
+            notifier: self.notifier.as_ref().map(Notifier::record),
+            ..RunContext::default()
         }
-        let mut tracker = service("experiment_tracker", "do-nothing");
-        if let Some(selected) = &self.tracker {
-            selected.record(&mut tracker);
-        }
-        json!({
-            "executor": executor,
-            "run_log_store": store("run_log_store", &self.run_log_store, LOG_FOLDER),
-            "secrets_handler": secrets,
-            "catalog_handler": store("catalog", &self.catalog, CATALOG_LOCATION),
-            "experiment_tracker": tracker,
-            "notifier": self.notifier.as_ref().map(Notifier::record),
-        })
     }
 
     /// `copies` says where run logs are without a database.
@@ -343,36 +316,45 @@ impl Configuration {
     }
 }
 
-impl Tracker {
-    fn record(&self, service: &mut Json) {
-        service["service_name"] = "mlflow".into();
-        match self {
-            Tracker::Named(name) => service["name"] = name.as_str().into(),
-            Tracker::Server { url, is_automatic } => {
-                service["server_url"] = url.as_str().into();
-                service["autolog"] = (*is_automatic).into();
-            }
+impl Store {
+    fn record(&self) -> StoreConfig {
+        let database = self.database.clone().map(|database| match database {
+            Database::Named(name) => ServiceAddress::Name(name),
+            Database::Url(url) => ServiceAddress::Url(url),
+            Database::UrlVariable(name) => ServiceAddress::UrlVariable(name),
+        });
+        StoreConfig {
+            kind: self.kind.clone(),
+            location: self.folder.clone(),
+            database: database.map(Into::into),
         }
     }
 }
 
-impl Notifier {
-    fn record(&self) -> Json {
-        let (key, value) = match &self.way {
-            NoticeWay::Named(name) => ("name", name),
-            NoticeWay::Url(url) => ("url", url),
-            NoticeWay::UrlVariable(name) => ("url_variable", name),
-            NoticeWay::Program(name) => ("program", name),
+impl Tracker {
+    fn record(&self) -> TrackerConfig {
+        let (address, autolog) = match self.clone() {
+            Tracker::Named(name) => (ServiceAddress::Name(name), false),
+            Tracker::Server { url, is_automatic } => (ServiceAddress::Url(url), is_automatic),
         };
-        json!({ key: value, "when": if self.is_for_failures { "failure" } else { "always" } })
+        TrackerConfig { target: Some(address.into()), autolog, mlflow_run_id: None }
+    }
+}
+
+impl Notifier {
+    fn record(&self) -> NotifierConfig {
+        NotifierConfig {
+            target: Some(self.way.clone().into()),
+            failures_only: self.is_for_failures,
+        }
     }
 
     fn explain(&self) -> String {
         let told = match &self.way {
-            NoticeWay::Named(name) => format!("the cluster's notifier `{name}`"),
-            NoticeWay::Url(url) => url.clone(),
-            NoticeWay::UrlVariable(name) => format!("the URL in `{name}`"),
-            NoticeWay::Program(name) => format!("the program dagmar-{name}"),
+            ServiceAddress::Name(name) => format!("the cluster's notifier `{name}`"),
+            ServiceAddress::Url(url) => url.clone(),
+            ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
+            ServiceAddress::Program(name) => format!("the program dagmar-{name}"),
         };
         let what = if self.is_for_failures { "has failed" } else { "has ended" };
         format!("{told} is told when a run {what}")

@@ -7,8 +7,8 @@ use dagmar_common::plugin::Plugin;
 use super::template::{fill, first_name};
 use super::{
     CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Database, Executor, ExportTarget,
-    LOG_FOLDER, Local, NoticeWay, Notifier, Patch, PatchCommand, Store, Tracker, argo, containers,
-    step_functions,
+    LOG_FOLDER, Local, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo,
+    containers, step_functions,
 };
 use crate::diagnostic::{Code, Finding, Report, shown};
 use crate::source::Spanned;
@@ -333,12 +333,12 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
         }
     };
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
-        return Some(Notifier { way: NoticeWay::Named(name), is_for_failures });
+        return Some(Notifier { way: ServiceAddress::Name(name), is_for_failures });
     }
     let way = match (program, url, variable) {
-        (Some(name), _, _) => NoticeWay::Program(name.to_owned()),
-        (None, _, Some(name)) => NoticeWay::UrlVariable(name.value.to_owned()),
-        (None, Some(url), None) => NoticeWay::Url(web_address(url, "a webhook", report)?),
+        (Some(name), _, _) => ServiceAddress::Program(name.to_owned()),
+        (None, _, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
+        (None, Some(url), None) => ServiceAddress::Url(web_address(url, "a webhook", report)?),
         (None, None, None) => {
             let message = "the notifier has no `url`";
             let finding = Finding::error(Code::MissingKey, service.kind.span, message);

@@ -1,6 +1,7 @@
 //! The executor `type: step-functions`: where state machines of AWS run the steps of a pipeline.
 
-use serde_json::{Map as Members, Value as Json, json};
+use dagmar_common::context::ExecutorConfig;
+use serde_json::{Map as Members, Value as Json};
 
 use super::services::Service;
 use crate::diagnostic::{Code, Finding, Report};
@@ -79,10 +80,11 @@ fn switch(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
 
 impl StepFunctions {
     /// The executor as run logs show it.
-    pub(super) fn record(&self) -> Json {
-        let task = self.task_definition.as_str();
-        json!({
-            "service_name": "step-functions", "service_type": "executor", "task_definition": task,
-        })
+    pub(super) fn record(&self) -> ExecutorConfig {
+        ExecutorConfig {
+            kind: "step-functions".to_owned(),
+            task_definition: Some(self.task_definition.clone()),
+            ..ExecutorConfig::default()
+        }
     }
 }

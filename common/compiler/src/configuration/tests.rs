@@ -73,9 +73,8 @@ fn patterns_are_relative_to_the_folder_of_the_catalog() {
 fn buckets_are_urls_in_the_run_log() {
     let text = "catalog: {type: minio, bucket: b}\n\
                 run-log-store: {type: chunked-s3, config: {s3_bucket: logs, prefix: /a/b/}}\n";
-    let record = read(&[text]).expect("it is right").record();
-    let places =
-        [&record["catalog_handler"]["catalog_location"], &record["run_log_store"]["log_folder"]];
+    let context = read(&[text]).expect("it is right").run_context();
+    let places = [context.catalog, context.run_log_store].map(|it| it.unwrap().location.unwrap());
     assert_eq!(places, ["s3://b?endpoint=http://localhost:9002", "s3://logs/a/b"]);
 }
 

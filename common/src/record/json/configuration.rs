@@ -2,9 +2,12 @@
 
 use std::io::{self, Write};
 
+use serde_json::{Value as Json, json};
+
 use super::composite::composite;
 use super::names::step_type;
 use super::{JsonWriter, Page};
+use crate::context::{RunContext, ServiceAddress, StoreConfig};
 use crate::graph::{
     Backoff, Condition, EdgeKind, Environment, Function, Graph, NodeKind, ParameterKind, Section,
     Shell, Task, TaskCommand,
@@ -13,69 +16,130 @@ use crate::ids::{NodeNo, SectionNo};
 use crate::plugin::Plugin;
 use crate::record::words;
 
-/// The keys in front of the `dag`, in the order of Magnus's run logs; other keys come last.
-const KEYS: [&str; 14] = [
-    "executor",
-    "run_log_store",
-    "secrets_handler",
-    "catalog_handler",
-    "experiment_tracker",
-    "pipeline_file",
-    "parameters_file",
-    "configuration_file",
-    "tag",
-    "run_id",
-    "variables",
-    "use_cached",
-    "original_run_id",
-    "execution_plan",
-];
-
 pub(super) fn write<W: Write>(json: &mut JsonWriter<W>, page: Page<'_>) -> io::Result<()> {
-    let context = page.record.context.to_json();
-    let none = serde_json::Map::new();
-    let context = context.as_object().unwrap_or(&none);
+    let (record, context) = (page.record, &page.record.context);
     json.object_field("run_config")?;
-    for key in &KEYS[..KEYS.len() - 1] {
-        match (*key, context.get(*key)) {
-            ("tag", _) => json.text_field("tag", &page.record.tag)?,
-            ("run_id", _) => json.text_field("run_id", page.record.run_id.as_str())?,
-            (_, Some(value)) => recorded(json, key, value)?,
-            (_, None) => {}
-        }
-    }
+    // Up to `execution_plan`, these are the fields of Magnus in its order.
+    fields(json, &services(context))?;
+    json.text_field("pipeline_file", &context.pipeline_file)?;
+    json.text_field("parameters_file", &context.parameters_file)?;
+    json.text_field("configuration_file", &context.configuration_file)?;
+    json.text_field("tag", &record.tag)?;
+    json.text_field("run_id", record.run_id.as_str())?;
+    recorded(json, "variables", &json!({}))?;
+    json.field("use_cached", context.original_run_id.is_some())?;
+    json.text_field("original_run_id", context.original_run_id())?;
     json.key("dag")?;
     section(json, page.graph, SectionNo(0), "")?;
-    json.text_field("dag_hash", &page.record.graph.to_string())?;
+    json.text_field("dag_hash", &record.graph.to_string())?;
     json.text_field("execution_plan", "chained")?;
-    for (key, value) in context {
-        if !KEYS.contains(&key.as_str()) {
-            recorded(json, key, value)?;
-        }
-    }
+    fields(json, &extensions(context))?;
     json.end_object()
 }
 
+fn services(context: &RunContext) -> Json {
+    let executor = context.executor.as_ref().map(|executor| {
+        let config = serde_json::from_str::<Json>(executor.plugin_config_json()).ok();
+        let options = json!({
+            "config": config,
+            "enable_parallel": executor.enable_parallel,
+            "docker_image": executor.docker_image,
+            "patches": (executor.kind == "mocked").then_some(&executor.patched_steps),
+            "image": executor.pod_image,
+            "task_definition": executor.task_definition,
+        });
+        service("executor", &executor.kind, options)
+    });
+    let store = |service_type, store: &Option<StoreConfig>, location_key: &str, database| {
+        let store = store.as_ref()?;
+        let options = with_address(json!({ location_key: store.location }), database, "url");
+        Some(service(service_type, &store.kind, options))
+    };
+    let secrets = context.secrets.as_ref();
+    let tracker = match &context.tracker {
+        Some(tracker) => {
+            let options = json!({ "autolog": tracker.autolog, "run_id": tracker.mlflow_run_id });
+            let options = with_address(options, context.tracker_address(), "server_url");
+            service("experiment_tracker", "mlflow", options)
+        }
+        None => service("experiment_tracker", "do-nothing", Json::Null),
+    };
+    let database = context.database_address();
+    json!({
+        "executor": executor,
+        "run_log_store": store("run_log_store", &context.run_log_store, "log_folder", database),
+        "secrets_handler":
+            secrets.map(|it| service("secrets", &it.kind, json!({ "location": it.location }))),
+        "catalog_handler": store("catalog", &context.catalog, "catalog_location", None),
+        "experiment_tracker": tracker,
+    })
+}
+
+fn service(service_type: &str, name: &str, options: Json) -> Json {
+    let mut service = json!({ "service_name": name, "service_type": service_type });
+    present(&options).for_each(|(key, value)| service[key] = value.clone());
+    service
+}
+
+fn with_address(mut options: Json, address: Option<&ServiceAddress>, url_key: &str) -> Json {
+    let (key, value) = match address {
+        Some(ServiceAddress::Name(name)) => ("name", name),
+        Some(ServiceAddress::Url(url)) => (url_key, url),
+        Some(ServiceAddress::UrlVariable(name)) => ("url_variable", name),
+        Some(ServiceAddress::Program(name)) => ("program", name),
+        None => return options,
+    };
+    options[key] = value.as_str().into();
+    options
+}
+
+/// The fields that Magnus and runnable do not have.
+fn extensions(context: &RunContext) -> Json {
+    let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let submitter = context.submitter.as_ref();
+    let notifier = context.notifier.as_ref().map(|notifier| {
+        let when = if notifier.failures_only { "failure" } else { "always" };
+        with_address(json!({ "when": when }), context.notifier_address(), "url")
+    });
+    let nested = context.nested_files.iter().map(|(file, digest)| (file, digest.to_string()));
+    json!({
+        "submitter": submitter.map(|it| json!({ "name": it.name, "role": text(&it.role) })),
+        "program": text(&context.client),
+        "host": text(&context.client_host),
+        "notifier": notifier,
+        "pipeline_name": text(&context.pipeline_name),
+        "pipeline_digest": context.pipeline_digest.map(|digest| digest.to_string()),
+        "nested_files": (!context.nested_files.is_empty()).then(|| nested.collect::<Json>()),
+        "code_snapshot": context.code_snapshot.map(|digest| digest.to_string()),
+        "jobs": context.jobs,
+    })
+}
+
+/// The fields of an object that are not null.
+fn present(object: &Json) -> impl Iterator<Item = (&String, &Json)> {
+    object.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null())
+}
+
+fn fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
+    present(object).try_for_each(|(key, value)| recorded(json, key, value))
+}
+
 /// Writes a recorded value with the page's indentation.
-fn recorded<W: Write>(
-    json: &mut JsonWriter<W>,
-    key: &str,
-    value: &serde_json::Value,
-) -> io::Result<()> {
+fn recorded<W: Write>(json: &mut JsonWriter<W>, key: &str, value: &Json) -> io::Result<()> {
     json.key(key)?;
     any(json, value)
 }
 
-fn any<W: Write>(json: &mut JsonWriter<W>, value: &serde_json::Value) -> io::Result<()> {
+fn any<W: Write>(json: &mut JsonWriter<W>, value: &Json) -> io::Result<()> {
     match value {
-        serde_json::Value::Object(fields) => {
+        Json::Object(fields) => {
             json.begin_object()?;
             for (key, value) in fields {
                 recorded(json, key, value)?;
             }
             json.end_object()
         }
-        serde_json::Value::Array(items) => {
+        Json::Array(items) => {
             json.begin_array()?;
             for item in items {
                 any(json, item)?;

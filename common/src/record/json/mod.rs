@@ -50,10 +50,9 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         json.begin_object()?;
         json.text_field("run_id", record.run_id.as_str())?;
         json.text_field("dag_hash", &record.graph.to_string())?;
-        let context = record.context.to_json();
-        json.field("use_cached", context["use_cached"] == true)?;
+        let earlier = record.context.original_run_id.as_deref();
+        json.field("use_cached", earlier.is_some())?;
         json.text_field("tag", &record.tag)?;
-        let earlier = context["original_run_id"].as_str();
         json.text_field("original_run_id", earlier.unwrap_or_default())?;
         let status =
             if page.is_interrupted { "INTERRUPTED" } else { words::run_status(record.status) };

@@ -126,9 +126,11 @@ fn the_configuration_contains_the_graph_as_a_dag() {
     let configuration = &page["run_config"];
     assert_eq!(
         keys(configuration),
-        "executor pipeline_file parameters_file tag run_id variables dag dag_hash execution_plan \
-         host"
+        "executor experiment_tracker pipeline_file parameters_file configuration_file tag run_id \
+         variables use_cached original_run_id dag dag_hash execution_plan submitter host"
     );
+    assert_eq!(configuration["executor"]["service_name"], "local");
+    assert_eq!(configuration["submitter"]["name"], "anna");
     let dag = &configuration["dag"];
     assert_eq!(keys(dag), "start_at name description max_time internal_branch_name steps");
     assert_eq!((&dag["start_at"], &dag["name"]), (&"extract".into(), &"hello".into()));

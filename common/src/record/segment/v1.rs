@@ -6,6 +6,7 @@ use bincode::config::Configuration;
 use bincode::{Decode, Encode};
 
 use super::{Manifest, SegmentName, Unreadable};
+use crate::context::RunContext;
 use crate::ids::{Digest, Fence, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace};
 use crate::record::{
@@ -44,7 +45,7 @@ struct RunV1 {
     ended: Option<i64>,
     parameters_at_start: Vec<(String, String)>,
     parameters_at_end: Vec<(String, String)>,
-    context: String,
+    context: Vec<u8>,
     counts: [u64; 6],
     first_index: u64,
     last_index: u64,
@@ -232,7 +233,7 @@ impl RunV1 {
             ended: run.ended.map(|at| at.0),
             parameters_at_start: values(&run.parameters_at_start),
             parameters_at_end: values(&run.parameters_at_end),
-            context: run.context.spelled().to_owned(),
+            context: run.context.to_bytes().into(),
             counts: [
                 counts.waiting,
                 counts.active,
@@ -265,7 +266,8 @@ impl RunV1 {
             ended: self.ended.map(WallTime),
             parameters_at_start: values_back(self.parameters_at_start),
             parameters_at_end: values_back(self.parameters_at_end),
-            context: Value::from_spelled(self.context),
+            context: RunContext::from_bytes(&self.context)
+                .map_err(|error| Unreadable::Form(error.to_string()))?,
             counts: Counts { waiting, active, succeeded, failed, skipped, cancelled },
             first_index: LogIndex(self.first_index),
             last_index: LogIndex(self.last_index),

@@ -48,7 +48,7 @@ impl Bench {
             tag: String::new(),
             graph: self.stage(StagedPart::Graph, &graph::encode(graph)),
             parameters: self.stage(StagedPart::Parameters, &stored::encode_parameters(&parameters)),
-            context: Value::from_spelled("{}"),
+            context: Default::default(),
         }
     }
 

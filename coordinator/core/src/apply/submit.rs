@@ -12,7 +12,7 @@ use crate::command::{Payload, StagedPart, Submit};
 use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
 use crate::rules::EntryContext;
 use crate::state::node::NONE;
-use crate::state::run::{ReadyQueue, RunRow, SharedGraph};
+use crate::state::run::{Context, ReadyQueue, RunRow, SharedGraph};
 use crate::state::timer::Due;
 use crate::state::{RunPlace, State};
 use crate::stored;
@@ -98,12 +98,14 @@ impl State {
         let steps = imported.map(|(_, steps)| self.payload(steps)).transpose()?;
         let steps = steps.map(|bytes| stored::decode_steps(&bytes)).transpose();
         let steps = steps.map_err(|error| Refusal::BadSteps { why: error.to_string() })?;
+        let context = Context::decode(&submit.context)
+            .map_err(|error| Refusal::BadParameters { why: format!("the run context: {error}") })?;
         self.last_run = RunNo(self.last_run.0 + 1);
         let number = self.last_run;
         let queues = self.queues(&graph, Vec::new(), entry);
         let mut run = new_run(number, id.clone(), graph, queues, &parameters);
         run.tag = submit.tag.into();
-        run.context = submit.context.into();
+        run.context = context;
         run.submitted = entry.wall;
         run.first_index = entry.index;
         run.generation = generation;
@@ -233,7 +235,7 @@ fn new_run(
         queues,
         queue_of,
         initial: Arc::new(Scope { overlay: initial, base: None }),
-        context: Value::from_spelled("null").into(),
+        context: Context::default(),
         status: RunStatus::Running,
         stop: None,
         submitted: Default::default(),

@@ -2,7 +2,7 @@
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
-use dagmar_common::lease::{BEFORE, Before};
+use dagmar_common::lease::Before;
 use dagmar_common::limits::FAILURES_TOLD_MAX;
 use dagmar_common::record::{NodeStatus, words};
 use dagmar_common::value::Value;
@@ -73,13 +73,11 @@ impl RunRow {
 impl Context {
     /// The steps before one that runs alone, as they had ended in another run.
     fn before(&self) -> Option<Before> {
-        // Each start of a trial asks, and reading the whole context takes time.
-        if !self.has_before {
-            return None;
-        }
-        let json = self.json.to_json();
-        let text = |key: &str| json[BEFORE][key].as_str().map(Into::into);
-        Some(Before { state: text("state")?, failures: text("failures")? })
+        let steps = self.fields.preceding_steps.as_ref()?;
+        Some(Before {
+            state: steps.state.as_str().into(),
+            failures: steps.failures_json.as_str().into(),
+        })
     }
 }
 

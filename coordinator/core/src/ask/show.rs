@@ -166,7 +166,7 @@ impl<'a> RunView<'a> {
                 false => self.parameters_at_end(),
             },
             parameters_at_start: start,
-            context: run.context.json.clone(),
+            context: (*run.context.fields).clone(),
             counts: self.counts(),
             first_index: run.first_index,
             last_index: run.last_index,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use dagmar_common::graph::{Return, Task};
 use dagmar_common::ids::{Fence, LogIndex, TaskNo, WorkerNo};
 use dagmar_common::lease::{Start, TrialName};
-use dagmar_common::record::again::project_of_step;
 
 use super::scope;
 use crate::rules::merge::lists_in;
@@ -27,13 +26,14 @@ impl State {
             true => run.section(node.frame).name(no).into(),
             false => run.graph.graph.path(frame.section, no, &frame.indices).into(),
         };
-        let own = run.context.has_projects.then(|| project_of_step(&run.context.json, &path));
+        let context = &run.context.fields;
+        let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
         Some(Start {
             fence,
             name: TrialName {
                 run: run.number,
                 run_id: run.id.clone(),
-                origin: run.context.exported.unwrap_or(run.submitted),
+                origin: context.export_time.unwrap_or(run.submitted),
                 tag: run.tag.clone(),
                 path,
                 node: no,
@@ -48,7 +48,7 @@ impl State {
             task: task_at(run, row, task),
             scope: scope::of(run, row),
             kinds: Arc::clone(&run.graph.kinds),
-            code: own.flatten().or(run.context.code),
+            code,
             before: run.before(row).map(Arc::new),
         })
     }

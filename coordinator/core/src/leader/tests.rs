@@ -7,7 +7,6 @@ use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
 use dagmar_common::lease::{Begun, Ending, HeldAs, HeldFence, Hello, Outcome};
 use dagmar_common::limits::HEARTBEAT_EVERY;
 use dagmar_common::time::WallTime;
-use dagmar_common::value::Value;
 
 use super::*;
 use crate::command::{Payload, Submit, WorkerHello};
@@ -239,7 +238,7 @@ fn run_of(steps: u32) -> Submit {
         tag: String::new(),
         graph: Payload::Inline(graph::encode(&graph.finish())),
         parameters: Payload::Inline(stored::encode_parameters(&[])),
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     }
 }
 

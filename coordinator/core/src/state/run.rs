@@ -3,12 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_common::context::{InvalidContext, RunContext};
 use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
 use dagmar_common::ids::{
     CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
 };
-use dagmar_common::lease::BEFORE;
-use dagmar_common::record::again::OF_STEPS;
 use dagmar_common::record::{Counts, NodeRecord, RunStatus};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
@@ -48,17 +47,12 @@ pub(crate) struct SectionEnd {
     pub closing: Vec<NodeNo>,
 }
 
-/// The data that a submitter recorded with a run, and the code snapshot that it names.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Context {
-    pub json: Value,
-    pub code: Option<Digest>,
-    /// Whether it says how the steps before a single one have ended. Few runs do.
-    pub has_before: bool,
-    /// Whether some steps get another project, as when a mended run is reproduced.
-    pub has_projects: bool,
-    /// The time at which the pipeline was written for another engine.
-    pub exported: Option<WallTime>,
+    /// Snapshots store the submitted bytes, so that replicas agree even if one of them does not know
+    /// a newer field.
+    pub encoded: Arc<[u8]>,
+    pub fields: Arc<RunContext>,
 }
 
 #[derive(Clone, Debug)]
@@ -207,16 +201,9 @@ pub(crate) enum AgendaItem {
     },
 }
 
-impl From<Value> for Context {
-    /// Looks for the key in the text, since `apply` parses no JSON. No string can contain the key:
-    /// quotes are escaped there.
-    fn from(json: Value) -> Self {
-        let found = json.spelled().split_once(r#""code_snapshot": ""#);
-        let code = found.and_then(|(_, rest)| Digest::from_hex(rest.split('"').next()?));
-        let has_before = json.spelled().contains(BEFORE);
-        let has_projects = json.spelled().contains(OF_STEPS);
-        let exported = dagmar_common::trace::exported(&json);
-        Context { json, code, has_before, has_projects, exported }
+impl Context {
+    pub fn decode(encoded: &[u8]) -> Result<Self, InvalidContext> {
+        Ok(Context { fields: Arc::new(RunContext::from_bytes(encoded)?), encoded: encoded.into() })
     }
 }
 
@@ -421,19 +408,4 @@ fn section_ends(graph: &Graph) -> BTreeMap<SectionNo, SectionEnd> {
         }
     }
     ends
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_context_names_its_code_snapshot() {
-        let code = Digest::of(b"manifest");
-        let code_in = |json: String| Context::from(Value::from_loose(&json)).code;
-        assert_eq!(code_in(format!(r#"{{"a":1,"code_snapshot":"{code}","b":""}}"#)), Some(code));
-        assert_eq!(code_in(format!(r#"{{"a":"\"code_snapshot\": \"{code}\""}}"#)), None);
-        assert_eq!(code_in(r#"{"code_snapshot": "of yesterday"}"#.to_owned()), None);
-        assert_eq!(code_in("null".to_owned()), None);
-    }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use dagmar_common::graph::{Care, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogPlace, OutputValue, OutputWay};
 use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
-use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
 use super::forms::{fields, numbered};
@@ -188,11 +187,11 @@ fields!(RunRow {
 
 impl Pack for Context {
     fn pack(&self, out: &mut Writer<'_>) {
-        self.json.pack(out);
+        out.bytes(&self.encoded);
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        Value::unpack(from).map(Context::from)
+        Context::decode(&from.bytes()?).map_err(|_| RestoreError::Malformed("a run context"))
     }
 }
 

@@ -2,7 +2,6 @@
 
 use bincode::{Decode, Encode};
 use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::value::Value;
 
 use crate::command::{Command, Import, Payload, RetryStep, Submit};
 
@@ -14,7 +13,7 @@ pub(super) struct SubmitV1 {
     tag: String,
     graph: PayloadV1,
     parameters: PayloadV1,
-    context: String,
+    context: Vec<u8>,
 }
 
 #[derive(Encode, Decode)]
@@ -81,7 +80,7 @@ impl From<&Submit> for SubmitV1 {
             tag: submit.tag.clone(),
             graph: (&submit.graph).into(),
             parameters: (&submit.parameters).into(),
-            context: submit.context.spelled().into(),
+            context: submit.context.clone(),
         }
     }
 }
@@ -95,7 +94,7 @@ impl From<SubmitV1> for Submit {
             tag: submit.tag,
             graph: submit.graph.into(),
             parameters: submit.parameters.into(),
-            context: Value::from_spelled(submit.context),
+            context: submit.context,
         }
     }
 }

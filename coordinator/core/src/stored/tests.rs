@@ -103,7 +103,7 @@ fn everything_with(ruleset: Ruleset) -> Batch {
         tag: "t".into(),
         graph: Payload::Inline(vec![1, 2, 3]),
         parameters: Payload::Staged(digest),
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     };
     let hello = WorkerHello {
         worker,

@@ -189,7 +189,7 @@ impl World {
             tag: String::new(),
             graph: Payload::Inline(graph::encode(graph)),
             parameters: Payload::Inline(stored::encode_parameters(&parameters)),
-            context: Value::from_loose("{}"),
+            context: Default::default(),
         }
     }
 

@@ -10,7 +10,6 @@ use dagmar_common::graph::{Graph, NodeKind, SectionBuilder, encode};
 use dagmar_common::ids::{LogIndex, Term};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{LogTime, WallTime};
-use dagmar_common::value::Value;
 use dagmar_coordinator_core::command::{Batch, Position};
 
 use super::*;
@@ -38,7 +37,7 @@ fn submission(run: &str, request: u128) -> Submission {
         tag: String::new(),
         graph: large(),
         parameters: Vec::new(),
-        context: Value::from_spelled("null".to_owned()),
+        context: Default::default(),
     }
 }
 

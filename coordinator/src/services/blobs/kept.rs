@@ -6,11 +6,9 @@ use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
-use dagmar_common::value::Value;
 
 use super::Blobs;
 use crate::services::progress;
-use dagmar_runs::retry::KEPT;
 
 impl Blobs {
     /// Visits the files that steps of some runs keep for their next attempts. For threads outside
@@ -49,20 +47,14 @@ impl Blobs {
 
     /// Notes the folders that a sent run brings along. Notes of this cluster's own leases win.
     pub fn take_kept(&self, submission: &mut Submission) -> Result<(), Error> {
-        let (run, mut context) = (submission.run.as_str(), submission.context.to_json());
-        let Some(kept) = context.as_object_mut().and_then(|all| all.remove(KEPT)) else {
-            return Ok(());
-        };
-        for (key, list) in kept.as_object().into_iter().flatten() {
-            let pair = Digest::from_hex(key).zip(list.as_str().and_then(Digest::from_hex));
-            let wrong = || Error::new(Code::Usage, format!("`{KEPT}` has to hold hashes"));
-            let (key, list) = pair.ok_or_else(wrong)?;
+        let run = submission.run.as_str();
+        let Some(transfer) = &mut submission.context.transfer else { return Ok(()) };
+        for (key, list) in transfer.checkpoints.drain(..).filter_map(|it| it.key.zip(it.listing)) {
             // A note of anything but a list would stop each removal of files.
             DataFile::listed(&self.read(list)?)?;
             self.runtime.block_on(self.mark_kept(run, list))?;
             progress::keep(&self.store, key, (run, 0), Some(list))?;
         }
-        submission.context = Value::from_json(&context);
         Ok(())
     }
 

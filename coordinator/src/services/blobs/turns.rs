@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
-use dagmar_common::value::Value;
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Blobs;
-use dagmar_runs::blobs::{each_of_project, manifest_of};
+use dagmar_runs::blobs::each_of_project;
 
 /// Longer than a client takes from its question for missing blobs to its submission.
 const REMEMBERED_FOR: Duration = Duration::from_secs(3 * 3600);
@@ -28,16 +27,16 @@ pub struct Turns {
 pub type Beginning<'a> = RwLockReadGuard<'a, AtomicU64>;
 
 impl Blobs {
-    /// Takes a turn for a run with this context, and refuses a project that has lost files since
+    /// Takes a turn for a run with this code snapshot, and refuses a project that has lost files since
     /// its upload. For threads outside of the runtime.
-    pub fn turn_to_begin(&self, context: &Value) -> Result<Beginning<'_>, Error> {
+    pub fn turn_to_begin(&self, snapshot: Option<Digest>) -> Result<Beginning<'_>, Error> {
         let turn = self.turns.begun.blocking_read();
         turn.fetch_add(1, Ordering::Relaxed);
         if self.removed_of_late().is_empty() {
             return Ok(turn);
         }
         let mut named = HashSet::new();
-        if let Some(project) = manifest_of(&context.to_json()) {
+        if let Some(project) = snapshot {
             each_of_project(project, &|blob| self.read(blob), &mut |blob| _ = named.insert(blob))?;
         }
         let mut doubtful: Vec<Digest> = Vec::new();

@@ -1,5 +1,6 @@
 //! Tests that messages survive a round trip and that invalid ones are refused.
 
+use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_common::lease::{ExitReason, LogPlace};
 use dagmar_common::record::follow::{AttemptEnd, Change, StepChange};
@@ -21,7 +22,7 @@ fn record() -> RunRecord {
         ended: Some(WallTime(-1)),
         parameters_at_start: vec![("n".into(), Value::from_loose("4"))],
         parameters_at_end: vec![("n".into(), Value::from_loose("[1,2]"))],
-        context: Value::from_loose(r#"{"a": {"b": null}}"#),
+        context: RunContext { jobs: Some(3), ..RunContext::default() },
         counts: Counts { succeeded: 1 << 40, cancelled: 3, ..Counts::default() },
         first_index: LogIndex(1),
         last_index: LogIndex(u64::MAX),
@@ -127,7 +128,7 @@ fn a_submission_comes_back_sorted_and_a_bad_one_is_refused() {
         tag: "t".into(),
         graph: bytes::Bytes::from_static(b"graph"),
         parameters: names.iter().map(|name| ((*name).into(), Value::text("v"))).collect(),
-        context: Value::from_loose("{}"),
+        context: Default::default(),
     };
     let back = submission(submit_request(submission_of(&["b", "a"])));
     assert_eq!(back, Ok(submission_of(&["a", "b"])));

@@ -1,0 +1,182 @@
+//! The context of a run: who submitted it, from which files, and with which services.
+//!
+//! The types are generated from `proto/dagmar/v1/context.proto`. The same message is sent, stored
+//! and used in memory, so a new field needs only a line there.
+
+mod scalars;
+
+use std::fmt;
+
+use bytes::Bytes;
+use prost::Message as _;
+
+pub use self::generated::service_target::Address as ServiceAddress;
+pub use self::generated::*;
+use crate::error::{Code, Error};
+use crate::ids::check_run_id;
+use crate::limits::{RUN_CONTEXT_BYTES_MAX, RUN_CONTEXT_NAME_BYTES_MAX};
+
+#[allow(clippy::all, clippy::doc_markdown)]
+mod generated {
+    include!(concat!(env!("OUT_DIR"), "/context/dagmar.v1.rs"));
+}
+
+impl Eq for RunContext {}
+
+/// The reason why a context is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidContext {
+    #[error("it has {0} bytes, and the limit is {RUN_CONTEXT_BYTES_MAX}")]
+    TooLarge(usize),
+    #[error("`{0}` is longer than {RUN_CONTEXT_NAME_BYTES_MAX} bytes")]
+    TooLong(&'static str),
+    #[error("`{0}` is missing or malformed")]
+    Malformed(&'static str),
+    #[error("{message} has no field number {number}")]
+    UnknownField { message: String, number: u32 },
+    #[error(transparent)]
+    Undecodable(#[from] prost::DecodeError),
+}
+
+impl From<InvalidContext> for Error {
+    fn from(invalid: InvalidContext) -> Error {
+        Error::new(Code::Usage, format!("the run context is invalid: {invalid}"))
+    }
+}
+
+impl RunContext {
+    pub fn from_bytes(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
+        Ok(RunContext::decode(bytes)?)
+    }
+
+    pub fn to_bytes(&self) -> Bytes {
+        self.encode_to_vec().into()
+    }
+
+    /// Checks what the types cannot express.
+    pub fn validate(&self) -> Result<(), InvalidContext> {
+        let size = self.encoded_len();
+        if size > RUN_CONTEXT_BYTES_MAX {
+            return Err(InvalidContext::TooLarge(size));
+        }
+        for (field, text) in [
+            ("client", &self.client),
+            ("client_host", &self.client_host),
+            ("pipeline_name", &self.pipeline_name),
+            ("pipeline_file", &self.pipeline_file),
+            ("parameters_file", &self.parameters_file),
+            ("configuration_file", &self.configuration_file),
+        ] {
+            if text.len() > RUN_CONTEXT_NAME_BYTES_MAX {
+                return Err(InvalidContext::TooLong(field));
+            }
+        }
+        let require = |field, is_valid: bool| {
+            if is_valid { Ok(()) } else { Err(InvalidContext::Malformed(field)) }
+        };
+        require("jobs", self.jobs != Some(0))?;
+        require("notifier.target", self.notifier.is_none() || self.notifier_address().is_some())?;
+        require("tracker.target", self.tracker.is_none() || self.tracker_address().is_some())?;
+        let database = self.run_log_store.as_ref().and_then(|store| store.database.as_ref());
+        require("run_log_store.database", database.is_none_or(|it| it.address.is_some()))?;
+        require("catalog.database", self.catalog.as_ref().is_none_or(|it| it.database.is_none()))?;
+        let config = self.executor.as_ref().and_then(|it| it.plugin_config_json.as_deref());
+        let is_json = |text| serde_json::from_str::<serde_json::Value>(text).is_ok();
+        require("executor.plugin_config_json", config.is_none_or(is_json))?;
+        let original = self.original_run_id.as_deref();
+        require("original_run_id", original.is_none_or(|run| check_run_id(run).is_ok()))?;
+        for replaced in &self.replaced_snapshots {
+            require("replaced_snapshots", replaced.until.is_some() && replaced.snapshot.is_some())?;
+        }
+        for one in self.transfer.iter().flat_map(|transfer| &transfer.checkpoints) {
+            require("transfer.checkpoints", one.key.is_some() && one.listing.is_some())?;
+        }
+        if let Some(PrecedingSteps { state, failures_json }) = &self.preceding_steps {
+            let is_state = matches!(state.as_str(), "succeeded" | "failed" | "cancelled");
+            require("preceding_steps.state", is_state)?;
+            let failures = serde_json::from_str::<Vec<serde_json::Value>>(failures_json);
+            require("preceding_steps.failures_json", failures.is_ok())?;
+        }
+        Ok(())
+    }
+
+    /// The name of the pipeline, or else that of its file.
+    pub fn pipeline(&self) -> &str {
+        if self.pipeline_name.is_empty() { &self.pipeline_file } else { &self.pipeline_name }
+    }
+
+    pub fn notifier_address(&self) -> Option<&ServiceAddress> {
+        self.notifier.as_ref()?.target.as_ref()?.address.as_ref()
+    }
+
+    pub fn tracker_address(&self) -> Option<&ServiceAddress> {
+        self.tracker.as_ref()?.target.as_ref()?.address.as_ref()
+    }
+
+    pub fn database_address(&self) -> Option<&ServiceAddress> {
+        self.run_log_store.as_ref()?.database.as_ref()?.address.as_ref()
+    }
+
+    /// Makes all steps run in `code_snapshot`.
+    pub fn forget_other_snapshots(&mut self) {
+        self.replaced_snapshots.clear();
+        self.step_snapshots.clear();
+    }
+}
+
+impl From<ServiceAddress> for ServiceTarget {
+    fn from(address: ServiceAddress) -> Self {
+        ServiceTarget { address: Some(address) }
+    }
+}
+
+impl fmt::Display for Submitter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.role.as_str() {
+            "" => f.write_str(&self.name),
+            role => write!(f, "{} ({role})", self.name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Digest;
+    use crate::time::WallTime;
+
+    #[test]
+    fn digests_and_times_round_trip() {
+        for micros in [0, 1, -1, 1_700_000_000_123_456, i64::MAX, i64::MIN + 1_000_000] {
+            let context = RunContext {
+                code_snapshot: Some(Digest::of(b"manifest")),
+                step_snapshots: [("a".to_owned(), Digest::default())].into(),
+                export_time: Some(WallTime(micros)),
+                ..RunContext::default()
+            };
+            assert_eq!(RunContext::from_bytes(&context.to_bytes()).unwrap(), context);
+        }
+    }
+
+    #[test]
+    fn a_digest_of_the_wrong_length_is_refused() {
+        // `pipeline_digest { sha256: "x" }`
+        let error = RunContext::from_bytes(b"\x32\x03\x0a\x01x").unwrap_err().to_string();
+        assert!(error.contains("pipeline_digest") && error.contains("32 bytes"), "{error}");
+    }
+
+    #[test]
+    fn validation_names_the_field() {
+        let refusal = |change: fn(&mut RunContext)| {
+            let mut context = RunContext::default();
+            context.validate().unwrap();
+            change(&mut context);
+            context.validate().unwrap_err().to_string()
+        };
+        assert!(refusal(|it| it.pipeline_name = "x".repeat(5_000)).contains("`pipeline_name`"));
+        assert!(refusal(|it| it.explicit_parameters.push("x".repeat(2 << 20))).contains("limit"));
+        assert!(refusal(|it| it.original_run_id = Some("../x".into())).contains("original_run_id"));
+        assert!(refusal(|it| it.notifier = Some(NotifierConfig::default())).contains("notifier"));
+        assert!(refusal(|it| it.preceding_steps = Some(Default::default())).contains("state"));
+    }
+}

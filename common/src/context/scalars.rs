@@ -1,0 +1,92 @@
+//! Protobuf encodings of [`Digest`] and [`WallTime`], which let generated messages hold them directly.
+
+use bytes::{Buf, BufMut};
+use prost::encoding::{self, DecodeContext, WireType};
+use prost::{DecodeError, Message};
+
+use crate::ids::Digest;
+use crate::time::WallTime;
+
+const MICROS_PER_SECOND: i64 = 1_000_000;
+const NANOS_PER_MICRO: i32 = 1_000;
+
+// prost offers no other way for a hand-written message to refuse a value.
+#[allow(deprecated)]
+fn invalid(reason: &'static str) -> DecodeError {
+    DecodeError::new(reason)
+}
+
+/// `dagmar.v1.Digest`
+impl Message for Digest {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        encoding::encode_key(1, WireType::LengthDelimited, buf);
+        encoding::encode_varint(self.0.len() as u64, buf);
+        buf.put_slice(&self.0);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        if tag != 1 {
+            return encoding::skip_field(wire_type, tag, buf, context);
+        }
+        let mut bytes = Vec::<u8>::new();
+        encoding::bytes::merge(wire_type, &mut bytes, buf, context)?;
+        self.0 = bytes.try_into().map_err(|_| invalid("a digest must have 32 bytes"))?;
+        Ok(())
+    }
+
+    fn encoded_len(&self) -> usize {
+        encoding::key_len(1) + encoding::encoded_len_varint(self.0.len() as u64) + self.0.len()
+    }
+
+    fn clear(&mut self) {
+        *self = Digest::default();
+    }
+}
+
+fn seconds_and_nanos(time: WallTime) -> (i64, i32) {
+    let micros = time.0.rem_euclid(MICROS_PER_SECOND) as i32;
+    (time.0.div_euclid(MICROS_PER_SECOND), micros * NANOS_PER_MICRO)
+}
+
+/// `google.protobuf.Timestamp`, truncated to microseconds.
+impl Message for WallTime {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        let (seconds, nanos) = seconds_and_nanos(*self);
+        encoding::int64::encode(1, &seconds, buf);
+        encoding::int32::encode(2, &nanos, buf);
+    }
+
+    fn merge_field(
+        &mut self,
+        tag: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        let (mut seconds, mut nanos) = seconds_and_nanos(*self);
+        match tag {
+            1 => encoding::int64::merge(wire_type, &mut seconds, buf, context)?,
+            2 => encoding::int32::merge(wire_type, &mut nanos, buf, context)?,
+            _ => return encoding::skip_field(wire_type, tag, buf, context),
+        }
+        let micros = seconds.checked_mul(MICROS_PER_SECOND);
+        let micros = micros.and_then(|it| it.checked_add((nanos / NANOS_PER_MICRO).into()));
+        self.0 = micros.ok_or_else(|| invalid("the timestamp is out of range"))?;
+        Ok(())
+    }
+
+    fn encoded_len(&self) -> usize {
+        let (seconds, nanos) = seconds_and_nanos(*self);
+        encoding::int64::encoded_len(1, &seconds) + encoding::int32::encoded_len(2, &nanos)
+    }
+
+    fn clear(&mut self) {
+        *self = WallTime::default();
+    }
+}

@@ -1,0 +1,79 @@
+//! Strict decoding of the run context that a client submits.
+
+use dagmar_common::context::{InvalidContext, RunContext};
+use dagmar_common::limits::RUN_CONTEXT_BYTES_MAX;
+use prost_reflect::{DynamicMessage, ReflectMessage as _, Value};
+
+/// Decodes and validates `SubmitRequest.context`. Unlike other messages it may have no unknown
+/// fields, since the run would silently ignore a part of its configuration.
+pub fn submitted_context(bytes: &[u8]) -> Result<RunContext, InvalidContext> {
+    if bytes.len() > RUN_CONTEXT_BYTES_MAX {
+        return Err(InvalidContext::TooLarge(bytes.len()));
+    }
+    let context = RunContext::from_bytes(bytes)?;
+    let descriptor = crate::POOL.as_ref().and_then(|it| it.get_message_by_name(MESSAGE));
+    if let Some(descriptor) = descriptor {
+        refuse_unknown_fields(&Value::Message(DynamicMessage::decode(descriptor, bytes)?))?;
+    }
+    context.validate()?;
+    Ok(context)
+}
+
+const MESSAGE: &str = "dagmar.v1.RunContext";
+
+fn refuse_unknown_fields(value: &Value) -> Result<(), InvalidContext> {
+    match value {
+        Value::Message(message) => match message.unknown_fields().next() {
+            Some(field) => Err(InvalidContext::UnknownField {
+                message: message.descriptor().name().to_owned(),
+                number: field.number(),
+            }),
+            None => message.fields().try_for_each(|(_, value)| refuse_unknown_fields(value)),
+        },
+        Value::List(values) => values.iter().try_for_each(refuse_unknown_fields),
+        Value::Map(values) => values.values().try_for_each(refuse_unknown_fields),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::ids::Digest;
+    use dagmar_common::record::CodeIdentity;
+    use dagmar_common::time::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn hand_written_encodings_match_the_schema() {
+        let identity = CodeIdentity {
+            since: WallTime(1_500_000),
+            url: "url".to_owned(),
+            message: "message".to_owned(),
+            ..CodeIdentity::found("git", "commit")
+        };
+        let context = RunContext {
+            code_snapshot: Some(Digest([0; 32])),
+            code_identities: vec![identity],
+            ..RunContext::default()
+        };
+        assert_eq!(submitted_context(&context.to_bytes()).unwrap(), context);
+        let descriptor = crate::POOL.as_ref().unwrap().get_message_by_name(MESSAGE).unwrap();
+        let message = DynamicMessage::decode(descriptor, context.to_bytes()).unwrap();
+        let expected = serde_json::json!({
+            "codeSnapshot": {"sha256": format!("{}=", "A".repeat(43))},
+            "codeIdentities": [{
+                "since": "1970-01-01T00:00:01.500Z", "identifier": "commit", "kind": "git",
+                "dependable": true, "url": "url", "message": "message",
+            }],
+        });
+        assert_eq!(serde_json::to_value(&message).unwrap(), expected);
+    }
+
+    #[test]
+    fn unknown_fields_are_refused_at_any_depth() {
+        let refusal = |bytes: &[u8]| submitted_context(bytes).unwrap_err().to_string();
+        assert_eq!(refusal(b"\x98\x06\x01"), "RunContext has no field number 99");
+        assert_eq!(refusal(b"\x0a\x02\x48\x01"), "Submitter has no field number 9");
+    }
+}
