@@ -44,8 +44,8 @@ pub use parcel::{
 };
 pub use picture::{GraphArguments, GraphFormat, TimelineArguments, TimelineFormat};
 pub use runs::{
-    DiffArguments, HostArguments, LsArguments, MetricsArguments, MetricsFormat, RemoveArguments,
-    RerunArguments, RunFilter, WaitArguments,
+    DiffArguments, LsArguments, MetricsArguments, MetricsFormat, RemoveArguments, RerunArguments,
+    RunFilter, WaitArguments,
 };
 pub use scale::ScaleArguments;
 pub use schedule::{ScheduleAction, ScheduleArguments};
@@ -117,8 +117,6 @@ pub enum Command {
     Graph(GraphArguments),
     /// Draw when the steps of a run waited and ran
     Timeline(TimelineArguments),
-    /// Show the progress of a run that was started elsewhere, until it ends
-    Watch(WatchArguments),
     /// End a run: its steps get SIGTERM, then SIGKILL
     Cancel(CancelArguments),
     /// Let no other step of a run begin, until `dagmar resume`; steps that run end
@@ -176,8 +174,8 @@ pub enum Command {
     /// Print this help, the help of a command, or what exit codes mean
     Help(HelpArguments),
     /// The owner of a detached run
-    #[command(name = "__host", hide = true)]
-    Host(HostArguments),
+    #[command(name = dagmar_standalone::detached::SUBCOMMAND, hide = true)]
+    Detached,
     /// Run one step of a workflow that `dagmar compile` has written for another engine
     #[command(hide = true)]
     ExecuteStep(ExecuteStepArguments),
@@ -291,21 +289,6 @@ pub struct ShowArguments {
     pub run: String,
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
     pub output: OutputFormat,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct WatchArguments {
-    /// The run: a name, the beginning of one, or @latest
-    pub run: String,
-    /// Print what the steps write, while they run
-    #[arg(long, conflicts_with = "quiet")]
-    pub logs: bool,
-    /// Print the run log as JSON on stdout when the run has ended
-    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
-    #[command(flatten)]
-    pub amount: AmountArguments,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,21 +1,4 @@
-//! The command line: argument parsing, commands, rendering, and runs without a server.
-//!
-//! # Threads
-//!
-//! The main thread executes the command. Others start only where a command needs them:
-//! * `commands/signals.rs`: `signals`, which turns SIGINT and SIGTERM into messages
-//! * `local/owner.rs`: `owner-socket`, which serves the run's API to other terminals
-//! * `commands/directory.rs`: one for each retry from the page, which reads what its process says
-//! * `commands/shell.rs`: `shell`, which waits for the environment of a step and starts the shell
-//! * `commands/ui.rs`: a task that serves the page, and blocking ones that answer it
-//! * `local/client.rs`: one for the runtime of connections
-//! * `local/client/follow.rs`: `visitor`, one for each stream from another owner
-//! * `local/client/send.rs`: one for a moment, which reads the files that a coordinator gets
-//! * `exported/depot.rs`: one for the runtime of requests to a shared store
-//! * `local/git.rs`: `code-identity`, which reads the git status while the run is under way
-//! * `bench/baseline.rs`: one for each cpu, which start processes for comparison
-//! * `bench/mod.rs`: one for a moment, which submits a large run beside the measured one
-//! * `bench/cluster.rs`: the same for a cluster
+//! The command line: parses arguments, calls the run service, and renders the result.
 
 pub mod arguments;
 mod bench;
@@ -24,20 +7,22 @@ mod compiled;
 mod dev;
 pub mod exit;
 pub mod failure;
+mod follow;
 mod panics;
 pub mod pipeline;
 pub mod reference;
 pub mod render;
 mod scale;
 mod schedules;
+mod session;
 mod usage;
 
 use std::process::ExitCode;
 
 use arguments::{Arguments, ColorChoice, Command};
-use commands::Session;
 use failure::Failure;
 use render::Screen;
+use session::Session;
 
 /// Runs the program. Before the arguments are parsed there is no thread, no file and no runtime.
 pub fn main() -> ExitCode {
@@ -60,7 +45,7 @@ pub fn main() -> ExitCode {
     let is_for_program = commands::answers_with_log(arguments.command.as_ref());
     panics::tell_in_our_words(as_json);
     let color = arguments.color;
-    let done = Session::here(color)
+    let done = Session::new(color)
         .map_err(Failure::from)
         .and_then(|session| commands::perform(&session, arguments));
     match done {

@@ -1,10 +1,8 @@
 //! References to runs and steps: `etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`.
 
-use dagmar_common::error::{Code, Error, shown};
-use dagmar_common::ids::RunId;
-use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::error::{Code, Error};
 
-/// A parsed reference. Which run it means is resolved later, by [`Reference::choose`].
+/// A parsed reference. Which run it means is resolved later, by the run service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reference {
     pub run: String,
@@ -12,9 +10,6 @@ pub struct Reference {
     pub path: Option<String>,
     pub attempt: Option<u32>,
 }
-
-/// Number of matching runs that an ambiguity error lists.
-const NAMED_MAX: usize = 5;
 
 impl Reference {
     pub fn parse(text: &str) -> Result<Self, Error> {
@@ -60,53 +55,6 @@ impl Reference {
                 )
                 .with_help(format!("dagmar {verb} {run}")))
             }
-        }
-    }
-
-    /// Resolves the reference among `runs`, newest last.
-    pub fn choose(&self, runs: &[RunSummary]) -> Result<RunId, Error> {
-        match self.run.as_str() {
-            "@latest" => runs.last().map(|run| run.run_id.clone()).ok_or_else(|| {
-                Error::new(Code::NotFound, "there is no run here yet").with_help("dagmar run FILE")
-            }),
-            "@failed" => {
-                let failed = runs.iter().rfind(|run| run.status == RunStatus::Failed);
-                failed.map(|run| run.run_id.clone()).ok_or_else(|| {
-                    Error::new(Code::NotFound, "no run here has failed").with_help("dagmar ls")
-                })
-            }
-            name => by_name(name, runs),
-        }
-    }
-}
-
-fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
-    if let Some(exact) = runs.iter().find(|run| run.run_id.as_str() == name) {
-        return Ok(exact.run_id.clone());
-    }
-    let begins = runs.iter().rev().filter(|run| run.run_id.as_str().starts_with(name));
-    let found: Vec<&RunSummary> = begins.collect();
-    match found.as_slice() {
-        [one] => Ok(one.run_id.clone()),
-        [] => {
-            let near = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
-                let distance = strsim::damerau_levenshtein(run, name);
-                (distance <= 1 + name.len() / 4).then_some((distance, run))
-            });
-            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", shown(name)));
-            Err(match near.min() {
-                Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
-                None => error,
-            }
-            .with_help("dagmar ls --all"))
-        }
-        several => {
-            let names: Vec<&str> =
-                several.iter().take(NAMED_MAX).map(|run| run.run_id.as_str()).collect();
-            let more = if several.len() > NAMED_MAX { ", …" } else { "" };
-            let count = several.len();
-            let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
-            Err(Error::new(Code::Ambiguous, message).with_help("add characters, or use @latest"))
         }
     }
 }
@@ -160,7 +108,6 @@ pub fn bracketed(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dagmar_fixtures::summary;
 
     #[test]
     fn references_are_parsed() {
@@ -190,30 +137,5 @@ mod tests {
             let back = if path == "a.b" { "a.b".to_owned() } else { path.to_owned() };
             assert_eq!(bracketed(&there), back);
         }
-    }
-
-    #[test]
-    fn a_run_is_chosen_by_name_beginning_or_word() {
-        let runs = [
-            summary("etl-2041", RunStatus::Failed),
-            summary("etl-2042", RunStatus::Succeeded),
-            summary("etl", RunStatus::Succeeded),
-            summary("train-1", RunStatus::Cancelled),
-        ];
-        let choose = |name: &str| {
-            let chosen = Reference::parse(name).unwrap().choose(&runs);
-            chosen.map(|run| run.as_str().to_owned()).map_err(|error| (error.code, error))
-        };
-        assert_eq!(choose("etl").unwrap(), "etl");
-        assert_eq!(choose("train").unwrap(), "train-1");
-        assert_eq!(choose("@latest").unwrap(), "train-1");
-        assert_eq!(choose("@failed").unwrap(), "etl-2041");
-        let (code, error) = choose("etl-").unwrap_err();
-        assert_eq!(code, Code::Ambiguous);
-        assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
-        let (code, error) = choose("trian-1").unwrap_err();
-        assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
-        let nothing = Reference::parse("@latest").unwrap().choose(&[]);
-        assert_eq!(nothing.map_err(|error| error.code), Err(Code::NotFound));
     }
 }

@@ -13,6 +13,7 @@ use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_member::{Member, MemberConfig, SnapshotRule};
 use dagmar_replica::{ELECT_AFTER, ReplicaConfig};
 
+use crate::ClusterBackend;
 use crate::archiver::Archiver;
 use crate::decider::Decider;
 use crate::disk::Disk;
@@ -23,7 +24,7 @@ use crate::messenger::Messenger;
 use crate::mirror::Mirror;
 use crate::opening::OpenLog;
 use crate::peers::{Network, Newcomer, Peers, Roster};
-use crate::services::{AllRuns, LiveRuns};
+use crate::services::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::History;
 use dagmar_runs::logs::Logs;
@@ -108,13 +109,13 @@ impl Coordinator {
     }
 
     /// The runs in the state, and those in the archives of `history`.
-    pub fn all_runs(
+    pub fn backend(
         &self,
         history: History,
         mirror: Option<Arc<Mirror>>,
         logs: Arc<dyn Logs>,
-    ) -> AllRuns {
-        AllRuns::new(self.live_runs(logs.clone()), (history, mirror), logs)
+    ) -> ClusterBackend {
+        ClusterBackend::new(self.live_runs(logs.clone()), (history, mirror), logs)
     }
 
     /// Whether the driver has ended, by itself or because it was asked to.

@@ -45,6 +45,7 @@
 mod announcer;
 mod archiver;
 pub mod authority;
+mod backend;
 pub mod backup;
 mod coordinator;
 pub mod daemon;
@@ -72,4 +73,5 @@ mod sweeper;
 pub mod underway;
 pub mod web;
 
+pub use backend::ClusterBackend;
 pub use coordinator::{Begin, Coordinator, CoordinatorConfig};

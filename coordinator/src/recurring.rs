@@ -282,7 +282,7 @@ impl Needs {
         };
         let submission = submission(request)
             .map_err(|fault| Error::new(Code::Damaged, format!("its run: {fault}")))?;
-        self.runs.submit(submission)?;
+        self.runs.submit(submission.into())?;
         tracing::info!(%run, "begins by itself");
         Ok(None)
     }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, Instant};
 
+use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::record::{RunLogEntry, RunStatus, spread};
@@ -92,7 +93,7 @@ impl Kept {
         'look: for _ in 0..LOOKS_MAX {
             let (now, begun) = (clock::wall(), self.blobs.turn_to_remove().1);
             // Before the names are read: a run that has ended by now has named all of its files.
-            let all = self.runs.list()?;
+            let all = self.runs.0.all_runs()?;
             let live = all.iter().filter(|run| run.ended.is_none()).map(|run| run.submitted).min();
             left = self.unnamed(left, runs)?;
             // A worker that finds a blob in a shared store relies on the blob, and tells nobody.

@@ -5,11 +5,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::ClusterBackend;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
+use dagmar_runs::Runs;
 use dagmar_storage::STORED_AGAIN_AFTER;
 
 use crate::backup::Backups;
@@ -46,7 +49,7 @@ pub struct Kept {
     pub(crate) output: Arc<WorkerLogs>,
     pub(crate) driver: Handle,
     /// All runs, live and ended.
-    pub(crate) runs: Arc<dyn RunService>,
+    pub(crate) runs: Runs<ClusterBackend>,
     pub(crate) blobs: Blobs,
 }
 
@@ -55,7 +58,7 @@ impl Kept {
         (history, mirror, backups): (History, Option<Arc<Mirror>>, Option<Arc<Backups>>),
         output: &Arc<WorkerLogs>,
         driver: &Handle,
-        runs: &Arc<dyn RunService>,
+        runs: &Runs<ClusterBackend>,
         blobs: &Blobs,
     ) -> Kept {
         let (output, driver) = (output.clone(), driver.clone());
@@ -69,7 +72,7 @@ impl Kept {
         gone: &BTreeSet<RunId>,
     ) -> Result<HashSet<Digest>, Error> {
         let read = |blob| self.blobs.read(blob);
-        for run in self.runs.list()?.into_iter().filter(|run| !gone.contains(&run.run_id)) {
+        for run in self.runs.0.all_runs()?.into_iter().filter(|run| !gone.contains(&run.run_id)) {
             if left.is_empty() {
                 return Ok(left);
             }
@@ -90,7 +93,7 @@ impl Kept {
 
     /// Removes the files that no run names and that nobody has needed within the grace period.
     pub(crate) fn sweep_files(&self, asked: v1::FileSweep) -> Result<v1::SweptFiles, Error> {
-        let (now, runs) = (clock::wall(), self.runs.list()?);
+        let (now, runs) = (clock::wall(), self.runs.0.all_runs()?);
         blobs::check_readable(&self.history.list(|name| Some(RunId::new(name)))?.damage)?;
         let back = |time: WallTime, micros| WallTime(time.0.saturating_sub_unsigned(micros).max(0));
         // A run that goes on names its files when their steps have ended.

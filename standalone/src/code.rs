@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_api::{Notices, RunService};
 use dagmar_storage::files;
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 use walkdir::WalkDir;
@@ -29,6 +30,9 @@ use super::credentials::is_credential;
 const NAMED_MAX: usize = 5;
 /// The variable by which steps find the modules beside the program that has made their pipeline.
 const BESIDE: &str = "DAGMAR_PYTHONPATH";
+
+/// Attempts at uploading a project whose files change.
+const UPLOAD_ATTEMPTS: usize = 4;
 
 pub struct CodeSnapshot {
     pub manifest: Manifest,
@@ -68,24 +72,6 @@ impl CodeSnapshot {
         Ok(CodeSnapshot { manifest: Manifest::new(entries)?, left_out, credentials })
     }
 
-    /// Copies the files into the catalog of this directory, and returns the hash of their manifest.
-    pub fn keep(&self, project: &Project) -> Result<Digest, Error> {
-        let store = Store::open(&project.catalog())?;
-        let mut intake = store.intake()?;
-        for Entry { path, content } in self.manifest.entries() {
-            let Content::File { blob, .. } = content else { continue };
-            if !store.renew(*blob) && intake.take_file(&project.root().join(path))?.0 != *blob {
-                let message = format!("{} changed while it was copied", path.display());
-                return Err(Error::new(Code::BadProject, message).with_help("the same again"));
-            }
-        }
-        let bytes = self.manifest.encode();
-        let code = Digest::of(&bytes);
-        intake.take(code, &bytes, true)?;
-        intake.keep()?;
-        Ok(code)
-    }
-
     /// One line about the other files that do not travel; None if there are none.
     pub fn left_out(&self) -> Option<String> {
         list(&self.left_out).map(|names| format!("its steps get this project without {names}"))
@@ -95,11 +81,53 @@ impl CodeSnapshot {
     pub fn credentials_warning(&self) -> Option<String> {
         list(&self.credentials).map(|names| {
             format!(
-                "warning: credential files that git does not track are left out: {names}\n  \
+                "credential files that git does not track are left out: {names}\n  \
                  use `secrets` for credentials, or `git add` a file that holds none"
             )
         })
     }
+}
+
+/// Stores a snapshot of the project where the steps of `graph` get copies of it, and returns the
+/// hash that names it in a submission.
+pub fn upload(
+    service: &dyn RunService,
+    project: &Project,
+    graph: &[u8],
+    notices: &Notices,
+) -> Result<Digest, Error> {
+    let secrets = secrets(project, graph)?;
+    let mut snapshot = CodeSnapshot::take(project, &secrets)?;
+    snapshot.left_out().inspect(|line| notices.info(line));
+    snapshot.credentials_warning().inspect(|line| notices.warn(line));
+    for _ in 1..UPLOAD_ATTEMPTS {
+        match service.upload_snapshot(project.root(), &snapshot.manifest) {
+            // A file was written meanwhile.
+            Err(error) if error.code == Code::BadProject => {
+                snapshot = CodeSnapshot::take(project, &secrets)?
+            }
+            uploaded => return uploaded,
+        }
+    }
+    service.upload_snapshot(project.root(), &snapshot.manifest)
+}
+
+/// Copies the files of a snapshot into a catalog, and returns the hash of their manifest.
+pub fn store(catalog: &Path, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+    let store = Store::open(catalog)?;
+    let mut intake = store.intake()?;
+    for Entry { path, content } in manifest.entries() {
+        let Content::File { blob, .. } = content else { continue };
+        if !store.renew(*blob) && intake.take_file(&root.join(path))?.0 != *blob {
+            let message = format!("{} changed while it was copied", path.display());
+            return Err(Error::new(Code::BadProject, message).with_help("the same again"));
+        }
+    }
+    let bytes = manifest.encode();
+    let code = Digest::of(&bytes);
+    intake.take(code, &bytes, true)?;
+    intake.keep()?;
+    Ok(code)
 }
 
 /// `a, b and 3 more`; None if there are no paths.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
-use dagmar_api::{Entries, RunService};
+use dagmar_api::{Entries, RunAccess};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};

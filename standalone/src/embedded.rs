@@ -5,14 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::SecretSource;
 use dagmar_common::graph::{ANY, GPUS, Room};
-use dagmar_common::ids::{Fence, Incarnation, RunId, Session, StreamNo, WorkerId};
+use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
 use dagmar_common::lease::{HeldFence, LogPlace, Numbered, PROTOCOL, Start, ToWorker, TrialName};
-use dagmar_common::record::Submission;
-use dagmar_common::record::follow::{Change, Detail, LogText};
+use dagmar_common::record::follow::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::handle::Handle;
 use dagmar_coordinator::links::Links;
@@ -36,7 +34,6 @@ use dagmar_worker_core::Identity;
 
 use super::damage;
 use super::live::{self, LOG};
-use crate::engine::{Engine, Opening};
 use crate::exported::Depot;
 use crate::interrupted;
 use crate::project::{CATALOG, MUTEXES, lock_directories};
@@ -110,7 +107,28 @@ pub struct Embedded {
     notices: Receiver<String>,
 }
 
+/// Why an engine is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Opening {
+    /// For a new run in an empty directory.
+    New,
+    /// To continue an interrupted run.
+    Resume,
+    /// To cancel an interrupted run. Nothing happens before that command.
+    Cancel,
+}
+
 impl Embedded {
+    /// Opens the engine of a live run, or of the part of it that belongs to this process.
+    pub fn of(
+        live: &live::Live,
+        opening: Opening,
+        share: Option<Share>,
+    ) -> Result<Embedded, Error> {
+        let (directory, project) = (live.dir().to_owned(), live.project().to_owned());
+        Embedded::open(&Place { directory, project, share }, opening)
+    }
+
     pub fn open(place: &Place, opening: Opening) -> Result<Embedded, Error> {
         let (handle, inputs) = Handle::new();
         let directory = place.directory.join(LOG);
@@ -195,46 +213,20 @@ impl Embedded {
         self.coordinator.failure()
     }
 
-    fn live_runs(&self) -> LiveRuns {
-        let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
-        let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
-        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
-    }
-}
-
-impl Engine for Embedded {
-    fn runs(&self) -> Arc<dyn RunService> {
-        Arc::new(self.live_runs())
-    }
-
-    fn import(
-        &self,
-        submission: &Submission,
-        generation: u32,
-        steps: &[u8],
-    ) -> Result<RunId, Error> {
-        self.live_runs().import(submission, generation, steps)
-    }
-
-    fn follow(&self, detail: Detail) -> Result<Receiver<Change>, Error> {
-        self.live_runs().follow(detail)
-    }
-
-    fn notices(&self) -> Receiver<String> {
+    /// Messages about the engine itself, such as that steps cannot start.
+    pub fn notices(&self) -> Receiver<String> {
         self.notices.clone()
     }
 
-    fn lost_output(&self) -> Option<String> {
+    /// Why output of steps was lost, if any was.
+    pub fn lost_output(&self) -> Option<String> {
         self.segments.lost()
     }
 
-    fn kill(&self) {
-        // The worker stops with the driver, and its supervisor kills the tasks.
-        self.handle().stop();
-    }
-
-    fn close(mut self: Box<Self>) {
-        self.stop();
+    pub fn runs(&self) -> LiveRuns {
+        let (segments, mutexes) = (self.segments.clone(), self.mutexes.clone());
+        let (blockers, fault) = (self.blockers.clone(), self.fault.clone());
+        self.coordinator.live_runs(Arc::new(WorkerLogs { segments, mutexes, blockers, fault }))
     }
 }
 

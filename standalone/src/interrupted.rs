@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_api::RunService;
 use dagmar_common::error::Error;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
@@ -17,8 +16,16 @@ use super::live::{LOG, LOGS};
 use super::{damage, logs};
 
 /// Opens the view. Output of steps is read from the live directory on demand.
-pub fn look(live_dir: &Path) -> Result<Arc<dyn RunService>, Error> {
-    Ok(Arc::new(replayed(live_dir, left(live_dir)?)?))
+pub fn look(live_dir: &Path) -> Result<InterruptedRuns, Error> {
+    replayed(live_dir, left(live_dir)?)
+}
+
+pub(crate) fn reason(run: &dagmar_common::ids::RunId) -> String {
+    format!("interrupted; go on: dagmar resume {run}")
+}
+
+pub fn is_interrupted(summary: &dagmar_common::record::RunSummary) -> bool {
+    summary.ended.is_none() && summary.reason == reason(&summary.run_id)
 }
 
 /// Checks that the worker's records exist. If they are lost and the user has accepted that, notes

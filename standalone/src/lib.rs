@@ -2,25 +2,32 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod archiving;
 pub mod code;
 pub mod copies;
 mod credentials;
 pub mod damage;
+pub mod detached;
+pub mod directory;
 pub mod download;
 pub mod embedded;
-pub mod engine;
 pub mod exported;
+pub mod foreground;
 pub mod git;
 pub mod in_place;
 pub mod interrupted;
 pub mod live;
 pub mod logs;
 pub mod names;
+pub mod nested;
 pub mod owner;
+pub mod pipeline_files;
 mod private;
 mod project;
 pub mod sent;
+pub mod signals;
 pub mod sources;
 mod state_directory;
 
+pub use directory::Directory;
 pub use project::Project;

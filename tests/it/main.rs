@@ -13,6 +13,7 @@ mod recovery;
 mod retry;
 mod sdk;
 mod security;
+mod service;
 mod support;
 mod tidy;
 mod ui;

@@ -2,6 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use dagmar_common::graph::parse_bytes;
+use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::{Span, WallTime};
 
@@ -74,12 +75,18 @@ pub struct WaitArguments {
     /// The runs: names, the beginnings of names, or @latest
     #[arg(required = true, add = runs())]
     pub runs: Vec<String>,
-    /// Give up after this time, such as 90s, 10m or 2h; the runs go on
+    /// Give up after this time, such as 90s, 10m or 2h; the runs continue
     #[arg(long, value_name = "TIME", value_parser = length)]
     pub timeout: Option<Span>,
-    /// Print run ids and nothing else
-    #[arg(short, long)]
-    pub quiet: bool,
+    /// Print the output of steps while they run
+    #[arg(long, conflicts_with = "quiet")]
+    pub logs: bool,
+    /// Print the run log of each run as JSON when it has ended
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: OutputFormat,
+    #[command(flatten)]
+    pub amount: AmountArguments,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -135,6 +142,23 @@ impl RunFilter {
         state.is_empty() && pipeline.is_none() && tag.is_none() && since.is_none()
     }
 
+    /// The query for the runs that may match. It does not tell interrupted runs from running ones.
+    pub fn query(&self) -> ListQuestion {
+        let status = |state: &StateChoice| match state {
+            StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,
+            StateChoice::Done => RunStatus::Succeeded,
+            StateChoice::Failed => RunStatus::Failed,
+            StateChoice::Cancelled => RunStatus::Cancelled,
+        };
+        ListQuestion {
+            statuses: self.state.iter().map(status).collect(),
+            pipeline: self.pipeline.clone().unwrap_or_default(),
+            tag: self.tag.clone().unwrap_or_default(),
+            since: self.since,
+            ..ListQuestion::default()
+        }
+    }
+
     pub fn wants(&self, run: &RunSummary, is_interrupted: bool) -> bool {
         let state = match run.status {
             _ if is_interrupted => StateChoice::Interrupted,
@@ -168,16 +192,6 @@ fn length(text: &str) -> Result<Span, String> {
 
 fn size(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).ok_or("a size is written 500MB, 20GB or 1.5TB")
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct HostArguments {
-    pub run: String,
-    /// The run id was generated, so one that is taken gets a suffix
-    #[arg(long)]
-    pub generated: bool,
-    #[arg(long)]
-    pub jobs: Option<u32>,
 }
 
 #[cfg(test)]

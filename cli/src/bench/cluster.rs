@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 
-use dagmar_api::RunService;
+use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::{Change, Detail};
@@ -14,7 +14,7 @@ use dagmar_proto::v1::WorkerStatus;
 use super::report::{Cluster, Report, quantile_ms};
 use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
 use crate::arguments::{BenchArguments, BenchFunction, Shape};
-use crate::commands::request;
+use dagmar_api::new_request_id as request;
 use dagmar_client::Client;
 use dagmar_standalone::names;
 
@@ -31,10 +31,12 @@ pub fn measure(arguments: &BenchArguments, cluster: &Client) -> anyhow::Result<R
     let large = arguments.beside.map(|stubs| unique(submission_of_stubs(stubs))).transpose()?;
 
     let start = Instant::now();
-    let run = cluster.submit(measured)?;
+    let run = cluster.submit(measured.into())?.run;
     let submitted = start.elapsed();
     let other = cluster.clone();
-    let large = large.map(|large| std::thread::spawn(move || other.submit(large)));
+    let large = large.map(|large| {
+        std::thread::spawn(move || other.submit(large.into()).map(|started| started.run))
+    });
     wait(cluster, &run)?;
     let wall = start.elapsed();
 

@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use dagmar_api::RunAccess;
 use dagmar_api::RunLog;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
@@ -28,8 +29,8 @@ use self::shapes::Work;
 use crate::arguments::{BenchArguments, BenchFunction, OutputFormat, Shape};
 use dagmar_client::Client;
 use dagmar_standalone::Project;
+use dagmar_standalone::embedded::Opening;
 use dagmar_standalone::embedded::{Embedded, Place};
-use dagmar_standalone::engine::{Engine as _, Opening};
 
 /// Bare durable commits to the log store, the baseline of hops.
 const COMMITS: usize = 100;

@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 
 use crate::arguments::{AloneArguments, RunArguments};
 use crate::pipeline::{Compiled, PipelineSource};
-use crate::reference::{Reference, bracketed, dotted};
+use crate::reference::{bracketed, dotted};
 use dagmar_standalone::Project;
 
 use super::Session;
@@ -113,7 +113,7 @@ fn latest_whole(session: &Session, file: &Path) -> Result<String, Error> {
     if runs.iter().any(|run| run.counts.all() > 1) {
         runs.retain(|run| run.counts.all() != 1);
     }
-    let latest = Reference::parse("@latest")?.choose(&runs)?;
+    let latest = session.service.resolve("@latest")?;
     Ok(latest.to_string())
 }
 

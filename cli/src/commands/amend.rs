@@ -17,7 +17,7 @@ use dagmar_standalone::live::Live;
 
 use super::find::{find, taken_over};
 use super::follow::{Verbosity, View};
-use super::{Session, finish, own, pause, remote, retry, reuse, run, source};
+use super::{Session, finish, own, pause, retry, reuse, run, source};
 
 pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
     Reference::parse_run("amend", &arguments.run)?;
@@ -60,7 +60,12 @@ pub fn perform(session: &Session, arguments: &AmendArguments) -> Done {
 fn check(session: &Session, runs: &dyn RunService, submission: &Submission) -> Result<(), Error> {
     if let Some(cluster) = &session.cluster {
         let earlier = Earlier { run: submission.run.clone(), goes_on: true, only_plan: true };
-        return cluster.submit_after(submission.clone(), &earlier).map(drop);
+        return cluster
+            .submit(dagmar_api::SubmitRequest {
+                reuse: Some(dagmar_api::Reuse::Earlier(earlier)),
+                ..submission.clone().into()
+            })
+            .map(drop);
     }
     let draft = pause::draft(&session.project, runs, &submission.run)?;
     reuse::plan_to_begin(session, &draft, submission, false).map(drop)
@@ -69,12 +74,14 @@ fn check(session: &Session, runs: &dyn RunService, submission: &Submission) -> R
 /// Continues a run on a cluster, with the files that are here now.
 fn elsewhere(session: &Session, cluster: &Arc<Client>, submission: Submission, view: View) -> Done {
     let earlier = Earlier { run: submission.run.clone(), goes_on: true, only_plan: false };
-    let planned = cluster.submit_after(submission, &earlier)?;
+    let planned = cluster.submit(dagmar_api::SubmitRequest {
+        reuse: Some(dagmar_api::Reuse::Earlier(earlier.clone())),
+        ..submission.into()
+    })?;
     if view.verbosity != Verbosity::Quiet {
         reuse::tell_amended(session, &planned.run, (planned.kept, &planned.steps));
     }
-    remote::watch(session, cluster, &planned.run, view)?;
-    remote::tell_end(session, &**cluster, &planned.run, view)
+    crate::follow::wait(session, &planned.run, view, None)
 }
 
 /// The changed pipeline, with the configuration and the values that the run was given at first.

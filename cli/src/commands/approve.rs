@@ -1,29 +1,24 @@
 //! `dagmar approve`: answers a step that waits for an approval.
 
-use std::io::Write;
-
 use dagmar_api::Approval;
 
 use crate::arguments::ApproveArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::bracketed;
-
-use super::find::{find, interrupted};
-use super::{Session, stdout};
+use crate::reference::{Reference, bracketed};
+use crate::session::{Session, print_line, user_name};
 
 pub fn perform(session: &Session, arguments: &ApproveArguments) -> Done {
-    let ApproveArguments { step, refuse, message } = arguments;
-    let found = find(session, step)?;
-    if found.is_interrupted {
-        return Err(interrupted(&found.run).into());
-    }
-    let (path, comment) = (found.path.clone(), message.clone());
-    let answer = Approval { path, is_approved: !refuse, by: String::new(), comment };
-    let path = found.runs.approve(&found.run, &answer)?;
-    let mut out = stdout();
-    let word = if *refuse { "refused" } else { "approved" };
-    writeln!(out, "{}/{} is {word}", found.run, bracketed(&path))?;
-    out.flush()?;
+    let Reference { run, path, .. } = Reference::parse(&arguments.step)?;
+    let run = session.service.resolve(&run)?;
+    let answer = Approval {
+        path,
+        is_approved: !arguments.refuse,
+        by: user_name().unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw())),
+        comment: arguments.message.clone(),
+    };
+    let path = session.service.approve(&run, &answer)?;
+    let verdict = if arguments.refuse { "refused" } else { "approved" };
+    print_line(format!("{run}/{} is {verdict}", bracketed(&path)))?;
     Ok(Exit::Success)
 }

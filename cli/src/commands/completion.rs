@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 
 use clap::CommandFactory;
 use clap_complete::engine::{PathCompleter, ValueCompleter as _};
@@ -19,7 +18,7 @@ use crate::failure::Done;
 use crate::reference::bracketed;
 
 use super::find::{find, known};
-use super::{Session, nearest, stdout};
+use super::{Session, stdout};
 
 /// Tells the program to complete a line instead of running it. Shells set it to their name.
 const VARIABLE: &str = "DAGMAR_COMPLETE";
@@ -118,11 +117,10 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 
 /// All runs, or all names in the part of a run that the text has reached.
 fn names(text: &str) -> Result<Vec<String>, Error> {
-    let mut session = Session::here(ColorChoice::Never)?;
+    let mut session = Session::new(ColorChoice::Never)?;
     let on = given("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     if let Some(on) = on.filter(|on| !on.is_empty()) {
-        let (_, cluster) = nearest(Some(&on), given("--token-file").as_deref().map(Path::new))?;
-        session.cluster = Some(Arc::new(cluster));
+        session = session.on_cluster(&on, given("--token-file").as_deref().map(Path::new))?;
     } else {
         session.project.check_state()?;
     }

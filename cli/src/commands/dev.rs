@@ -6,7 +6,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::RecvTimeoutError;
-use dagmar_api::RunService;
+use dagmar_api::{RunAccess, RunService};
 use dagmar_client::connection::{Credentials, Places, Token};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::record::RunStatus;
@@ -167,8 +167,9 @@ fn client(cluster: &Cluster) -> Result<Client, Error> {
 fn prove_ready(cluster: &Cluster) -> Result<(), Error> {
     let client = client(cluster)?;
     let name = names::generate();
-    let run =
-        client.submit(bench::one_noop(super::cancel::request()?, &format!("ready-{name}")))?;
+    let run = client
+        .submit(bench::one_noop(dagmar_api::new_request_id()?, &format!("ready-{name}")).into())?
+        .run;
     let changes = client.watch(&run, Detail::Steps)?;
     let began = Instant::now();
     while let Some(left) = READY_WITHIN.checked_sub(began.elapsed()) {

@@ -68,7 +68,7 @@ fn directory(session: &Session) -> Check {
 }
 
 fn runs(session: &Session) -> Check {
-    let here = Session { cluster: None, ..session.clone() };
+    let here = session.local();
     let known = known(&here)?;
     if let Some(damage) = known.damage.first() {
         let count = format_count(known.damage.len() as u64, "run");

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, after, never, select};
+use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::lease::TrialName;
@@ -30,7 +31,7 @@ use dagmar_standalone::git::CodeLookup;
 use dagmar_standalone::logs;
 
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, finish, ls, own, signals, source};
+use super::{Session, finish, signals, source};
 
 /// How long the last output of a step is waited for.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
@@ -124,7 +125,7 @@ fn submission(
     };
     let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     Ok(Submission {
-        request: cancel::request()?,
+        request: dagmar_api::new_request_id()?,
         run: check_run_id(run)?,
         generated: false,
         tag: String::new(),
@@ -242,8 +243,10 @@ impl Exported<'_> {
         let (mut stops, mut is_stopped) = (stops.clone(), false);
         let late = self.time_left().map_or_else(never, after);
         // The run may have ended meanwhile, and refuses then.
-        let stop =
-            || cancel::request().map(|it| part.engine.runs().cancel(run, it, STOPPED).is_ok());
+        let stop = || {
+            dagmar_api::new_request_id()
+                .map(|it| part.engine.runs().cancel(run, it, STOPPED).is_ok())
+        };
         loop {
             select! {
                 recv(part.changes) -> change => match change {
@@ -333,7 +336,11 @@ impl Exported<'_> {
             let part = Part::begin(place, submission, (&mut records, true), has)?;
             if is_stopped && limited.is_none() {
                 let limit = self.graph.time_limit.map_or("", |_| "its time limit is over, ");
-                part.engine.runs().cancel(run, cancel::request()?, &format!("{limit}{STOPPED}"))?;
+                part.engine.runs().cancel(
+                    run,
+                    dagmar_api::new_request_id()?,
+                    &format!("{limit}{STOPPED}"),
+                )?;
             }
             match self.until_end(&part, is_stopped)? {
                 None => {
@@ -352,11 +359,12 @@ impl Exported<'_> {
         };
         mirror.send(&ending.summary)?;
         self.leave_message(&progress::end_line(&ending.summary, &self.session.err));
-        own::tell(self.session, ending, View::of(Verbosity::Normal))
+        crate::follow::report(self.session, ending, View::of(Verbosity::Normal))
     }
 
     fn time_left(&self) -> Option<Duration> {
-        self.deadline.map(|deadline| Duration::from_micros(deadline.since(ls::now()).0))
+        self.deadline
+            .map(|deadline| Duration::from_micros(deadline.since(dagmar_daemon::clock::wall()).0))
     }
 
     fn is_late(&self) -> bool {
@@ -371,13 +379,13 @@ impl Exported<'_> {
     }
 
     /// Archives the run with its own beginning and graph, in place of those of the replay.
-    fn archive(&self, part: &Part, records: &Records) -> Result<finish::Ending, Error> {
+    fn archive(&self, part: &Part, records: &Records) -> Result<dagmar_api::Completion, Error> {
         let mut run_log = part.engine.runs().run_log(&self.submission.run)?;
         run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
         let looking = CodeLookup::known(self.plan.code.clone());
-        finish::archive_run(&self.session.project, &part.live, run_log, looking)
+        finish::archive(&self.session.project, &part.live, run_log, looking, None)
     }
 
     /// Leaves a line that the other engine shows beside this process.

@@ -22,7 +22,7 @@ use dagmar_standalone::code::{self, CodeSnapshot};
 use dagmar_standalone::exported::{Depot, Plan};
 use dagmar_standalone::git;
 
-use super::{Session, ls, run, stdout};
+use super::{Session, run, stdout};
 
 /// Writes a pipeline for the engine that the configuration selects, to a file or to the one that is
 /// named there. `wanted` is the name of the engine, if the command line has one. `answer` is the
@@ -140,18 +140,17 @@ fn plan(
     let secrets = code::secrets(&session.project, &compiled.graph)?;
     let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
     check_secrets(decoded, &snapshot)?;
-    for line in snapshot.left_out().into_iter().chain(snapshot.credentials_warning()) {
-        session.hint(&line);
-    }
-    let code = snapshot.keep(&session.project)?;
+    snapshot.left_out().inspect(|line| session.hint(line));
+    snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
+    let code = code::store(&session.project.catalog(), session.project.root(), &snapshot.manifest)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
     depot.wait(depot.shared.send(&depot.here, &blobs))?;
     let mut context = run::context(source, compiled);
     context.code_snapshot = Some(code);
-    context.export_time = Some(ls::now());
+    context.export_time = Some(dagmar_daemon::clock::wall());
     // With the given values as defaults: not every parameter is an input of the other engine.
     let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
-    let identity = git::begin(session.project.root(), None, ls::now()).finish();
+    let identity = git::begin(session.project.root(), None, dagmar_daemon::clock::wall()).finish();
     Ok(Plan { graph, context, code: identity })
 }
 

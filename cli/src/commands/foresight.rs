@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use dagmar_api::RunAccess;
 use dagmar_api::{Entries, RunService};
 use dagmar_common::data::{self, CACHE};
 use dagmar_common::error::Error;
@@ -155,14 +156,19 @@ pub fn elsewhere(
     submission: &Submission,
     graph: &Graph,
 ) -> Result<Fates, Error> {
-    let (runs, mut context) = (cluster.list()?, submission.context.clone());
+    let (runs, mut context) = (super::find::known(session)?.runs, submission.context.clone());
     let last = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(context.pipeline()));
     let Some(last) = last.map(|last| &last.run_id) else { return Ok(Fates::new()) };
     let code = run::copy_project(session, &submission.graph, Verbosity::Quiet)?;
     context.code_snapshot = Some(code);
     let submission = Submission { run: last.clone(), context, ..submission.clone() };
     let earlier = Earlier { run: last.clone(), goes_on: false, only_plan: true };
-    let steps = cluster.submit_after(submission, &earlier)?.steps;
+    let steps = cluster
+        .submit(dagmar_api::SubmitRequest {
+            reuse: Some(dagmar_api::Reuse::Earlier(earlier.clone())),
+            ..submission.into()
+        })?
+        .steps;
     let mut uncached = uncached(cluster.run_log(last)?.entries, &runs)?;
     let mut running = Vec::new();
     for (path, task) in graph.steps() {

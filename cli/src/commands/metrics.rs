@@ -16,8 +16,8 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::text::{cut, escaped, padded, width};
 
-use super::find::{find, known};
-use super::{Session, ls, reuse, stdout};
+use super::find::find;
+use super::{Session, reuse, stdout};
 
 /// Runs that are compared unless more are named.
 const RUNS_MAX: usize = 20;
@@ -37,8 +37,9 @@ struct Measured {
 pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     let mut runs = arguments.runs.clone();
     if runs.is_empty() {
-        let (filter, known) = (&arguments.filter, known(session)?);
-        let rows = ls::rows(session, &known);
+        let filter = &arguments.filter;
+        let (all, _) = dagmar_api::list_runs(&*session.service, filter.query(), usize::MAX)?;
+        let rows = all.into_iter().map(crate::render::table::RunRow::from);
         let rows = rows.filter(|row| filter.wants(&row.summary, row.is_interrupted));
         runs = rows.take(RUNS_MAX).map(|row| row.summary.run_id.to_string()).collect();
         // Oldest first, as one reads progress.

@@ -12,9 +12,9 @@ mod compile;
 mod completion;
 mod config;
 mod convert;
+mod detached;
 mod dev;
 mod diff;
-mod directory;
 mod docs;
 mod doctor;
 mod edited;
@@ -23,15 +23,11 @@ mod explain;
 mod export;
 mod fetch;
 mod find;
-mod finish;
-mod follow;
 mod foresight;
 mod gc;
 mod help;
-mod host;
 mod images;
 mod init;
-mod inside;
 mod lineage;
 mod lint;
 mod logs;
@@ -45,7 +41,6 @@ mod picture;
 mod plan;
 mod queue;
 mod recurring;
-mod remote;
 mod reproduce;
 mod rerun;
 mod resume;
@@ -57,81 +52,49 @@ mod scale;
 mod schedule;
 mod send;
 mod shell;
-mod show;
-mod signals;
+pub mod show;
 mod single;
 mod source;
 mod top;
 mod ui;
 mod wait;
-mod watch;
 mod why;
 mod workers;
 
-use std::io::Write;
 use std::path::Path;
-use std::sync::Arc;
 
 use dagmar_client::connection::{PORT, Places};
 use dagmar_common::error::{Code, Error};
 
 use crate::arguments::{
-    Arguments, CatalogAction, ColorChoice, Command, HistoryCommand, OperatorCommand, OutputFormat,
-    WorkerCommand,
+    Arguments, CatalogAction, Command, HistoryCommand, OperatorCommand, OutputFormat, WorkerCommand,
 };
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::render::Screen;
 use dagmar_client::Client;
 use dagmar_client::contexts;
-use dagmar_standalone::Project;
 
-pub use cancel::request;
+use crate::follow;
+use crate::session::{Session, stdout};
 pub use completion::{answer_shell, runs, runs_and_files};
+use dagmar_standalone::{archiving as finish, signals};
 pub use dev::signal;
-
-/// One invocation of the program: its directory, its streams, and its wiring.
-#[derive(Clone)]
-pub struct Session {
-    pub project: Project,
-    /// The coordinator whose runs are meant; None means the runs of this directory.
-    pub cluster: Option<Arc<Client>>,
-    /// The exported file whose runs are shown, and no others.
-    pub opened: Option<String>,
-    pub color: ColorChoice,
-    pub out: Screen,
-    pub err: Screen,
-}
-
-impl Session {
-    pub fn here(color: ColorChoice) -> Result<Self, Error> {
-        let project = Project::here()?;
-        let (out, err) = (Screen::stdout(color), Screen::stderr(color));
-        Ok(Session { project, cluster: None, opened: None, color, out, err })
-    }
-
-    /// Prints progress and hints on stderr. A closed stderr is ignored.
-    pub fn hint(&self, text: &str) {
-        let _ = writeln!(std::io::stderr(), "{text}");
-    }
-}
-
-/// Buffered stdout, for the answer only.
-pub fn stdout() -> std::io::BufWriter<std::io::Stdout> {
-    std::io::BufWriter::with_capacity(64 << 10, std::io::stdout())
-}
 
 pub fn perform(session: &Session, arguments: Arguments) -> Done {
     if arguments.local && arguments.on.is_some() {
         let error = Error::new(Code::Usage, "--local and --on contradict each other");
         return Err(error.with_help("the same with only one of them").into());
     }
-    let cluster = cluster(&arguments)?;
-    if cluster.is_none() && uses_runs(arguments.command.as_ref()) {
-        session.project.check_state()?;
-        session.project.make_files_for_caller();
-    }
-    let session = &Session { cluster, ..session.clone() };
+    // The one place that chooses between a cluster and the directory.
+    let session = &match cluster_address(&arguments)? {
+        Some(address) => session.on_cluster(&address, arguments.token_file.as_deref())?,
+        None if uses_runs(arguments.command.as_ref()) => {
+            session.project.check_state()?;
+            session.project.make_files_for_caller();
+            session.clone()
+        }
+        None => session.clone(),
+    };
     let (on, token_file) = (address(&arguments), arguments.token_file.as_deref());
     match arguments.command {
         None => help::first_steps(),
@@ -147,7 +110,6 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Fetch(arguments)) => fetch::perform(session, &arguments),
         Some(Command::Graph(arguments)) => picture::graph(session, &arguments),
         Some(Command::Timeline(arguments)) => picture::timeline(session, &arguments),
-        Some(Command::Watch(arguments)) => watch::perform(session, &arguments),
         Some(Command::Cancel(arguments)) => cancel::perform(session, &arguments),
         Some(Command::Pause(arguments)) => pause::perform(session, &arguments),
         Some(Command::Approve(arguments)) => approve::perform(session, &arguments),
@@ -183,7 +145,7 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Operator(command)) => operate(session, on.as_deref(), token_file, &command),
         Some(Command::Version) => help::version(),
         Some(Command::Help(arguments)) => help::perform(arguments.topic.as_deref()),
-        Some(Command::Host(arguments)) => host::perform(session, &arguments),
+        Some(Command::Detached) => detached::perform(session),
         Some(Command::ExecuteStep(arguments)) => execute_step::perform(session, &arguments),
         Some(Command::Supervisor) => Ok(Exit::Usage),
     }
@@ -255,16 +217,16 @@ fn uses_runs(command: Option<&Command>) -> bool {
     )
 }
 
-/// Connects to the coordinator that the command is about, if it is about one.
-fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Error> {
+/// The cluster that the command is about, if any.
+fn cluster_address(arguments: &Arguments) -> Result<Option<String>, Error> {
     use Command::{
         Approve, Cancel, Diff, Doctor, Graph, Logs, Ls, Rerun, Resume, Retry, Rm, Run, Show,
-        Timeline, Top, Ui, Wait, Watch, Why,
+        Timeline, Top, Ui, Wait, Why,
     };
     let is_about_runs = match &arguments.command {
         Some(Run(_) | Ls(_) | Show(_) | Logs(_) | Wait(_) | Timeline(_) | Ui(_) | Why(_)) => true,
         Some(Cancel(_) | Resume(_) | Retry(_) | Rm(_) | Top(_) | Doctor) => true,
-        Some(Rerun(_) | Diff(_) | Watch(_) | Approve(_)) => true,
+        Some(Rerun(_) | Diff(_) | Approve(_)) => true,
         Some(Command::Pause(_) | Command::Schedule(_) | Command::Shell(_)) => true,
         Some(Command::History(HistoryCommand::Open(_))) => false,
         Some(Command::Fetch(fetch)) => fetch::is_run(fetch),
@@ -277,8 +239,7 @@ fn cluster(arguments: &Arguments) -> Result<Option<Arc<Client>>, Error> {
     if let Some(Command::History(HistoryCommand::Import(_))) = arguments.command {
         return Err(parcel::not_into(&address));
     }
-    let (places, credentials) = contexts::find(&address, arguments.token_file.as_deref())?;
-    Ok(Some(Arc::new(Client::join(&places, &credentials)?)))
+    Ok(Some(address))
 }
 
 /// Connects to the coordinator at `on`; without an address, to the one on this machine.
@@ -304,7 +265,7 @@ pub fn answers_with_log(command: Option<&Command>) -> bool {
         Some(Command::Run(arguments)) => arguments.output,
         Some(Command::Retry(arguments)) => arguments.output,
         Some(Command::History(HistoryCommand::Amend(arguments))) => arguments.output,
-        Some(Command::Watch(arguments)) => arguments.output,
+        Some(Command::Wait(arguments)) => arguments.output,
         _ => OutputFormat::Table,
     };
     output == OutputFormat::Json

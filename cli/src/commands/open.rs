@@ -25,7 +25,9 @@ pub fn perform(session: &Session, arguments: &OpenArguments) -> Done {
     let aside = files::private_temp_dir()?;
     let opened = Some(arguments.file.display().to_string());
     let project = Project::at(aside.path());
-    let session = &Session { project, opened, cluster: None, ..session.clone() };
+    let mut session = session.in_project(project);
+    session.opened = opened;
+    let session = &session;
     let runs = parcel::look_into(session, &arguments.file)?;
     match asked.command {
         None => ui::perform(session, &page(&runs)),

@@ -44,7 +44,7 @@ pub fn export(session: &Session, arguments: &ExportArguments) -> Done {
         let aside = files::private_temp_dir()?;
         let project = Project::at(aside.path());
         fetch::bring(session, (&project, cluster), &run)?;
-        let here = Session { cluster: None, project, ..session.clone() };
+        let here = session.in_project(project);
         let run = run.to_string();
         return export(&here, &ExportArguments { run, ..arguments.clone() });
     }

@@ -1,8 +1,7 @@
 //! `dagmar pause`: lets no other step of a run begin.
 
-use std::io::Write;
-
-use dagmar_api::RunService;
+use crate::session::{print_line, user_name};
+use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Detail;
@@ -13,28 +12,16 @@ use dagmar_runs::archive::Archive;
 use crate::arguments::PauseArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::{Reference, bracketed};
+use crate::reference::bracketed;
 use dagmar_standalone::{Project, sources};
 
-use super::cancel::request;
-use super::find::find;
-use super::{Session, stdout};
+use super::Session;
+use dagmar_api::new_request_id as request;
 
 pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
-    Reference::parse_run("pause", &arguments.run)?;
-    let found = find(session, &arguments.run)?;
-    let run = &found.run;
-    if found.is_interrupted {
-        let message = format!("{run} is interrupted, so none of its steps begins");
-        return Err(Error::new(Code::Interrupted, message)
-            .with_help(format!("dagmar resume {run}    continues it"))
-            .into());
-    }
-    let user = std::env::var("USER").unwrap_or_default();
-    found.runs.pause(run, request()?, Some(&user))?;
-    let mut out = stdout();
-    writeln!(out, "{run} is paused; steps that run end. It goes on with: dagmar resume {run}")?;
-    out.flush()?;
+    let run = session.resolve_run("pause", &arguments.run)?;
+    session.service.pause(&run, request()?, Some(&user_name().unwrap_or_default()))?;
+    print_line(format!("{run} is paused; running steps finish. To continue: dagmar resume {run}"))?;
     Ok(Exit::Success)
 }
 
@@ -78,13 +65,4 @@ pub fn draft(project: &Project, runs: &dyn RunService, run: &RunId) -> Result<Ar
     let (run_log, live) = (runs.run_log(run)?, project.live().join(run.as_str()));
     let sources = sources::end([project.root(), &live], &run_log.decode_graph()?, &run_log.record)?;
     Archive::draft(&project.history(), run_log, sources)
-}
-
-/// Lets a paused run go on; false if it is not paused.
-pub fn end(runs: &dyn RunService, run: &RunId) -> Result<bool, Error> {
-    let is_paused = is_paused(runs, run)?;
-    if is_paused {
-        runs.pause(run, request()?, None)?;
-    }
-    Ok(is_paused)
 }

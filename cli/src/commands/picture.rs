@@ -19,7 +19,7 @@ use crate::render::report::{self, HtmlText};
 use crate::render::tail::Tail;
 
 use super::find::{Found, find, no_such_step};
-use super::{Session, ls, source, stdout};
+use super::{Session, source, stdout};
 
 /// Rows of one timeline. More have no place in a picture.
 const ROWS_MAX: usize = 2_000;
@@ -104,7 +104,8 @@ fn timeline_of(found: &Found, summary: &RunSummary, path: &str) -> Result<String
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(&found.run, path));
     }
-    let (mut start, mut end) = (summary.submitted, summary.ended.unwrap_or_else(ls::now));
+    let (mut start, mut end) =
+        (summary.submitted, summary.ended.unwrap_or_else(dagmar_daemon::clock::wall));
     if !path.is_empty() {
         // A part of a long run fills the whole picture.
         start = rows.iter().filter_map(|row| row.ready.or(row.began)).min().unwrap_or(start);

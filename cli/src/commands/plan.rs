@@ -41,7 +41,15 @@ pub fn perform(session: &Session, arguments: &PlanArguments) -> Done {
             let earlier = reuse::earlier(session, "plan", earlier)?;
             let earlier = Earlier { only_plan: true, ..earlier };
             let submission = Submission { run: earlier.run.clone(), ..submission };
-            (cluster.submit_after(submission, &earlier)?.steps, Some(earlier.run))
+            (
+                cluster
+                    .submit(dagmar_api::SubmitRequest {
+                        reuse: Some(dagmar_api::Reuse::Earlier(earlier.clone())),
+                        ..submission.into()
+                    })?
+                    .steps,
+                Some(earlier.run),
+            )
         }
         (Some(earlier), None) => {
             let archive = reuse::ended(session, "plan", earlier)?;

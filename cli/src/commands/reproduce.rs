@@ -15,7 +15,7 @@ use dagmar_storage::{
     Comparison, HandedOn, Manifest, PACKAGE, PYTHON, Sources, Store, WRITTEN_MEANWHILE,
 };
 
-use crate::arguments::{ReproduceArguments, RunArguments};
+use crate::arguments::ReproduceArguments;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::reference::Reference;
@@ -28,7 +28,7 @@ use super::diff::{pair, shown, side_of};
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, cancel, finish, images, own, remote, run, stdout};
+use super::{Session, finish, images, own, run, stdout};
 
 /// Exits with 0 if all results are the same, and with 1 otherwise.
 pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
@@ -42,8 +42,11 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
             .into());
     }
     let is_mended = run_log.record.generation > 0;
-    let mut again =
-        Submission::again(run_log.record.clone(), run_log.graph.clone(), cancel::request()?);
+    let mut again = Submission::again(
+        run_log.record.clone(),
+        run_log.graph.clone(),
+        dagmar_api::new_request_id()?,
+    );
     if snapshots::pin(&mut again, run_log)? {
         session.hint(&format!("{earlier} was mended: each step gets the files that it had"));
     } else if is_mended {
@@ -55,10 +58,9 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
     })?;
     let asked = arguments.run_id.as_deref().map(check_run_id).transpose()?;
     let next = match &session.cluster {
-        Some(cluster) => {
+        Some(_) => {
             let next = asked.unwrap_or_else(names::generate);
-            let follow = RunArguments::default();
-            remote::run(session, cluster, Some(next.clone()), again, &follow)?;
+            run::submit_again(session, Some(next.clone()), again, View::of(Verbosity::Normal))?;
             next
         }
         None => here(session, asked, again)?,

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Arc;
 
 use dagmar_api::{NewCode, RunService};
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, NodeKind};
 use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::record::again::RetrySelection;
@@ -28,7 +28,7 @@ use dagmar_standalone::{git, sources};
 use super::find::{choose, find, gone, interrupted, no_such_step, settled, taken_over};
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, cancel, causes, edited, finish, ls, own, remote, reproduce, run, stdout};
+use super::{Session, causes, edited, finish, own, reproduce, run, stdout};
 
 pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     let reference = Reference::parse_run("retry", &arguments.run)?;
@@ -74,10 +74,11 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{run}  retry {generation}: {}", keeps(plan.kept())));
         if let Some(gone) = file {
-            gone.tell(session, &run);
+            session.hint(&format!("{gone}; {run} continues with the submitted version"));
         }
     }
-    let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
+    let mut submission =
+        Submission::again(record.clone(), archive.graph()?, dagmar_api::new_request_id()?);
     let code = choose_project(session, &mut submission, verbosity)?;
     snapshots::note(&mut submission, &record);
     live.note_jobs(record.context.jobs)?;
@@ -141,7 +142,7 @@ pub fn hand_on(archive: &Archive, live: &Live) -> Result<(), Error> {
 /// Retries a run on a cluster, with the files that are here now if this is its project.
 fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArguments) -> Done {
     let found = find(session, &arguments.run)?;
-    let run_log = cluster.run_log(&found.run)?;
+    let run_log = session.service.run_log(&found.run)?;
     let wanted = wanted(arguments, &found.run, &run_log.decode_graph()?)?;
     if run_log.record.status == RunStatus::Running {
         return beside(&**cluster, &run_log.record, wanted);
@@ -157,9 +158,12 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
         None => None,
     };
     let (earlier, root) = (&context.code_identities, session.project.root());
-    let new =
-        |manifest| NewCode { manifest, identities: git::for_context(earlier, root, ls::now()) };
-    let kept = cluster.retry(&found.run, cancel::request()?, wanted, code.map(new), None)?;
+    let new = |manifest| NewCode {
+        manifest,
+        identities: git::for_context(earlier, root, dagmar_daemon::clock::wall()),
+    };
+    let kept =
+        cluster.retry(&found.run, dagmar_api::new_request_id()?, wanted, code.map(new), None)?;
     if verbosity != Verbosity::Quiet {
         session.hint(&format!("{}  retry: {}", found.run, keeps(kept)));
         if let Some(file) = changed.filter(|file| !file.is_gone) {
@@ -172,8 +176,7 @@ fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArgument
         }
     }
     let view = View { answer: arguments.output, ..View::of(verbosity) };
-    remote::watch(session, cluster, &found.run, view)?;
-    remote::tell_end(session, &**cluster, &found.run, view)
+    crate::follow::wait(session, &found.run, view, None)
 }
 
 /// Lets named steps run again while their run goes on elsewhere, and does not wait for them.
@@ -183,7 +186,7 @@ fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> 
         RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
     };
     let run = &record.run_id;
-    runs.retry(run, cancel::request()?, wanted, None, None)?;
+    runs.retry(run, dagmar_api::new_request_id()?, wanted, None, None)?;
     let files = match record.context.code_snapshot {
         Some(_) => format!(" with the files that {run} began with"),
         None => String::new(),
@@ -197,18 +200,6 @@ fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> 
 pub fn keeps(steps: u64) -> String {
     let kept = words::format_count(steps, "step");
     format!("{kept} {}", if steps == 1 { "keeps its result" } else { "keep their results" })
-}
-
-/// The line that names this command after a failure. `unsure` names a step that may have run, and
-/// only runs again if it is asked for.
-pub fn hint(run: &RunId, status: RunStatus, unsure: Option<String>) -> Option<String> {
-    (status == RunStatus::Failed).then(|| match unsure {
-        None => format!("  again  dagmar retry {run}    keeps the results of steps that succeeded"),
-        Some(step) => {
-            let step = shell_word(&step);
-            format!("  again  dagmar retry {run} --step {step}    it may have run already")
-        }
-    })
 }
 
 fn check_has_ended(

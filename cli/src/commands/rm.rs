@@ -18,7 +18,6 @@ use dagmar_storage::{Notes, OLD_AFTER, Store};
 use crate::arguments::RemoveArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::Reference;
 use dagmar_common::ids::check_run_id;
 use dagmar_standalone::live;
 
@@ -85,7 +84,7 @@ fn chosen(
     };
     if !arguments.runs.is_empty() {
         let name = |text: &String| {
-            let run = Reference::parse_run("rm", text)?.choose(&known.runs)?;
+            let run = session.resolve_run("rm", text)?;
             match is_live(&run) {
                 true => Err(Error::new(Code::StillRunning, format!("{run} has not ended"))
                     .with_help(format!("dagmar cancel {run}    and remove it then"))),

@@ -4,39 +4,38 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use dagmar_api::{Reuse, StartMode, SubmitRequest};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
 use dagmar_common::record::{Submission, words};
-use dagmar_runs::archive::Archive;
 use dagmar_runs::track;
+use dagmar_standalone::{names, nested};
 
 use crate::arguments::{AloneArguments, RunArguments};
 use crate::failure::{Done, Failure};
 use crate::pipeline;
 use crate::pipeline::{Compiled, PipelineSource};
-use crate::render::Screen;
 use crate::render::text::escaped;
 use dagmar_common::ids::check_run_id;
-use dagmar_standalone::code::{self, CodeSnapshot};
+use dagmar_standalone::code::{self};
 use dagmar_standalone::{embedded, git, in_place};
 
 use super::follow::{Verbosity, View};
-use super::own::First;
-use super::{
-    Session, alone, cancel, export, finish, host, images, inside, ls, own, remote, reuse, source,
-};
+use super::{Session, alone, export, follow, images, reuse, source};
 
 /// `is_local` is the flag `--local`.
 pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
+    session.set_quiet(arguments.amount.quiet);
+    let can_run_in_place = session.service.shares_working_tree();
     let mut source = source::to_run(session, arguments)?;
-    source.room = session.cluster.is_none().then(|| embedded::room(arguments.jobs));
+    source.room = can_run_in_place.then(|| embedded::room(arguments.jobs));
     let seen = alone::take_values(session, &arguments.alone, &mut source)?;
     let mut compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let AloneArguments { step, debug, .. } = &arguments.alone;
-    if session.cluster.is_none() && pipeline::elsewhere(&source.configuration).is_some() {
+    if can_run_in_place && pipeline::elsewhere(&source.configuration).is_some() {
         return export::export(session, (&source, &compiled), None, None, arguments.output);
     }
     let terminal = debug.then(|| alone::terminal(session)).transpose()?;
@@ -53,51 +52,65 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     }
     let asked =
         arguments.run_id.clone().or_else(run_id).as_deref().map(check_run_id).transpose()?;
-    if session.cluster.is_some() && arguments.jobs.is_some() {
+    if !can_run_in_place && arguments.jobs.is_some() {
         return Err(no_jobs().into());
     }
+    if can_run_in_place {
+        nested::check_not_on_cluster(is_local)?;
+        alone::check_files(&session.project, &compiled, arguments)?;
+    }
     let verbosity = Verbosity::of(arguments.amount);
-    if let Some(cluster) = &session.cluster {
-        let code = copy_for(session, (&source, &compiled), verbosity)?;
-        let submission = submission(session, (&source, compiled), &asked, arguments, Some(code))?;
-        return remote::run(session, cluster, asked, submission, arguments);
-    }
-    inside::check_not_on_cluster(is_local)?;
-    finish::clean_up(&session.project)?;
-    inside::check_mutexes(&session.project, &compiled.graph)?;
-    alone::check_files(&session.project, &compiled, arguments)?;
-    let copy = || copy_for(session, (&source, &compiled), verbosity);
-    let code = arguments.isolated.then(copy).transpose()?;
-    // Before the claim: `@latest` is not this run.
+    let is_isolated = arguments.isolated || !can_run_in_place;
+    let code =
+        is_isolated.then(|| copy_for(session, (&source, &compiled), verbosity)).transpose()?;
+    let description = describe(&source, &compiled);
+    let (generated, run) = (asked.is_none(), asked.unwrap_or_else(names::generate));
+    let submission = submission(session, (&source, compiled), &Some(run.clone()), arguments, code)?;
+    let mut submission = Submission { run, generated, ..submission };
     let earlier = arguments.use_cached.as_ref();
-    let earlier = earlier.map(|run| reuse::ended(session, "run", run)).transpose()?;
-    if arguments.detach {
-        inside::check_detachable()?;
-        let submission = submission(session, (&source, compiled), &asked, arguments, code)?;
-        return host::begin(session, asked, submission, (arguments, earlier));
-    }
-    let live = own::claim(&session.project, asked)?;
-    live.note_jobs(arguments.jobs)?;
-    live.note_terminal(terminal.as_deref())?;
-    let head = head(live.run(), &source, &compiled);
-    let name = Some(live.run().clone());
-    let submission = submission(session, (&source, compiled), &name, arguments, code)?;
-    let submission = Submission { run: live.run().clone(), ..submission };
-    let (live, first) = match earlier {
-        None => (live, First::Submit(submission)),
-        Some(earlier) => match take_over(session, &earlier, submission, verbosity) {
-            Ok(first) => (live, first),
-            Err(error) => return Err(live.remove().err().unwrap_or(error).into()),
-        },
+    let reuse =
+        earlier.map(|earlier| reuse(session, earlier, &mut submission, verbosity)).transpose()?;
+    let earlier = submission.context.original_run_id.clone();
+    let mode = if arguments.detach {
+        StartMode::Detached
+    } else {
+        StartMode::Attached { detail: verbosity.detail(), terminal }
     };
-    if verbosity == Verbosity::Normal && session.err.is_live {
-        session.hint(&head);
+    let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
+    if let Some(earlier) = earlier.filter(|_| !can_run_in_place && verbosity != Verbosity::Quiet) {
+        reuse::tell_taken(
+            session,
+            &started.run,
+            &RunId::new(&earlier),
+            (started.kept, &started.steps),
+        );
     }
-    let view = View { verbosity, has_output, answer: arguments.output };
-    // The step has the terminal for itself.
-    let is_live = session.err.is_live && !debug;
-    let session = &Session { err: Screen { is_live, ..session.err }, ..session.clone() };
-    own::run_to_end(session, live, first, view)
+    started.warnings.iter().for_each(|warning| session.notices().info(warning));
+    if arguments.detach {
+        return follow::report_detached(session, &started.run, arguments.output);
+    }
+    if verbosity == Verbosity::Normal && session.err.is_live {
+        session.hint(&format!("{}  {description}", started.run));
+    }
+    let mut session = session.clone();
+    // A step that is being debugged has the terminal for itself.
+    session.err.is_live &= !debug;
+    follow::to_end(&session, started, View { verbosity, has_output, answer: arguments.output })
+}
+
+/// Submits a recorded run again under another name, and follows it.
+pub fn submit_again(
+    session: &Session,
+    asked: Option<RunId>,
+    submission: Submission,
+    view: View,
+) -> Done {
+    let (generated, run) = (asked.is_none(), asked.unwrap_or_else(names::generate));
+    let submission = Submission { run, generated, ..submission };
+    let started =
+        session.service.submit(SubmitRequest { submission, reuse: None, mode: view.attached() })?;
+    started.warnings.iter().for_each(|warning| session.notices().info(warning));
+    follow::to_end(session, started, view)
 }
 
 fn no_jobs() -> Error {
@@ -106,20 +119,27 @@ fn no_jobs() -> Error {
         .with_help("max_parallel: N on a step that holds others")
 }
 
-/// Begins a run with the results of an earlier one.
-fn take_over(
+/// The results that `--use-cached` asks for.
+fn reuse(
     session: &Session,
-    archive: &Archive,
-    mut submission: Submission,
+    earlier: &str,
+    submission: &mut Submission,
     verbosity: Verbosity,
-) -> Result<First, Error> {
+) -> Result<Reuse, Error> {
+    if !session.service.shares_working_tree() {
+        let earlier = reuse::earlier(session, "run", earlier)?;
+        reuse::note(submission, &earlier.run);
+        return Ok(Reuse::Earlier(earlier));
+    }
+    let archive = reuse::ended(session, "run", earlier)?;
     let earlier = &archive.manifest.record.run_id;
-    reuse::note(&mut submission, earlier);
-    let plan = reuse::plan_to_begin(session, archive, &submission, true)?;
+    reuse::note(submission, earlier);
+    let plan = reuse::plan_to_begin(session, &archive, submission, true)?;
     if verbosity != Verbosity::Quiet {
         reuse::tell_taken(session, &submission.run, earlier, (plan.kept(), &plan.told()));
     }
-    reuse::begin(session, submission, 0, &plan)
+    reuse::restore(session, submission, &plan)?;
+    Ok(Reuse::Taken(dagmar_runs::retry::taken(&plan, 0)?))
 }
 
 /// The name that `RUNNABLE_RUN_ID` gives to the run. Inside a step it is that of the outer run.
@@ -129,12 +149,12 @@ fn run_id() -> Option<String> {
     (!is_outer).then_some(name)
 }
 
-/// `hello-1  pipeline.yaml@3f9c1e  5 steps`
-fn head(run: &RunId, source: &PipelineSource, compiled: &Compiled) -> String {
+/// `pipeline.yaml@3f9c1e  5 steps`
+fn describe(source: &PipelineSource, compiled: &Compiled) -> String {
     let file = escaped(&source.file.display().to_string());
     let graph = dagmar_common::graph::Graph::hash(&compiled.graph);
     let steps = words::format_count(compiled.step_count as u64, "step");
-    format!("{run}  {file}@{graph:.6}  {steps}")
+    format!("{file}@{graph:.6}  {steps}")
 }
 
 /// Stores the files of the project for the steps of a new run.
@@ -150,9 +170,6 @@ fn copy_for(
     copy_project(session, &compiled.graph, verbosity)
 }
 
-/// Attempts at sending a project whose files change.
-const SNAPSHOTS_MAX: usize = 4;
-
 /// Stores the files of the project where its steps get copies of them, and returns the hash that
 /// names them in a submission.
 pub fn copy_project(
@@ -160,25 +177,8 @@ pub fn copy_project(
     graph: &[u8],
     verbosity: Verbosity,
 ) -> Result<Digest, Error> {
-    let secrets = code::secrets(&session.project, graph)?;
-    let mut code = CodeSnapshot::take(&session.project, &secrets)?;
-    if let Some(left_out) = code.left_out().filter(|_| verbosity != Verbosity::Quiet) {
-        session.hint(&left_out);
-    }
-    if let Some(warning) = code.credentials_warning() {
-        session.hint(&warning);
-    }
-    let Some(cluster) = &session.cluster else { return code.keep(&session.project) };
-    for _ in 1..SNAPSHOTS_MAX {
-        match cluster.send_code(session.project.root(), &code.manifest) {
-            // A file was written meanwhile.
-            Err(error) if error.code == Code::BadProject => {
-                code = CodeSnapshot::take(&session.project, &secrets)?;
-            }
-            sent => return sent,
-        }
-    }
-    cluster.send_code(session.project.root(), &code.manifest)
+    session.set_quiet(verbosity == Verbosity::Quiet);
+    code::upload(&*session.service, &session.project, graph, &session.notices())
 }
 
 /// Builds the submission. Its run id is filled in once a directory is claimed. With `code`, each
@@ -194,7 +194,7 @@ pub fn submission(
     context.jobs = arguments.jobs;
     context.code_snapshot = code;
     let name = name.as_ref().map_or("", |name| name.as_str());
-    if compiled.puts_inside && session.cluster.is_none() && code.is_none() {
+    if compiled.puts_inside && session.service.shares_working_tree() && code.is_none() {
         let tell = |line: &String| (!arguments.amount.quiet).then(|| session.hint(line));
         change(&mut compiled.graph, |graph| {
             in_place::take_turns(graph).iter().for_each(|line| _ = tell(line));
@@ -205,12 +205,13 @@ pub fn submission(
         // The metrics are told when the run has ended.
         Err(error) => session.hint(&format!("warning: {error}")),
     }
-    if session.cluster.is_some() {
+    if !session.service.shares_working_tree() {
         images::note(&mut context, &compiled.graph)?;
-        context.code_identities = git::for_context(&[], session.project.root(), ls::now());
+        context.code_identities =
+            git::for_context(&[], session.project.root(), dagmar_daemon::clock::wall());
     }
     Ok(Submission {
-        request: cancel::request()?,
+        request: dagmar_api::new_request_id()?,
         run: RunId::new(""),
         generated: false,
         tag: arguments.tag.clone(),

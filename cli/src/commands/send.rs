@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_api::RunService;
+use dagmar_api::{RunAccess, RunService};
 use dagmar_common::context::{Checkpoint, RunTransfer};
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
@@ -17,7 +17,6 @@ use dagmar_storage::Store;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
 use crate::arguments::SendArguments;
-use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::text::escaped;
 use dagmar_client::Client;
@@ -25,13 +24,13 @@ use dagmar_standalone::{Project, git, live, sent};
 
 use super::find::find;
 use super::follow::{Verbosity, View};
-use super::{Session, cancel, causes, finish, ls, own, pause, remote, retry, reuse, run};
+use super::{Session, causes, finish, own, pause, retry, reuse, run};
 
 pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let Some(cluster) = &session.cluster else {
         return Err(Error::new(Code::Usage, "no cluster is named").into());
     };
-    let here = &Session { cluster: None, ..session.clone() };
+    let here = &session.local();
     here.project.check_state()?;
     let (on, verbosity) = (&*arguments.context, Verbosity::of(arguments.amount));
     {
@@ -50,11 +49,16 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let (submission, taken, kept) = prepare([here, session], (cluster, on), &archive, verbosity)?;
     let name = submission.run.clone();
     if let Some(changed) = own::changed_file(here, &archive.manifest.record.context) {
-        changed.tell(session, &name);
+        session.hint(&format!("{changed}; {name} continues with the submitted version"));
     }
     // The note comes first, since a run may begin there although no answer arrives.
     sent::note(&here.project, &name, taken.generation, on)?;
-    let submitted = cluster.submit_with_warnings(submission, None, Some(&taken));
+    let submitted = cluster
+        .submit(dagmar_api::SubmitRequest {
+            reuse: Some(dagmar_api::Reuse::Taken(taken.clone())),
+            ..submission.into()
+        })
+        .map(|it| ((), it.warnings));
     if submitted.is_err() && check_name(cluster, &archive, on).is_ok() {
         sent::forget(&here.project, &name)?;
     }
@@ -67,12 +71,10 @@ pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
         warnings.iter().for_each(|warning| session.hint(&escaped(warning)));
     }
     if arguments.detach {
-        own::tell_name(&name, arguments.output)?;
-        return Ok(Exit::Success);
+        return crate::follow::report_detached(session, &name, arguments.output);
     }
     let view = View { answer: arguments.output, ..View::of(verbosity) };
-    remote::watch(session, cluster, &name, view)?;
-    remote::tell_end(session, &**cluster, &name, view)
+    crate::follow::wait(session, &name, view, None)
 }
 
 /// Sends all files that the run needs. Returns its next generation, the results of that, and the
@@ -88,7 +90,8 @@ fn prepare(
     sent::check_is_here(&here.project, &record.run_id)?;
     let plan = retry::planned(here, archive, |_| Ok(RetrySelection::Failed))?;
     // Only the current project is sent, and `again` forgets the others.
-    let mut submission = Submission::again(record.clone(), archive.graph()?, cancel::request()?);
+    let mut submission =
+        Submission::again(record.clone(), archive.graph()?, dagmar_api::new_request_id()?);
     let context = &mut submission.context;
     let (code, store) = (
         run::copy_project(session, &archive.graph()?, verbosity)?,
@@ -96,7 +99,7 @@ fn prepare(
     );
     context.code_snapshot = Some(code);
     context.code_identities =
-        git::for_context(&archive.manifest.code, here.project.root(), ls::now());
+        git::for_context(&archive.manifest.code, here.project.root(), dagmar_daemon::clock::wall());
     let (then, now) = (reuse::projects(archive, &store)?, causes::project(session, code)?);
     let edited: BTreeSet<&str> = then.all.iter().flat_map(|then| then.edited(&now)).collect();
     let edited_files = edited.into_iter().map(str::to_owned).collect();

@@ -32,7 +32,7 @@ use dagmar_standalone::live::Live;
 use super::find::{Found, find, known};
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, cancel, finish, images, own, reproduce, rm, run};
+use super::{Session, alone, finish, images, own, reproduce, rm, run};
 
 /// The folder in a live directory through which step and shell meet.
 const FOLDER: &str = "shell";
@@ -58,7 +58,8 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
 
     // The session itself runs here, also if the run did not.
     let err = Screen { is_live: false, ..session.err };
-    let here = Session { cluster: None, err, ..session.clone() };
+    let mut here = session.local();
+    here.err = err;
     here.project.prepare()?;
     finish::clean_up(&here.project)?;
     if let Some(cluster) = &session.cluster {
@@ -69,7 +70,7 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     context.submitter = None;
     let live = own::claim(&here.project, None)?;
     live.note_terminal(Some(&begin(&live)?))?;
-    let again = Submission::again(record, graph, cancel::request()?);
+    let again = Submission::again(record, graph, dagmar_api::new_request_id()?);
     let run = live.run().clone();
     let submission = Submission { run: run.clone(), context, parameters, ..again };
     let exit = own::run_to_end(&here, live, First::Submit(submission), View::of(Verbosity::Quiet))?;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::decode;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::eta::Eta;
 use dagmar_common::record::json::{Names, Page, RunLogWriter};
 use dagmar_common::record::{RunLogEntry, RunSummary, spread, words};
 use dagmar_runs::logs::is_inside;
@@ -21,9 +20,8 @@ use crate::render::metrics::Metrics;
 use crate::render::table::{self, Origin, Steps};
 use dagmar_standalone::{live, logs};
 
-use super::directory::DirectoryRuns;
 use super::find::{Found, find, no_such_attempt, no_such_step};
-use super::{Session, ls, open, retry, stdout};
+use super::{Session, open, stdout};
 
 /// Pause before a second try: an owner that was just killed may still hold its lock.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
@@ -78,14 +76,6 @@ fn json(session: &Session, found: &Found, has_begun: &Cell<bool>) -> Result<(), 
     selection.found(found)
 }
 
-fn eta(session: &Session, found: &Found, summary: &RunSummary) -> Result<Option<Eta>, Error> {
-    match &session.cluster {
-        _ if found.is_interrupted => Ok(None),
-        Some(cluster) => dagmar_api::eta(&**cluster, summary, ls::now()),
-        None => dagmar_api::eta(&DirectoryRuns(session.clone()), summary, ls::now()),
-    }
-}
-
 fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     let run_log = found.runs.run_log(&found.run)?;
     let pipeline = match found.pipeline.as_str() {
@@ -118,8 +108,12 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
         code: &found.code_of(&run_log.record),
     };
     let mut lines = table::head(&summary, found.is_interrupted, &origin, &session.out);
-    if let Some(eta) = eta(session, found, &summary)? {
-        lines.push(format!("  ends        {}", words::eta(eta, ls::now())));
+    if let Some(eta) = (summary.ended.is_none() && !found.is_interrupted)
+        .then(|| session.service.eta(&found.run))
+        .transpose()?
+        .flatten()
+    {
+        lines.push(format!("  ends        {}", words::eta(eta, dagmar_daemon::clock::wall())));
     }
     lines.push(String::new());
     let graph = steps.has_composites().then(|| decode(&run_log.graph).ok()).flatten();
@@ -131,7 +125,7 @@ fn tables(session: &Session, found: &Found) -> Result<(), Failure> {
     lines.extend(failures.lines(&summary, &session.out));
     if found.is_interrupted {
         lines.extend([String::new(), format!("  go on  dagmar resume {}", found.run)]);
-    } else if let Some(again) = retry::hint(&found.run, summary.status, unsure) {
+    } else if let Some(again) = crate::follow::retry_hint(&found.run, summary.status, unsure) {
         lines.extend([String::new(), again]);
     }
     if let Some(file) = &session.opened {

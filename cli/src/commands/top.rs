@@ -8,11 +8,11 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use dagmar_api::RunService;
+use dagmar_api::RunAccess;
 use dagmar_common::error::Error;
+use dagmar_common::record::RunStatus;
 use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::words::format_count;
-use dagmar_common::record::{RunStatus, RunSummary};
 
 use crate::arguments::TopArguments;
 use crate::exit::Exit;
@@ -20,8 +20,7 @@ use crate::failure::Done;
 use crate::render::table::{self, RunRow};
 use crate::render::{queue, workers};
 
-use super::find::newest;
-use super::{Session, ls, signals, stdout};
+use super::{Session, signals, stdout};
 
 const EVERY: Duration = Duration::from_secs(1);
 /// How soon a key is heard.
@@ -99,36 +98,16 @@ impl Drop for Keys {
 }
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
-    let rows = match &session.cluster {
-        None => {
-            let (mut live, mut ended) = (Vec::new(), Vec::new());
-            let known = newest(session, Some(ENDED))?;
-            for row in ls::rows(session, &known) {
-                match row.summary.status {
-                    RunStatus::Running => live.push(row),
-                    _ if ended.len() < ENDED => ended.push(row),
-                    _ => {}
-                }
-            }
-            live.extend(ended);
-            live
-        }
-        Some(cluster) => {
-            let page = |statuses: Vec<RunStatus>, most| {
-                let question = ListQuestion { statuses, most, ..ListQuestion::default() };
-                cluster.page(&question).map(|page| page.runs)
-            };
-            let mut runs = page(vec![RunStatus::Running], LIVE_MAX)?;
-            let ended = [RunStatus::Succeeded, RunStatus::Failed, RunStatus::Cancelled];
-            runs.extend(page(ended.to_vec(), ENDED)?);
-            let row = |summary: RunSummary| RunRow { summary, is_interrupted: false };
-            runs.into_iter().map(row).collect()
-        }
-    };
+    let live = ListQuestion { statuses: vec![RunStatus::Running], ..ListQuestion::default() };
+    let (mut runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
+    let (newest, _) =
+        dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED)?;
+    runs.extend(newest.into_iter().filter(|run| run.status != RunStatus::Running).take(ENDED));
+    let rows: Vec<RunRow> = runs.into_iter().map(RunRow::from).collect();
     let is_running = |row: &&RunRow| !row.is_interrupted && row.summary.ended.is_none();
     let running = rows.iter().filter(is_running).count() as u64;
     let mut lines = vec![format!("{} under way", format_count(running, "run")), String::new()];
-    lines.extend(table::runs(&rows, ls::now(), &session.out));
+    lines.extend(table::runs(&rows, dagmar_daemon::clock::wall(), &session.out));
     if let Some(cluster) = &session.cluster {
         lines.push(String::new());
         lines.extend(workers::table(&cluster.workers()?, &session.out));

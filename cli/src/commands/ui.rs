@@ -28,18 +28,20 @@ use crate::arguments::UiArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 
-use super::directory::DirectoryRuns;
-use super::find::find;
-use super::{Session, cancel, signals, stdout};
+use super::{Session, signals, stdout};
 
 pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
-    let run = arguments.run.as_deref().map(|run| find(session, run)).transpose()?;
-    let view = run.map_or_else(String::new, |found| format!("/run/{}", found.run));
+    let run = arguments
+        .run
+        .as_deref()
+        .map(|run| session.service.resolve(run.split('/').next().unwrap_or(run)))
+        .transpose()?;
+    let view = run.map_or_else(String::new, |run| format!("/run/{run}"));
     let runtime = dagmar_client::runtime()?;
     let methods = match &session.cluster {
         Some(cluster) => forwarded(cluster.connection()),
         None => {
-            let runs = Arc::new(DirectoryRuns(session.clone()));
+            let runs = session.service.clone();
             let routes = Routes::new(RunGrpc::server(runs.clone(), None));
             let mut routes = routes.add_service(RunGrpc::pictures(runs));
             // The texts of large values.
@@ -51,7 +53,7 @@ pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
             routes.into_axum_router()
         }
     };
-    let secret = format!("{:032x}", cancel::request()?.0);
+    let secret = format!("{:032x}", dagmar_api::new_request_id()?.0);
     let token = Arc::new(Token::new(&secret));
     let routes = web::serve(methods).layer(from_fn_with_state(token, guard));
     let interrupts = signals::listen();

@@ -37,6 +37,16 @@ pub struct RunRow {
     pub is_interrupted: bool,
 }
 
+impl From<RunSummary> for RunRow {
+    fn from(mut summary: RunSummary) -> Self {
+        let is_interrupted = dagmar_standalone::interrupted::is_interrupted(&summary);
+        if is_interrupted {
+            summary.reason.clear();
+        }
+        RunRow { summary, is_interrupted }
+    }
+}
+
 impl RunRow {
     pub fn mark(&self) -> Mark {
         if self.is_interrupted { INTERRUPTED } else { mark_of_run(self.summary.status) }

@@ -1,86 +1,94 @@
-//! The API for runs: the trait [`RunService`], its requests and its responses.
+//! The API for runs: [`RunService`], with its requests and responses.
+//!
+//! Clients use the same trait for a directory and for a cluster. `dagmar_runs::Runs` implements
+//! the operations, and `dagmar_client::Client` forwards them over gRPC.
 
+mod notices;
+mod run_log;
+mod start;
+
+use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use crossbeam_channel::Receiver;
 
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Graph, decode};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::record::CodeIdentity;
-use dagmar_common::record::again::{Earlier, Planned, Taken};
-use dagmar_common::record::eta::{self, Eta};
+use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::eta::Eta;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
-use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, RunSummary, Submission};
+use dagmar_common::record::{CodeIdentity, RunSummary};
+use dagmar_storage::Manifest;
 
-use dagmar_common::record::again::RetrySelection;
+pub use notices::{NoticeLevel, Notices};
+pub use run_log::{Entries, RunLog};
+pub use start::{Completion, Foreground, Reuse, StartMode, Started, SubmitRequest};
 
-/// A source of runs: the coordinator in this process, a cluster elsewhere, or an archive.
+/// Every operation on the runs of a directory or a cluster.
 ///
-/// Calls may block briefly. Long answers come through the returned receiver or iterator.
-pub trait RunService: Send + Sync + 'static {
-    /// Returns when the run is durable.
-    fn submit(&self, submission: Submission) -> Result<RunId, Error>;
+/// Calls block. A command returns when its effect is durable, and may be repeated with the same
+/// [`RequestId`].
+pub trait RunService: RunAccess {
+    /// Starts a run.
+    fn submit(&self, request: SubmitRequest) -> Result<Started, Error>;
 
-    /// Begins a run that takes the results of an ended one, or only plans it.
-    fn submit_after(&self, _submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
-        let run = &earlier.run;
-        Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-            .with_help(format!("dagmar wait {run}")))
-    }
+    /// Continues a paused run where it is, or an interrupted one in this process.
+    fn resume(&self, run: &RunId, request: RequestId, mode: StartMode) -> Result<Started, Error>;
 
-    /// Begins a run with results that the caller has chosen.
-    fn submit_taking(&self, _submission: Submission, _taken: Taken) -> Result<RunId, Error> {
-        Err(Error::new(Code::Usage, "no run begins here"))
-    }
+    /// Starts the next generation of an ended run, and returns how many steps keep their results.
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        code: Option<NewCode>,
+        submitter: Option<Submitter>,
+    ) -> Result<u64, Error>;
 
-    /// Names the steps of a live run that no worker of today can run, one line each.
-    fn misfits(&self, _run: &RunId) -> Result<Vec<String>, Error> {
-        Ok(Vec::new())
-    }
+    /// Finds the run that a name, a unique prefix, `@latest` or `@failed` refers to.
+    fn resolve(&self, reference: &str) -> Result<RunId, Error>;
 
-    fn list(&self) -> Result<Vec<RunSummary>, Error>;
+    /// Returns one page of runs, newest first.
+    fn list(&self, query: &ListQuestion) -> Result<Page, Error>;
 
-    /// Lists the runs that are asked for, newest first.
-    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
-        Ok(Page {
-            runs: self.list()?.into_iter().filter(|run| question.wants(run)).collect(),
-            next: String::new(),
-        })
-    }
+    /// Estimates the end of a live run from earlier runs of its pipeline.
+    fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error>;
 
-    /// Returns the run as it stands now. A live run may change while its entries are read.
+    /// Whether steps can run in the caller's working tree. If not, they need a snapshot of it.
+    fn shares_working_tree(&self) -> bool;
+
+    /// Stores the files below `root` that a manifest lists, and returns the manifest's hash.
+    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error>;
+}
+
+/// Queries and commands for a run that exists: live, interrupted or archived.
+pub trait RunAccess: Send + Sync + 'static {
+    /// Returns the whole record. A live run may change while its entries are read.
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error>;
 
-    /// Summarizes a run, with at most `most` steps of its root.
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error>;
+    /// Summarizes a run, with at most `max_steps` of its top-level steps.
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<Progress, Error>;
 
     fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
         Ok(self.progress(run, 0)?.summary)
     }
 
-    /// Returns the steps of a part of a run with the times at which they waited and ran.
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
+    /// Returns when the steps of a part of the run waited and ran.
+    fn timeline(&self, run: &RunId, query: &TimelineQuestion) -> Result<Timeline, Error> {
         let run_log = self.run_log(run)?;
-        let graph = run_log.decode_graph()?;
-        timeline(&graph, &run_log.record, run_log.entries, question)
+        timeline(&run_log.decode_graph()?, &run_log.record, run_log.entries, query)
     }
 
-    /// The same runs for one stream, whose threads end when `closed` disconnects. None if they only
-    /// end at their next event, which a long-lived server cannot afford.
-    fn for_stream(&self, _closed: Receiver<()>) -> Option<Box<dyn RunService>> {
-        None
-    }
+    /// Explains the state of a step, or without a path, of the run.
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error>;
 
-    /// Streams changes from now on and ends with [`Change::Ended`], at once if the run has ended.
+    /// Streams changes from now on. The last is [`Change::Ended`], also if the run has ended.
     fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error>;
 
-    /// Like `watch`, but first tells again what changed after this entry of the log: a client that
-    /// was cut off misses nothing.
+    /// Like `watch`, but first replays the changes after a log index, for a client that reconnects.
     fn watch_after(
         &self,
         run: &RunId,
@@ -90,59 +98,44 @@ pub trait RunService: Send + Sync + 'static {
         self.watch(run, detail)
     }
 
-    /// Streams the output of steps, attempt by attempt; ends when there is no more, or with the
-    /// run.
+    /// Streams the output of steps.
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuestion,
+        query: LogQuestion,
     ) -> Result<Receiver<Result<LogPiece, Error>>, Error>;
 
-    /// Returns when the cancel is durable. The record keeps `reason`.
+    /// Returns a handle whose streams stop their threads when `closed` disconnects. Without one
+    /// they stop at their next event, which a long-lived server cannot afford.
+    fn for_stream(&self, _closed: Receiver<()>) -> Option<Box<dyn RunAccess>> {
+        None
+    }
+
+    /// Cancels a run. Its cleanup steps still run.
     fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error>;
 
-    /// The same without closing steps: a next generation of the run has them at its end.
+    /// Cancels a run without its cleanup steps, which are left to its next generation.
     fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
         self.cancel(run, request, reason)
     }
 
-    /// Lets no step of a run begin, until this is called without a user. Returns when that is
-    /// durable.
+    /// Stops new steps from starting, in the name of a user. Without a user, ends the pause.
     fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error>;
 
-    /// Takes the answer of a person to a step that waits for an approval, and returns its path.
-    fn approve(&self, run: &RunId, _answer: &Approval) -> Result<Arc<str>, Error> {
-        Err(Error::new(Code::NotFound, format!("{run} waits for no approval"))
-            .with_help(format!("dagmar why {run}")))
-    }
+    /// Answers a step that waits for an approval, and returns its path.
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error>;
 
-    /// Begins the next generation of an ended run, and returns how many steps keep their results.
-    /// With `code`, steps find these files in place of those of the run.
-    /// In a run that goes on, named steps run again beside the others.
-    /// `submitter` is the caller that a server has authenticated; None for this process itself.
-    fn retry(
+    /// Runs failed steps of a live run again, while its other steps continue.
+    fn retry_steps(
         &self,
         run: &RunId,
-        _request: RequestId,
-        _wanted: RetrySelection,
-        _code: Option<NewCode>,
-        _submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        Err(goes_on(run))
-    }
-
-    /// Explains why a step waits, or without a path, what holds up the run.
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error>;
-}
-
-pub fn goes_on(run: &RunId) -> Error {
-    Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-        .with_help(format!("dagmar retry {run} --step NAME    runs one failed step again now"))
-        .with_help(format!("dagmar why {run}"))
+        request: RequestId,
+        selection: RetrySelection,
+    ) -> Result<(), Error>;
 }
 
 /// The files of a project for a retry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct NewCode {
     pub manifest: Digest,
     /// The commits of all generations, for the context of the run.
@@ -152,47 +145,46 @@ pub struct NewCode {
 /// The answer to a step that waits for an approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Approval {
-    /// The dot path of the step; None: the only one that waits.
+    /// The dot path of the step, or None for the only one that waits.
     pub path: Option<String>,
     pub is_approved: bool,
-    /// The name of the person; empty if the caller has given none.
+    /// The user's name. A coordinator replaces it with the name in the caller's certificate.
     pub by: String,
     pub comment: String,
 }
 
-/// Judges by earlier runs of its pipeline when a run should end.
-pub fn eta(
-    runs: &dyn RunService,
-    run: &RunSummary,
-    now: dagmar_common::time::WallTime,
-) -> Result<Option<Eta>, Error> {
-    if run.status != RunStatus::Running {
-        return Ok(None);
-    }
-    let question = ListQuestion {
-        statuses: vec![RunStatus::Succeeded],
-        pipeline: run.pipeline.clone(),
-        most: eta::RUNS,
-        ..ListQuestion::default()
-    };
-    Ok(eta::eta(run, &runs.page(&question)?.runs, now))
-}
-
-/// A run as data, its entries streamed.
-pub struct RunLog {
-    pub record: RunRecord,
-    /// The canonical bytes of the graph.
-    pub graph: Bytes,
-    pub entries: Entries,
-}
-
-impl RunLog {
-    pub fn decode_graph(&self) -> Result<Graph, Error> {
-        decode(&self.graph).map_err(|error| {
-            let run = &self.record.run_id;
-            Error::new(Code::Damaged, format!("the graph of {run} cannot be read: {error}"))
-        })
+/// Collects up to `limit` runs from as many pages as needed, newest first. Also returns whether
+/// there may be more.
+pub fn list_runs(
+    service: &dyn RunService,
+    mut query: ListQuestion,
+    limit: usize,
+) -> Result<(Vec<RunSummary>, bool), Error> {
+    let mut runs: Vec<RunSummary> = Vec::new();
+    let mut seen = std::collections::HashSet::new();
+    loop {
+        query.most = limit - runs.len();
+        let page = service.list(&query)?;
+        // A run that ends meanwhile can be on two pages.
+        runs.extend(page.runs.into_iter().filter(|run| seen.insert(run.run_id.clone())));
+        query.after = page.next;
+        if query.after.is_empty() || runs.len() >= limit {
+            runs.sort_by(|a, b| (b.submitted, &b.run_id).cmp(&(a.submitted, &a.run_id)));
+            return Ok((runs, !query.after.is_empty()));
+        }
     }
 }
 
-pub type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
+/// Generates the id for one command.
+pub fn new_request_id() -> Result<RequestId, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::new(Code::Internal, format!("cannot get random bytes: {error}")))?;
+    Ok(RequestId(u128::from_be_bytes(bytes)))
+}
+
+/// The error for a request that needs a process that executes the run.
+pub fn interrupted(run: &RunId) -> Error {
+    Error::new(Code::Interrupted, format!("{run} was interrupted and has not ended yet"))
+        .with_help(format!("dagmar resume {run}    continues it where it stopped"))
+}

@@ -13,36 +13,40 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::Receiver;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::connection::{self, Certificate, Connection, Credentials, Places};
-use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use dagmar_api::{
+    Approval, NewCode, Notices, Reuse, RunAccess, RunLog, RunService, StartMode, Started,
+    SubmitRequest,
+};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
 use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::record::again::Planned;
 use dagmar_common::record::again::RetrySelection;
-use dagmar_common::record::again::{Earlier, Planned, Taken};
+use dagmar_common::record::eta::Eta;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
-use dagmar_common::record::{RunSummary, Submission, words};
+use dagmar_common::record::{RunSummary, words};
 use dagmar_proto::convert::{
     Malformed, from_status, id_bytes, is_broken, list_request, submit_request,
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
+use dagmar_storage::Manifest;
 
 use super::socket::Address;
 use follow::{Changes, Output};
 
 /// Largest accepted answer.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// Runs that are asked for at once.
-const PAGE_RUNS: usize = 1_000;
 /// Messages buffered for a slow reader of a stream.
 const WAITING_MAX: usize = 1_024;
 /// Longest wait for an owner that has claimed its run but does not listen yet.
@@ -64,8 +68,7 @@ pub struct Client {
     /// Replaced if its coordinator is cut off from the others.
     connection: Arc<Mutex<Connection>>,
     asked: Request,
-    /// Remarks for people about the connection.
-    notices: (Sender<String>, Receiver<String>),
+    notices: Notices,
 }
 
 /// The server of a request, for the error if there is no answer.
@@ -100,7 +103,7 @@ impl Client {
     fn over(runtime: Runtime, connection: Connection, server: Server) -> Self {
         let connection = Arc::new(Mutex::new(connection));
         let asked = Request { server, within: ANSWER_WITHIN };
-        Client { runtime: Arc::new(runtime), connection, asked, notices: unbounded() }
+        Client { runtime: Arc::new(runtime), connection, asked, notices: Notices::default() }
     }
 
     /// The connection for calls that this client has no method for.
@@ -116,11 +119,12 @@ impl Client {
         }
     }
 
-    /// Remarks about the connection, such as that the coordinator is away.
-    pub fn notices(&self) -> Receiver<String> {
-        self.notices.1.clone()
+    /// Reports when the connection is lost and when it is back.
+    pub fn notifying(self, notices: Notices) -> Self {
+        Client { notices, ..self }
     }
 
+    /// Connects to the process that executes a local run.
     pub fn connect(run: &RunId, pid: u32, socket: &Path) -> Result<Self, Error> {
         if is_stopped(pid) {
             let message = format!("process {pid} works on {run}, and is stopped (Ctrl-Z)");
@@ -265,27 +269,6 @@ async fn connect(socket: PathBuf) -> Result<Channel, String> {
 }
 
 impl Client {
-    /// Submits a run, perhaps with results of an earlier one, which the coordinator or the caller
-    /// has chosen. Also returns warnings about steps that no worker can run now.
-    pub fn submit_with_warnings(
-        &self,
-        submission: Submission,
-        earlier: Option<&Earlier>,
-        taken: Option<&Taken>,
-    ) -> Result<(Planned, Vec<String>), Error> {
-        let (earlier, taken) = (earlier.map(Into::into), taken.map(Into::into));
-        let request = v1::SubmitRequest { earlier, taken, ..submit_request(submission) };
-        // The coordinator knows the request again, so that a repeat makes no second run.
-        let mut answer = self.ask_patiently(REPEATS, || {
-            let request = request.clone();
-            let submit =
-                |mut service: RunServiceClient<_>| async move { service.submit(request).await };
-            self.ask_within(SUBMITTED_WITHIN, submit)
-        })?;
-        let warnings = std::mem::take(&mut answer.warnings);
-        Ok((answer.into(), warnings))
-    }
-
     fn end(
         &self,
         run: &RunId,
@@ -309,33 +292,84 @@ impl Client {
 }
 
 impl RunService for Client {
-    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
-        self.submit_with_warnings(submission, None, None).map(|(planned, _)| planned.run)
-    }
-
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
-        self.submit_with_warnings(submission, Some(earlier), None).map(|(planned, _)| planned)
-    }
-
-    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Error> {
-        self.submit_with_warnings(submission, None, Some(&taken)).map(|(planned, _)| planned.run)
-    }
-
-    fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        let mut question = ListQuestion { most: PAGE_RUNS, ..ListQuestion::default() };
-        let mut runs = Vec::new();
-        loop {
-            let page = self.page(&question)?;
-            runs.extend(page.runs);
-            question.after = page.next;
-            if question.after.is_empty() {
-                runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
-                return Ok(runs);
-            }
+    fn submit(&self, request: SubmitRequest) -> Result<Started, Error> {
+        let mut message = submit_request(request.submission);
+        match &request.reuse {
+            Some(Reuse::Earlier(earlier)) => message.earlier = Some(earlier.into()),
+            Some(Reuse::Taken(taken)) => message.taken = Some(taken.into()),
+            None => {}
         }
+        // The coordinator recognizes the request id, so a repeat makes no second run.
+        let mut answer = self.ask_patiently(REPEATS, || {
+            let message = message.clone();
+            let submit =
+                |mut service: RunServiceClient<_>| async move { service.submit(message).await };
+            self.ask_within(SUBMITTED_WITHIN, submit)
+        })?;
+        let warnings = std::mem::take(&mut answer.warnings);
+        let Planned { run, kept, steps } = answer.into();
+        Ok(Started { run, kept, steps, warnings, foreground: None })
     }
 
-    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
+    fn resume(&self, run: &RunId, request: RequestId, _mode: StartMode) -> Result<Started, Error> {
+        let request =
+            v1::ResumeRunRequest { request_id: id_bytes(request), run_id: run.to_string() };
+        self.ask(|mut service| async move { service.resume_run(request).await })?;
+        Ok(Started::detached(run.clone()))
+    }
+
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        code: Option<NewCode>,
+        _submitter: Option<Submitter>,
+    ) -> Result<u64, Error> {
+        let all_failed = wanted == RetrySelection::AllFailed;
+        let steps = match wanted {
+            RetrySelection::Named(steps) => steps.into_iter().collect(),
+            RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
+        };
+        let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
+        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities));
+        let (code_snapshot, code_identities) = code.unwrap_or_default();
+        let request = v1::RetryRunRequest {
+            request_id,
+            run_id,
+            steps,
+            all_failed,
+            code_snapshot,
+            code_identities,
+        };
+        // A large run is read twice for the answer.
+        let retry =
+            |mut service: RunServiceClient<_>| async move { service.retry_run(request).await };
+        self.ask_within(SUBMITTED_WITHIN, retry).map(|answer| answer.kept)
+    }
+
+    fn resolve(&self, reference: &str) -> Result<RunId, Error> {
+        let answer = self.ask_patiently(1, || {
+            let request = v1::ResolveRunRequest { reference: reference.to_owned() };
+            self.ask(|mut service| async move { service.resolve_run(request).await })
+        })?;
+        dagmar_common::ids::check_run_id(&answer.run_id)
+    }
+
+    fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
+        let request = v1::EstimateEndRequest { run_id: run.to_string() };
+        self.ask(|mut service| async move { service.estimate_end(request).await }).map(Into::into)
+    }
+
+    fn shares_working_tree(&self) -> bool {
+        false
+    }
+
+    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+        self.send_code(root, manifest)
+    }
+
+    fn list(&self, question: &ListQuestion) -> Result<Page, Error> {
         let request = list_request(question);
         let page = self.ask_patiently(1, || {
             let request = request.clone();
@@ -344,7 +378,9 @@ impl RunService for Client {
         let runs = page.runs.into_iter().map(RunSummary::try_from).collect::<Result<_, _>>();
         Ok(Page { runs: runs.map_err(malformed)?, next: page.next_page_token })
     }
+}
 
+impl RunAccess for Client {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         self.read_story(run)
     }
@@ -361,7 +397,7 @@ impl RunService for Client {
     }
 
     fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
-        // The run may have begun between its submission and this call.
+        // The run may have started between its submission and this call.
         let from_begin = matches!(self.asked.server, Server::Coordinator(..));
         self.follow(Changes::of(run, detail, from_begin))
     }
@@ -402,41 +438,19 @@ impl RunService for Client {
             path: answer.path.clone().unwrap_or_default(),
             refuse: !answer.is_approved,
             comment: answer.comment.clone(),
-            caller: std::env::var("USER")
-                .unwrap_or_else(|_| format!("user {}", rustix::process::getuid().as_raw())),
+            caller: answer.by.clone(),
         };
         let approved = self.ask(|mut service| async move { service.approve_step(request).await });
         approved.map(|answer| answer.path.into())
     }
 
-    fn retry(
+    fn retry_steps(
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        _submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        let all_failed = wanted == RetrySelection::AllFailed;
-        let steps = match wanted {
-            RetrySelection::Named(steps) => steps.into_iter().collect(),
-            RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
-        };
-        let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
-        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities));
-        let (code_snapshot, code_identities) = code.unwrap_or_default();
-        let request = v1::RetryRunRequest {
-            request_id,
-            run_id,
-            steps,
-            all_failed,
-            code_snapshot,
-            code_identities,
-        };
-        // A large run is read twice for the answer.
-        let retry =
-            |mut service: RunServiceClient<_>| async move { service.retry_run(request).await };
-        self.ask_within(SUBMITTED_WITHIN, retry).map(|answer| answer.kept)
+        selection: RetrySelection,
+    ) -> Result<(), Error> {
+        self.retry(run, request, selection, None, None).map(drop)
     }
 
     fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
@@ -468,7 +482,7 @@ mod tests {
         let (run, pid) = (RunId::new("etl-7"), std::process::id());
         let mut client = Client::connect(&run, pid, &socket).unwrap();
         client.asked.within = Duration::from_millis(1);
-        for error in [client.list().err(), client.run_log(&run).err()] {
+        for error in [client.summary(&run).err(), client.run_log(&run).err()] {
             let error = error.unwrap();
             assert_eq!(error.code, Code::Unreachable);
             assert_eq!(error.message, format!("process {pid} owns etl-7 and does not answer"));

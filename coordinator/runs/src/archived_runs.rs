@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
+use dagmar_api::Approval;
+use dagmar_common::record::again::RetrySelection;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::follow::{
     Change, Detail, LogPiece, LogQuestion, Progress, Reason, StepProgress, choose,
 };
-use dagmar_common::record::{
-    Alike, Counts, NodeRecord, RunLogEntry, RunSummary, Submission, spread, words,
-};
+use dagmar_common::record::{Alike, Counts, NodeRecord, RunLogEntry, RunSummary, spread, words};
 
 use super::archive::Archive;
 use crate::explain;
 use crate::logs::{Logs, is_inside, stored};
 use crate::missed::missed;
-use dagmar_api::{RunLog, RunService};
+use dagmar_api::{RunAccess, RunLog};
 
 /// An archive with the interface of a live run.
 pub struct ArchivedRuns {
@@ -53,17 +53,9 @@ impl ArchivedRuns {
     }
 }
 
-impl RunService for ArchivedRuns {
-    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
-        self.refuse()
-    }
-
+impl RunAccess for ArchivedRuns {
     fn summary(&self, _run: &RunId) -> Result<RunSummary, Error> {
         Ok(self.archive.summary())
-    }
-
-    fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        Ok(vec![self.archive.summary()])
     }
 
     fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
@@ -144,6 +136,15 @@ impl RunService for ArchivedRuns {
     }
 
     fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
+        self.refuse()
+    }
+
+    fn approve(&self, run: &RunId, _answer: &Approval) -> Result<Arc<str>, Error> {
+        Err(Error::new(Code::NotFound, format!("{run} waits for no approval"))
+            .with_help(format!("dagmar why {run}")))
+    }
+
+    fn retry_steps(&self, _run: &RunId, _: RequestId, _: RetrySelection) -> Result<(), Error> {
         self.refuse()
     }
 

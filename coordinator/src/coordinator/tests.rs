@@ -14,7 +14,7 @@ use dagmar_member::FromStream;
 
 use super::*;
 use crate::services::testing::{NoLogs, stubs, submission};
-use dagmar_api::RunService;
+use dagmar_api::{RunAccess, RunService};
 
 /// The links of a coordinator without workers.
 struct NoWorkers;
@@ -61,18 +61,22 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     let data = tempfile::tempdir().unwrap();
     let coordinator = open(data.path());
     let (live, history) = (coordinator.live_runs(Arc::new(NoLogs)), History::at(data.path()));
-    let all = coordinator.all_runs(history, None, Arc::new(NoLogs));
+    let all = dagmar_runs::Runs(coordinator.backend(history, None, Arc::new(NoLogs)));
     let one = RunId::new("one");
     for (number, run) in [(1, "one"), (2, "two")] {
-        assert_eq!(all.submit(submission(run, number, stubs(&["a"]))), Ok(RunId::new(run)));
+        assert_eq!(
+            all.submit(submission(run, number, stubs(&["a"])).into()).map(|started| started.run),
+            Ok(RunId::new(run))
+        );
     }
     until_archived(&live);
     drop(coordinator);
     drop((live, all));
 
     let coordinator = open(data.path());
-    let all = coordinator.all_runs(History::at(data.path()), None, Arc::new(NoLogs));
-    let listed = all.list().unwrap();
+    let all =
+        dagmar_runs::Runs(coordinator.backend(History::at(data.path()), None, Arc::new(NoLogs)));
+    let listed = all.0.all_runs().unwrap();
     let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
     assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);
     let run_log = all.run_log(&one).unwrap();
@@ -82,10 +86,17 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     let again: Vec<_> = all.watch_after(&one, Detail::Steps, LogIndex(0)).unwrap().iter().collect();
     assert!(matches!(&again[..], [Change::Step(step), Change::Ended { .. }] if &*step.path == "a"));
     let newest = ListQuestion { most: 1, ..ListQuestion::default() };
-    assert_eq!(all.page(&newest).unwrap().runs[0].run_id.as_str(), "two");
+    assert_eq!(all.list(&newest).unwrap().runs[0].run_id.as_str(), "two");
     let code = |refused: Result<(), dagmar_common::error::Error>| refused.unwrap_err().code;
     assert_eq!(code(all.cancel(&one, RequestId(3), "")), Code::RunEnded);
-    assert_eq!(code(all.submit(submission("one", 4, stubs(&["a"]))).map(|_| ())), Code::RunIdTaken);
+    assert_eq!(
+        code(
+            all.submit(submission("one", 4, stubs(&["a"])).into())
+                .map(|started| started.run)
+                .map(|_| ())
+        ),
+        Code::RunIdTaken
+    );
     assert_eq!(code(all.run_log(&RunId::new("none")).map(|_| ())), Code::NotFound);
 }
 

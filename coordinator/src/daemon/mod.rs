@@ -157,9 +157,10 @@ fn work(
     let coordinator =
         Coordinator::start(config, (handle, inputs), links).map_err(|error| no_thread(&error))?;
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
-    let runs = coordinator.all_runs(history.clone(), mirror.clone(), output.clone());
-    let runs: Arc<dyn RunService> = Arc::new(runs.reading(blobs.clone()).allowing(&messenger));
-    let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &runs, &blobs));
+    let backend = coordinator.backend(history.clone(), mirror.clone(), output.clone());
+    let service = dagmar_runs::Runs(backend.reading(blobs.clone()).allowing(&messenger));
+    let runs: Arc<dyn RunService> = Arc::new(service.clone());
+    let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &service, &blobs));
     let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &messenger, arguments)?;
     let revocations =
         Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;

@@ -42,6 +42,8 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.RunService/ReadLogs", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/CancelRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/PauseRun", Roles(SUBMITTERS)),
+    ("/dagmar.v1.RunService/ResumeRun", Roles(SUBMITTERS)),
+    ("/dagmar.v1.RunService/ResolveRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/RetryRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/RemoveRuns", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/ApproveStep", Roles(SUBMITTERS)),

@@ -1,4 +1,4 @@
-//! The service [`RunService`] for the coordinator in this process.
+//! Commands and queries for the runs in the state of the coordinator in this process.
 
 use std::sync::Arc;
 
@@ -7,14 +7,12 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::again::RetrySelection;
-use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
 use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_coordinator_core::ask::{self, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Import, RetryStep, StagedPart, Submit};
 use dagmar_coordinator_core::effect::{Refusal, Reply};
-use dagmar_coordinator_core::retry::gathered;
 use dagmar_coordinator_core::{State, stored};
 
 use super::here::{
@@ -23,8 +21,9 @@ use super::here::{
 use super::why::{self, Holders, Pace};
 use super::{reading, watching};
 use crate::quarantine;
-use dagmar_api::{Approval, NewCode, RunLog, RunService, goes_on};
+use dagmar_api::{Approval, RunAccess, RunLog};
 use dagmar_daemon::clock;
+use dagmar_runs::Launch;
 use dagmar_runs::explain;
 
 /// Steps that wait for an approval, as an error names them.
@@ -152,18 +151,21 @@ impl LiveRuns {
     }
 }
 
-impl RunService for LiveRuns {
-    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
+impl LiveRuns {
+    pub fn submit(&self, submission: Submission) -> Result<RunId, Error> {
         self.begin(&submission, |submit| Ok(Some(Command::Submit(submit))))
     }
 
-    fn submit_taking(&self, submission: Submission, taken: Taken) -> Result<RunId, Error> {
-        let steps = gathered(taken.steps.into_iter());
-        let steps = steps.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-        self.import(&submission, taken.generation, &steps)
+    /// Writes a submit or an import command to the log, and returns the name of the run.
+    pub fn launch(&self, launch: &Launch) -> Result<RunId, Error> {
+        match &launch.import {
+            None => self.begin(&launch.submission, |submit| Ok(Some(Command::Submit(submit)))),
+            Some(import) => self.import(&launch.submission, import.generation, &import.steps),
+        }
     }
 
-    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Error> {
+    /// Names the steps of a run that no current worker can run, one line each.
+    pub fn misfits(&self, run: &RunId) -> Result<Vec<String>, Error> {
         let id = run.clone();
         let ask = move |state: &State| {
             let members = || state.workers().filter(|worker| !worker.is_removed);
@@ -176,13 +178,15 @@ impl RunService for LiveRuns {
         self.handle.read(ask).map_err(|stopped| self.stopped(stopped))
     }
 
-    fn list(&self) -> Result<Vec<RunSummary>, Error> {
+    pub fn list(&self) -> Result<Vec<RunSummary>, Error> {
         let list = |state: &State, begun: &RunningTrials| {
             state.runs().map(|view| summary(&view.with(begun))).collect()
         };
         self.handle.read_with_begun(list).map_err(|stopped| self.stopped(stopped))
     }
+}
 
+impl RunAccess for LiveRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let (state, begun) =
             self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
@@ -247,16 +251,19 @@ impl RunService for LiveRuns {
         self.propose(&Command::Pause { request, run, by }).map(|_| ())
     }
 
-    /// Only named steps run again while their run goes on.
-    fn retry(
+    fn retry_steps(
         &self,
         run: &RunId,
         request: RequestId,
-        wanted: RetrySelection,
-        _code: Option<NewCode>,
-        _submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        let RetrySelection::Named(steps) = wanted else { return Err(goes_on(run)) };
+        selection: RetrySelection,
+    ) -> Result<(), Error> {
+        let RetrySelection::Named(steps) = selection else {
+            return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+                .with_help(format!(
+                    "dagmar retry {run} --step NAME    runs one failed step again now"
+                ))
+                .with_help(format!("dagmar why {run}")));
+        };
         // Each step is a request of its own, with the same id when the client repeats all.
         for (place, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(place));
@@ -268,7 +275,7 @@ impl RunService for LiveRuns {
                     _ => error,
                 })?;
         }
-        Ok(0)
+        Ok(())
     }
 
     fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {

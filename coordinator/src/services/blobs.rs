@@ -26,7 +26,7 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(super) use self::turns::Beginning;
+pub(crate) use self::turns::Beginning;
 use super::progress;
 use super::streams::{FILE_PIECE_BYTES, Messages, on_demand};
 use super::worker::blocking;

@@ -34,10 +34,10 @@ const ENTRIES_MAX: usize = 256;
 /// The runs of the coordinator in this process.
 #[derive(Clone)]
 pub struct LiveRuns {
-    pub(super) handle: Handle,
-    pub(super) logs: Arc<dyn Logs>,
-    /// Disconnects when the client of a stream has gone; see [`super::RunService::for_stream`].
-    pub(super) closed: Receiver<()>,
+    pub(crate) handle: Handle,
+    pub(crate) logs: Arc<dyn Logs>,
+    /// Disconnects when the client of a stream has gone; see [`super::RunAccess::for_stream`].
+    pub(crate) closed: Receiver<()>,
     /// The reason why the driver ended, once it has.
     broken: Arc<dyn Fn() -> Option<String> + Send + Sync>,
 }
@@ -51,7 +51,7 @@ impl LiveRuns {
         LiveRuns { handle, logs, closed: never(), broken: Arc::new(broken) }
     }
 
-    pub(super) fn stopped(&self, stopped: Stopped) -> Error {
+    pub(crate) fn stopped(&self, stopped: Stopped) -> Error {
         let error = Error::new(Code::Interrupted, stopped.to_string());
         match (self.broken)() {
             Some(why) => error.with_detail(why),
@@ -59,7 +59,7 @@ impl LiveRuns {
         }
     }
 
-    pub(super) fn look<T: Send + 'static>(
+    pub(crate) fn look<T: Send + 'static>(
         &self,
         run: &RunId,
         look: impl FnOnce(&RunView<'_>) -> T + Send + 'static,
@@ -72,7 +72,7 @@ impl LiveRuns {
     }
 
     /// Reads facts about workers.
-    pub(super) fn look_at_workers<T: Send + 'static>(
+    pub(crate) fn look_at_workers<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State, LogTime) -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -81,7 +81,7 @@ impl LiveRuns {
         self.handle.read_with_begun(look).map_err(|stopped| self.stopped(stopped))
     }
 
-    pub(super) fn propose(&self, command: &Command) -> Result<Reply, Error> {
+    pub(crate) fn propose(&self, command: &Command) -> Result<Reply, Error> {
         match self.answer(command)? {
             Reply::Refused(refusal) => Err(refused(refusal)),
             reply => Ok(reply),
@@ -89,7 +89,7 @@ impl LiveRuns {
     }
 
     /// Proposes commands that share an entry of the log.
-    pub(super) fn propose_together(&self, commands: &[Command]) -> Result<(), Error> {
+    pub(crate) fn propose_together(&self, commands: &[Command]) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
             let replies = self.handle.propose_all(commands.to_vec());
             let replies = replies.map_err(|stopped| self.stopped(stopped))?;
@@ -106,7 +106,7 @@ impl LiveRuns {
     }
 
     /// Proposes a command, and repeats the same request where a change of leader dropped it.
-    pub(super) fn answer(&self, command: &Command) -> Result<Reply, Error> {
+    pub(crate) fn answer(&self, command: &Command) -> Result<Reply, Error> {
         let mut tries = 0;
         while tries < TRIES_MAX {
             match self.handle.propose(command.clone()) {
@@ -122,7 +122,7 @@ impl LiveRuns {
 
     /// Stages a part that is too large for the submission itself. None if a chunk was lost and
     /// everything must be staged again.
-    pub(super) fn payload(&self, part: StagedPart, bytes: &[u8]) -> Result<Option<Payload>, Error> {
+    pub(crate) fn payload(&self, part: StagedPart, bytes: &[u8]) -> Result<Option<Payload>, Error> {
         match stage(&self.handle, part, bytes).map_err(|stopped| self.stopped(stopped))? {
             Ok(payload) => Ok(Some(payload)),
             Err(Refusal::NotStaged) => Ok(None),

@@ -1,7 +1,6 @@
-//! The API of the coordinator: the trait [`RunService`] and its gRPC service.
+//! The API of the coordinator: the trait [`RunAccess`] and its gRPC service.
 
 mod access;
-mod all;
 mod answers;
 mod blobs;
 mod caller;
@@ -26,7 +25,7 @@ mod worker;
 mod worker_list;
 
 pub use access::Access;
-pub use all::AllRuns;
+pub(crate) use blobs::Beginning;
 pub use blobs::{Blobs, Shared};
 pub use caller::Caller;
 pub use here::LiveRuns;

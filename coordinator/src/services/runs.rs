@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
 use dagmar_common::record::RunLogEntry;
-use dagmar_common::record::again::{Earlier, Taken};
+use dagmar_common::record::again::{Earlier, Planned, Taken};
 use dagmar_common::record::follow::{Detail, LogQuestion};
 use dagmar_proto::convert::{Malformed, digests, list_question, request_id, submission, to_status};
 use dagmar_proto::v1;
@@ -21,7 +21,9 @@ use dagmar_common::record::again::RetrySelection;
 use super::streams::{Messages, on_demand, relay};
 use super::{Caller, source};
 use crate::sweeper::Kept;
-use dagmar_api::{Approval, NewCode, RunLog, RunService, eta};
+use dagmar_api::{
+    Approval, NewCode, Reuse, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
+};
 use dagmar_daemon::panics::isolated;
 
 /// The largest submission, graph included; the transport refuses larger ones.
@@ -72,7 +74,7 @@ impl RunGrpc {
     /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
     async fn subscribe<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&dyn RunService) -> Result<Receiver<T>, Error> + Send + 'static,
+        question: impl FnOnce(&dyn RunAccess) -> Result<Receiver<T>, Error> + Send + 'static,
     ) -> Result<(Receiver<T>, Sender<()>), Status> {
         let (open, closed) = bounded(0);
         let ask = move |runs: &dyn RunService| match runs.for_stream(closed) {
@@ -100,28 +102,11 @@ impl run_service_server::RunService for RunGrpc {
         let submit = move |runs: &dyn RunService| {
             let submission = submission(source::compiled(request, submitter)?);
             let submission = submission.map_err(|fault| unreadable(&fault))?;
-            // The name becomes a directory.
-            check_run_id(submission.run.as_str())?;
-            let begun = |run: RunId| v1::SubmitResponse {
-                run_id: run.as_str().to_owned(),
-                ..v1::SubmitResponse::default()
-            };
-            let mut response = match (earlier, taken) {
-                (None, None) => begun(runs.submit(submission)?),
-                (None, Some(taken)) => begun(runs.submit_taking(submission, taken)?),
-                (Some(earlier), _) => {
-                    check_run_id(earlier.run.as_str())?;
-                    let planned = runs.submit_after(submission, &earlier)?;
-                    if earlier.only_plan {
-                        return Ok(planned.into());
-                    }
-                    planned.into()
-                }
-            };
-            // The run is accepted; a warning that cannot be given changes nothing.
-            let run = RunId::new(&response.run_id);
-            response.warnings = runs.misfits(&run).unwrap_or_default();
-            Ok(response)
+            let reuse = earlier.map(Reuse::Earlier).or(taken.map(Reuse::Taken));
+            let started =
+                runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
+            let Started { run, kept, steps, warnings, .. } = started;
+            Ok(v1::SubmitResponse { warnings, ..Planned { run, kept, steps }.into() })
         };
         Ok(Response::new(self.ask(submit).await?))
     }
@@ -131,8 +116,28 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ListRunsRequest>,
     ) -> Result<Response<v1::ListRunsResponse>, Status> {
         let question = list_question(request.into_inner()).map_err(malformed)?;
-        let page = self.ask(move |runs| runs.page(&question)).await?;
+        let page = self.ask(move |runs| runs.list(&question)).await?;
         Ok(Response::new((&page).into()))
+    }
+
+    async fn resolve_run(
+        &self,
+        request: Request<v1::ResolveRunRequest>,
+    ) -> Result<Response<v1::ResolveRunResponse>, Status> {
+        let reference = request.into_inner().reference;
+        let run = self.ask(move |runs| runs.resolve(&reference)).await?;
+        Ok(Response::new(v1::ResolveRunResponse { run_id: run.to_string() }))
+    }
+
+    async fn resume_run(
+        &self,
+        request: Request<v1::ResumeRunRequest>,
+    ) -> Result<Response<v1::ResumeRunResponse>, Status> {
+        let request = request.into_inner();
+        let id = request_id(&request.request_id).map_err(malformed)?;
+        let run = run_id(&request.run_id)?;
+        self.ask(move |runs| runs.resume(&run, id, StartMode::Detached).map(drop)).await?;
+        Ok(Response::new(v1::ResumeRunResponse {}))
     }
 
     async fn get_run(
@@ -330,10 +335,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::EstimateEndRequest>,
     ) -> Result<Response<v1::EstimateEndResponse>, Status> {
         let run = run_id(&request.into_inner().run_id)?;
-        let ask = move |runs: &dyn RunService| {
-            eta(runs, &runs.summary(&run)?, dagmar_daemon::clock::wall())
-        };
-        Ok(Response::new(self.ask(ask).await?.into()))
+        Ok(Response::new(self.ask(move |runs| runs.eta(&run)).await?.into()))
     }
 }
 

@@ -5,18 +5,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crossbeam_channel::Receiver;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId};
+use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
-use dagmar_common::record::{RunSummary, Submission};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{self, RunView, RunningTrials};
 use dagmar_coordinator_core::effect::Applied;
 use dagmar_replica::LogEntry;
 
-use super::here::{no_such_run, progress_of, story_of, summary};
+use super::here::{no_such_run, progress_of, story_of};
 use super::why::{self, Pace};
 use crate::replay;
 use crate::underway;
-use dagmar_api::{RunLog, RunService};
+use dagmar_api::{Approval, RunAccess, RunLog, interrupted};
 use dagmar_runs::logs;
 use dagmar_runs::logs::Logs;
 
@@ -62,6 +62,10 @@ impl InterruptedRuns {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).careful_leases()
     }
 
+    pub fn contains(&self, run: &RunId) -> bool {
+        self.look(run, |_| ()).is_ok()
+    }
+
     fn look<T>(&self, run: &RunId, look: impl FnOnce(&RunView<'_>) -> T) -> Result<T, Error> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?;
@@ -69,32 +73,20 @@ impl InterruptedRuns {
     }
 }
 
-fn at_rest<T>(what: &str) -> Result<T, Error> {
-    Err(Error::new(Code::Interrupted, format!("nobody works on this run, so {what}"))
-        .with_help("dagmar resume RUN"))
-}
-
-impl RunService for InterruptedRuns {
-    fn submit(&self, _submission: Submission) -> Result<RunId, Error> {
-        at_rest("nothing can be submitted")
-    }
-
-    fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(state.runs().map(|view| summary(&view.with(&self.begun))).collect())
-    }
-
+impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).copy_of_run(run);
         story_of(copy, self.begun.clone(), run)
     }
 
     fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
-        self.look(run, |view| progress_of(view, most))
+        let mut progress = self.look(run, |view| progress_of(view, most))?;
+        progress.summary.reason = format!("interrupted; go on: dagmar resume {run}");
+        Ok(progress)
     }
 
-    fn watch(&self, _run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
-        at_rest("nothing changes")
+    fn watch(&self, run: &RunId, _detail: Detail) -> Result<Receiver<Change>, Error> {
+        Err(interrupted(run))
     }
 
     fn logs(
@@ -105,12 +97,20 @@ impl RunService for InterruptedRuns {
         logs::stored(self.run_log(run)?.entries, self.logs.clone(), question)
     }
 
-    fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
-        at_rest("nothing can be cancelled")
+    fn cancel(&self, run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {
+        Err(interrupted(run))
     }
 
-    fn pause(&self, _run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
-        at_rest("no step begins")
+    fn pause(&self, run: &RunId, _request: RequestId, _by: Option<&str>) -> Result<(), Error> {
+        Err(interrupted(run))
+    }
+
+    fn approve(&self, run: &RunId, _answer: &Approval) -> Result<Arc<str>, Error> {
+        Err(interrupted(run))
+    }
+
+    fn retry_steps(&self, run: &RunId, _: RequestId, _: RetrySelection) -> Result<(), Error> {
+        Err(interrupted(run))
     }
 
     fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {

@@ -20,18 +20,25 @@ struct RichStatus {
     details: Vec<prost_types::Any>,
 }
 
+impl From<&Error> for v1::Error {
+    fn from(error: &Error) -> Self {
+        v1::Error {
+            code: error.code.number().into(),
+            reason: error.code.reason().to_owned(),
+            message: error.message.clone(),
+            place: error.place.clone(),
+            details: error.details.clone(),
+            help: error.help.clone(),
+        }
+    }
+}
+
 pub fn to_status(error: &Error) -> Status {
     let code = grpc_code(error.code);
-    let message = v1::Error {
-        code: error.code.number().into(),
-        reason: error.code.reason().to_owned(),
-        message: error.message.clone(),
-        place: error.place.clone(),
-        details: error.details.clone(),
-        help: error.help.clone(),
+    let detail = prost_types::Any {
+        type_url: ERROR_URL.to_owned(),
+        value: v1::Error::from(error).encode_to_vec(),
     };
-    let detail =
-        prost_types::Any { type_url: ERROR_URL.to_owned(), value: message.encode_to_vec() };
     let rich =
         RichStatus { code: code as i32, message: error.message.clone(), details: vec![detail] };
     Status::with_details(code, error.message.clone(), rich.encode_to_vec().into())
@@ -61,13 +68,19 @@ pub fn from_status(status: &Status) -> Error {
         };
         return Error::new(code, status.message());
     };
-    let code = u16::try_from(message.code).ok().and_then(Code::from_number);
-    Error {
-        code: code.unwrap_or(Code::Internal),
-        message: message.message,
-        place: message.place,
-        details: message.details,
-        help: message.help,
+    message.into()
+}
+
+impl From<v1::Error> for Error {
+    fn from(message: v1::Error) -> Self {
+        let code = u16::try_from(message.code).ok().and_then(Code::from_number);
+        Error {
+            code: code.unwrap_or(Code::Internal),
+            message: message.message,
+            place: message.place,
+            details: message.details,
+            help: message.help,
+        }
     }
 }
 

@@ -56,6 +56,17 @@ impl From<Option<Eta>> for v1::EstimateEndResponse {
     }
 }
 
+impl From<v1::EstimateEndResponse> for Option<Eta> {
+    fn from(response: v1::EstimateEndResponse) -> Self {
+        let runs = response.runs as usize;
+        if let Some(longest) = &response.longest {
+            return Some(Eta::Late { longest: super::basics::span(longest), runs });
+        }
+        let (earliest, latest) = response.earliest_time.zip(response.latest_time)?;
+        Some(Eta::Between { earliest: wall_time(&earliest), latest: wall_time(&latest), runs })
+    }
+}
+
 impl From<&Page> for v1::ListRunsResponse {
     fn from(page: &Page) -> Self {
         let runs = page.runs.iter().map(Into::into).collect();

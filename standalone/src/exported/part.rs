@@ -10,8 +10,8 @@ use dagmar_common::record::follow::{Change, Detail};
 
 use super::{Depot, Records};
 use crate::Project;
+use crate::embedded::{Embedded, Opening};
 use crate::embedded::{SecretVariables, Share};
-use crate::engine::{Engine, Opening};
 use crate::live::Live;
 
 /// Steps of other processes take no cpus here, but the scheduler counts them.
@@ -19,7 +19,7 @@ const JOBS: u32 = 1_000_000;
 
 pub struct Part {
     pub live: Live,
-    pub engine: Box<dyn Engine>,
+    pub engine: Embedded,
     pub changes: Receiver<Change>,
     /// Paths of steps that could run now, and belong to other processes.
     pub others: Receiver<Arc<str>>,
@@ -49,14 +49,14 @@ impl Part {
             others: sender,
             secrets: secrets.clone(),
         };
-        let engine = crate::engine::open(&live, Opening::New, Some(share))?;
-        let begun = engine.follow(Detail::Everything).and_then(|changes| {
-            engine.import(submission, 0, &records.to_import()?).map(|_| changes)
+        let engine = Embedded::of(&live, Opening::New, Some(share))?;
+        let begun = engine.runs().follow(Detail::Everything).and_then(|changes| {
+            engine.runs().import(submission, 0, &records.to_import()?).map(|_| changes)
         });
         match begun {
             Ok(changes) => Ok(Part { live, engine, changes, others }),
             Err(error) => {
-                engine.close();
+                drop(engine);
                 live.remove().and(Err(error))
             }
         }
@@ -64,7 +64,7 @@ impl Part {
 
     /// Ends this part, and leaves nothing of it here.
     pub fn end(self) -> Result<(), Error> {
-        self.engine.close();
+        drop(self.engine);
         self.live.remove()
     }
 }

@@ -1,5 +1,6 @@
 //! An owner and its clients over a real socket.
 
+use dagmar_api::RunAccess;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogQuestion};
@@ -19,12 +20,19 @@ struct Scene {
     live: Live,
 }
 
+fn service(project: &Project, runs: Arc<FixedRuns>) -> Arc<dyn RunService> {
+    let directory = crate::Directory::new(project.clone(), Default::default());
+    directory.owned().insert(dagmar_fixtures::record().run_id, runs.clone());
+    directory.owned().insert(RunId::new("other"), runs);
+    directory.service()
+}
+
 fn scene() -> (Scene, Client) {
     let scratch = TempDir::new().unwrap();
     let project = Project::at(scratch.path());
     let live = Live::claim(&project, &RunId::new("greedy-yonath-1608")).unwrap().unwrap();
     let runs = Arc::new(FixedRuns::default());
-    let socket = Some(OwnerSocket::open(&live, runs.clone()).unwrap());
+    let socket = Some(OwnerSocket::open(&live, service(&project, runs.clone())).unwrap());
     let Some(Standing::Owned(owner)) = look(&project, live.run()).unwrap() else { panic!() };
     let client = owner.connect(live.run()).unwrap();
     (Scene { _scratch: scratch, runs, socket, project, live }, client)
@@ -41,7 +49,7 @@ fn a_client_reads_everything_the_owner_has() {
     );
     let entries: Vec<_> = run_log.entries.map(Result::unwrap).collect();
     assert_eq!(entries, dagmar_fixtures::entries());
-    assert_eq!(client.list().unwrap(), scene.runs.list().unwrap());
+    assert_eq!(client.summary(run).unwrap(), scene.runs.summary(run).unwrap());
     assert_eq!(client.progress(run, 2).unwrap(), scene.runs.progress(run, 2).unwrap());
     assert_eq!(
         client.why(run, Some("total")).unwrap(),
@@ -86,9 +94,9 @@ fn a_socket_is_reached_however_long_its_path_is() {
     std::fs::create_dir(&root).unwrap();
     let project = Project::at(root);
     let live = Live::claim(&project, &dagmar_fixtures::record().run_id).unwrap().unwrap();
-    let _socket = OwnerSocket::open(&live, Arc::new(FixedRuns::default())).unwrap();
+    let _socket = OwnerSocket::open(&live, service(&project, Arc::default())).unwrap();
     let Some(Standing::Owned(owner)) = look(&project, live.run()).unwrap() else { panic!() };
-    assert_eq!(owner.connect(live.run()).unwrap().list().unwrap().len(), 1);
+    owner.connect(live.run()).unwrap().summary(live.run()).unwrap();
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
     let project = TestProject::with(TWO_STEPS);
     let owner = project.begin("r");
     until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
-    let watching = project.start(&["watch", "r", "-o", "json"]);
+    let watching = project.start(&["wait", "r", "-o", "json"]);
     project.write("go", "");
     let watched = watching.end();
     assert_eq!(watched.code, Some(0), "{}", watched.err);
@@ -52,7 +52,7 @@ fn a_run_is_watched_from_another_terminal_until_it_ends() {
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
     assert_eq!(owner.end().code, Some(0));
     // An ended run is told at once.
-    let told = project.dagmar(&["watch", "r"]);
+    let told = project.dagmar(&["wait", "r"]);
     assert!(told.out.contains("r done"), "{}", told.out);
 }
 

@@ -81,7 +81,7 @@ fn live_runs_are_listed_however_many_runs_have_finished_since() {
     let listed = project.dagmar(&["ls", "-q"]);
     assert_eq!(listed.out.lines().count(), 20, "{listed:?}");
     assert_eq!(listed.out.lines().last(), Some("long"), "{listed:?}");
-    assert!(listed.err.contains("2 older runs"), "{listed:?}");
+    assert!(listed.err.contains("older runs: dagmar ls --all"), "{listed:?}");
     assert!(project.dagmar(&["top", "--once"]).out.contains("\nlong "));
 }
 

@@ -57,7 +57,7 @@ fn a_detached_run_continues_and_its_host_ends_with_it() {
     let project = TestProject::with(TALKER);
     let begun = project.dagmar(&["run", "--detach", "--run-id", "d"]);
     assert_eq!((begun.code, begun.out.as_str()), (Some(0), "d\n"), "{}", begun.err);
-    assert_eq!(project.processes_of("__host").len(), 1);
+    assert_eq!(project.processes_of("__detached").len(), 1);
     let follower = project.start(&["logs", "-f", "d"]);
 
     for arguments in [&["run", "--run-id", "d"][..], &["run", "--detach", "--run-id", "d"]] {
@@ -80,7 +80,7 @@ fn a_detached_run_continues_and_its_host_ends_with_it() {
 fn a_run_whose_host_was_killed_can_be_resumed() {
     let project = TestProject::with(TALKER);
     assert_eq!(project.dagmar(&["run", "--detach", "--run-id", "d"]).code, Some(0));
-    let host = project.processes_of("__host");
+    let host = project.processes_of("__detached");
     assert_eq!(host.len(), 1);
     crate::support::project::signal(host[0], Signal::KILL);
     project.until_nothing_runs();

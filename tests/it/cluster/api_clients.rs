@@ -104,7 +104,7 @@ fn the_example_in_go_builds_a_graph_and_submits_it() {
     let answer = said(&command.output().expect("go runs"));
     let answer: Json = serde_json::from_str(&answer).expect("the answer is JSON");
     let run = answer["runId"].as_str().expect("the run has a name");
-    assert_eq!(cluster.dagmar(&["watch", run]).code, Some(0));
+    assert_eq!(cluster.dagmar(&["wait", run]).code, Some(0));
     let logs = |step| cluster.dagmar(&["logs", &format!("{run}/{step}")]).out;
     assert_eq!(
         ["oslo", "rome", "report"].map(logs).concat(),
@@ -155,7 +155,7 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
     });
     let answer = call(&cluster, "RunService/Submit", &request);
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    cluster.dagmar(&["watch", "r"]);
+    cluster.dagmar(&["wait", "r"]);
     let user = said(&Command::new("id").arg("-un").output().unwrap());
     assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
 

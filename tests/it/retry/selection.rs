@@ -391,7 +391,7 @@ fn a_run_can_be_retried_as_soon_as_it_was_watched_to_its_end() {
     let project = TestProject::with("steps:\n  one: {command: exit 1}\n");
     for run in ["a", "b", "c", "d"] {
         assert_eq!(project.dagmar(&["run", "--run-id", run, "--detach"]).code, Some(0));
-        project.dagmar(&["watch", run]);
+        project.dagmar(&["wait", run]);
         let again = project.dagmar(&["retry", run]);
         assert_eq!(again.code, Some(1), "{again:?}");
     }

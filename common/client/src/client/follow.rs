@@ -147,8 +147,7 @@ impl Client {
 
     fn tell<F: Follower>(&self, notice: &str) {
         if F::TELLS {
-            // This client holds the receiver itself.
-            let _ = self.notices.0.send(notice.to_owned());
+            self.notices.info(notice);
         }
     }
 

@@ -16,7 +16,7 @@ use dagmar_coordinator_core::effect::Reply;
 use super::*;
 use crate::handle::{DriverInput, Handle};
 use crate::services::testing::submission;
-use dagmar_api::RunService;
+use dagmar_api::RunAccess;
 use dagmar_runs::logs::{Live, Logs};
 
 /// A running attempt that writes one byte after another.

@@ -148,7 +148,7 @@ class Run:
 
     def watch(self) -> Run:
         """Shows the progress until the run ends. Raises RunFailed if it does not succeed."""
-        return self._followed("watch", self.id)
+        return self._followed("wait", self.id)
 
     def retry(self, *steps: str) -> Run:
         """Runs the failed steps again, or those that are named, and all that follows from them."""

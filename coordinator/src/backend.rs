@@ -1,6 +1,7 @@
-//! All runs of a coordinator as one [`RunService`]: those in its state, and those in its archives.
+//! The [`Backend`] of a coordinator: live runs are in its state, and ended ones in its archives.
 
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,22 +9,20 @@ use crossbeam_channel::Receiver;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Task};
-use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::record::again::{Earlier, Planned, Taken};
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
+use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::record::again::Earlier;
 use dagmar_common::record::list::{ListQuestion, Page};
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_storage::{Comparison, Given, HandedOn, Sources};
 
 use dagmar_common::record::again::RetrySelection;
 
-use super::blobs::Beginning;
-use super::{Blobs, LiveRuns};
 use crate::messenger::Messenger;
 use crate::mirror::Mirror;
 use crate::room;
-use dagmar_api::{Approval, NewCode, RunLog, RunService};
+use crate::services::Beginning;
+use crate::services::{Blobs, LiveRuns};
+use dagmar_api::{NewCode, RunAccess, StartMode, Started};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::destinations::Destinations;
 use dagmar_runs::images::Images;
@@ -31,6 +30,8 @@ use dagmar_runs::logs::Logs;
 use dagmar_runs::paging;
 use dagmar_runs::retry::{Differing, Projects};
 use dagmar_runs::{ArchivedRuns, History, blobs, retry, snapshots};
+use dagmar_runs::{Backend, Launch, Recovery};
+use dagmar_storage::Manifest;
 
 /// How often, and for how long, the archive of an ended run is waited for.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -40,7 +41,7 @@ const CHECKED_MAX: usize = 1_000;
 
 /// Live and ended runs.
 #[derive(Clone)]
-pub struct AllRuns {
+pub struct ClusterBackend {
     live: LiveRuns,
     history: History,
     mirror: Option<Arc<Mirror>>,
@@ -50,23 +51,23 @@ pub struct AllRuns {
     destinations: Arc<Destinations>,
 }
 
-impl AllRuns {
+impl ClusterBackend {
     pub fn new(
         live: LiveRuns,
         (history, mirror): (History, Option<Arc<Mirror>>),
         logs: Arc<dyn Logs>,
     ) -> Self {
-        AllRuns { live, history, mirror, logs, blobs: None, destinations: Arc::default() }
+        ClusterBackend { live, history, mirror, logs, blobs: None, destinations: Arc::default() }
     }
 
     /// Lets runs take the results of others, which needs the files of their projects.
     pub fn reading(self, blobs: Blobs) -> Self {
-        AllRuns { blobs: Some(blobs), ..self }
+        ClusterBackend { blobs: Some(blobs), ..self }
     }
 
     /// Accepts runs with the destinations that this messenger delivers to.
     pub fn allowing(self, messenger: &Messenger) -> Self {
-        AllRuns { destinations: messenger.destinations().clone(), ..self }
+        ClusterBackend { destinations: messenger.destinations().clone(), ..self }
     }
 
     /// The files of a project, by its code snapshot.
@@ -86,24 +87,6 @@ impl AllRuns {
             .transpose()
     }
 
-    /// Asks the state, and the archive if the run is not in the state. A run leaves the state only
-    /// when its archive is durable, so one of the two has it.
-    fn ask<T>(
-        &self,
-        run: &RunId,
-        question: impl Fn(&dyn RunService) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        match question(&self.live) {
-            Err(error) if error.code == Code::NotFound => {
-                match Archive::newest(self.history()?, run)? {
-                    Some(archive) => question(&ArchivedRuns::new(archive, self.logs.clone())),
-                    None => Err(error),
-                }
-            }
-            answer => answer,
-        }
-    }
-
     /// Waits for the archive of a run that has just ended.
     fn until_archived(&self, run: &RunId) -> Result<(), Error> {
         for _ in 0..LOOKS_MAX {
@@ -119,33 +102,136 @@ impl AllRuns {
             .with_help("the same again in a moment"))
     }
 
-    /// The archives, with all that earlier leaders have stored.
-    fn history(&self) -> Result<&History, Error> {
-        self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
-        Ok(&self.history)
+    /// All runs, oldest first. Fails while the shared store is unreachable.
+    pub(crate) fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
+        // Live runs first: one that ends in between is then found twice, and not never.
+        let live = self.live.list()?;
+        Self::merge(live, &self.history()?)
+    }
+
+    fn merge(live: Vec<RunSummary>, history: &History) -> Result<Vec<RunSummary>, Error> {
+        let names: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
+        let ended = history.list(|name| Some(RunId::new(name)))?;
+        for damage in &ended.damage {
+            tracing::warn!("{damage}");
+        }
+        let mut runs = ended.runs;
+        runs.retain(|run| !names.contains(&run.run_id));
+        runs.extend(live);
+        runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
+        Ok(runs)
+    }
+
+    /// The history, or while the shared store is unreachable, this coordinator's copy of it. Live
+    /// runs need no store, so they must stay listed.
+    fn available_history(&self) -> Result<History, Error> {
+        let is_away = self.mirror.as_ref().is_some_and(|mirror| mirror.is_away());
+        if is_away { Ok(self.history.clone()) } else { self.history() }
     }
 }
 
-impl RunService for AllRuns {
-    fn submit(&self, submission: Submission) -> Result<RunId, Error> {
-        room::check(self.history.directory())?;
-        let _turn = self.admit(&submission)?;
-        self.live.submit(submission)
+impl Backend for ClusterBackend {
+    const SHARES_WORKING_TREE: bool = false;
+
+    fn history(&self) -> Result<History, Error> {
+        // Earlier leaders may have archived runs that this coordinator has not seen.
+        self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.catch_up())?;
+        Ok(self.history.clone())
     }
 
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Planned, Error> {
+    /// A run leaves the state only when its archive is durable, so one of the two has it.
+    fn with_run<T>(
+        &self,
+        run: &RunId,
+        call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let shared = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run));
+        let logs = shared.unwrap_or_else(|| self.logs.clone());
+        // A live run has the output of its earlier generations, too.
+        let mut live = self.live.clone();
+        live.logs = logs.clone();
+        match call(&live) {
+            Err(error) if error.code == Code::NotFound => {
+                match Archive::newest(&self.history()?, run)? {
+                    Some(archive) => call(&ArchivedRuns::new(archive, logs)),
+                    None => Err(error),
+                }
+            }
+            answer => answer,
+        }
+    }
+
+    fn contains(&self, run: &RunId) -> Result<bool, Error> {
+        match self.live.summary(run) {
+            Err(error) if error.code == Code::NotFound => self.available_history()?.contains(run),
+            found => found.map(|_| true),
+        }
+    }
+
+    fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
+        let live = self.live.list()?;
+        Self::merge(live, &self.available_history()?)
+    }
+
+    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+        let history = self.available_history()?;
+        paging::page(self.live.list()?, &history, query)
+    }
+
+    fn start(&self, mut launch: Launch, _mode: StartMode) -> Result<Started, Error> {
+        room::check(self.history.directory())?;
+        let run = &launch.submission.run;
+        if let Some(import) = launch.import.as_ref().filter(|import| import.generation > 0)
+            && let Some(archive) = Archive::newest(&self.history()?, run)?
+            && archive.manifest.record.generation >= import.generation
+        {
+            return Err(Error::new(Code::RunIdTaken, format!("{run} has gone on here already"))
+                .with_help(format!("dagmar show {run} --on ADDRESS")));
+        }
+        let _turn = self.admit(&launch.submission)?;
+        if let Some(blobs) = self.blobs.as_ref().filter(|_| launch.import.is_some()) {
+            blobs.take_kept(&mut launch.submission)?;
+        }
+        let run = self.live.launch(&launch)?;
+        // The run is accepted, whether or not its warnings can be given.
+        let warnings = self.live.misfits(&run).unwrap_or_default();
+        Ok(Started { warnings, ..Started::detached(run) })
+    }
+
+    /// Runs on a cluster are never interrupted: the next leader continues them.
+    fn recover(&self, _run: &RunId, _recovery: Recovery) -> Result<Option<Started>, Error> {
+        Ok(None)
+    }
+
+    fn store_snapshot(&self, _root: &Path, _manifest: &Manifest) -> Result<Digest, Error> {
+        Err(Error::new(Code::Forbidden, "a coordinator does not read its clients' directories")
+            .with_help("upload the files through BlobService"))
+    }
+
+    fn for_stream(&self, closed: Receiver<()>) -> Option<Self> {
+        let mut backend = self.clone();
+        backend.live.closed = closed;
+        Some(backend)
+    }
+
+    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Started, Error> {
         room::check(self.history.directory())?;
         let run = &earlier.run;
         self.until_archived(run)?;
         let _turn = self.admit(&submission)?;
         let archive = match earlier.goes_on && earlier.only_plan {
             // A paused run is ended only for a plan that is accepted.
-            true => Some(Archive::draft(self.history()?, self.run_log(run)?, Sources::default())?),
-            false => Archive::newest(self.history()?, run)?,
+            true => Some(Archive::draft(
+                &self.history()?,
+                self.with_run(run, |access| access.run_log(run))?,
+                Sources::default(),
+            )?),
+            false => Archive::newest(&self.history()?, run)?,
         };
         let Some(archive) = archive else {
             self.live.progress(run, 0)?;
-            return self.live.submit_after(submission, earlier);
+            return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+                .with_help(format!("dagmar wait {run}")));
         };
         let record = &archive.manifest.record;
         let then = Projects::of(&archive, &|snapshot| self.project(snapshot))?;
@@ -175,120 +261,15 @@ impl RunService for AllRuns {
         // Steps have changed nothing but copies.
         let differing = Differing { read: &read, reads_list, lost: Vec::new(), sizes };
         let plan = retry::plan_changed(&archive, &submission, &differing, !earlier.goes_on)?;
-        let mut planned = Planned { run: run.clone(), kept: plan.kept(), steps: plan.told() };
+        let mut planned =
+            Started { kept: plan.kept(), steps: plan.told(), ..Started::detached(run.clone()) };
         if !earlier.only_plan {
             let generation = if earlier.goes_on { record.generation + 1 } else { 0 };
             let steps = retry::steps(&plan, self.live.level()?)?;
             planned.run = self.live.import(&submission, generation, &steps)?;
+            planned.warnings = self.live.misfits(&planned.run).unwrap_or_default();
         }
         Ok(planned)
-    }
-
-    fn submit_taking(&self, mut submission: Submission, taken: Taken) -> Result<RunId, Error> {
-        room::check(self.history.directory())?;
-        let run = &submission.run;
-        if let Some(known) = Archive::newest(self.history()?, run)?.filter(|_| taken.generation > 0)
-            && known.manifest.record.generation >= taken.generation
-        {
-            let message = format!("{run} has gone on here already");
-            return Err(Error::new(Code::RunIdTaken, message)
-                .with_help(format!("dagmar show {run} --on ADDRESS")));
-        }
-        let _turn = self.admit(&submission)?;
-        if let Some(blobs) = &self.blobs {
-            blobs.take_kept(&mut submission)?;
-        }
-        self.live.submit_taking(submission, taken)
-    }
-
-    fn misfits(&self, run: &RunId) -> Result<Vec<String>, Error> {
-        self.live.misfits(run)
-    }
-
-    fn list(&self) -> Result<Vec<RunSummary>, Error> {
-        // The live runs first: a run that ends in between is then listed twice, not never.
-        let live = self.live.list()?;
-        let names: HashSet<&RunId> = live.iter().map(|run| &run.run_id).collect();
-        let ended = self.history()?.list(|name| Some(RunId::new(name)))?;
-        for damage in &ended.damage {
-            tracing::warn!("{damage}");
-        }
-        let mut runs = ended.runs;
-        runs.retain(|run| !names.contains(&run.run_id));
-        runs.extend(live);
-        runs.sort_by(|a, b| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
-        Ok(runs)
-    }
-
-    fn page(&self, question: &ListQuestion) -> Result<Page, Error> {
-        // Commands find live runs in this list, and these need no store.
-        let is_away = self.mirror.as_ref().is_some_and(|mirror| mirror.is_away());
-        let history = if is_away { &self.history } else { self.history()? };
-        paging::page(self.live.list()?, history, question)
-    }
-
-    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        self.ask(run, |runs| runs.run_log(run))
-    }
-
-    fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
-        self.ask(run, |runs| runs.summary(run))
-    }
-
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
-        self.ask(run, |runs| runs.timeline(run, question))
-    }
-
-    fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
-        self.ask(run, |runs| runs.progress(run, most))
-    }
-
-    fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn RunService>> {
-        let mut all = self.clone();
-        all.live.closed = closed;
-        Some(Box::new(all))
-    }
-
-    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
-        self.ask(run, |runs| runs.watch(run, detail))
-    }
-
-    fn watch_after(
-        &self,
-        run: &RunId,
-        detail: Detail,
-        after: LogIndex,
-    ) -> Result<Receiver<Change>, Error> {
-        self.ask(run, |runs| runs.watch_after(run, detail, after))
-    }
-
-    fn logs(
-        &self,
-        run: &RunId,
-        question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
-        let mut all = self.clone();
-        if let Some(logs) = self.mirror.as_ref().and_then(|mirror| mirror.output_of(run)) {
-            // A live run has the output of its earlier generations, too.
-            (all.live.logs, all.logs) = (logs.clone(), logs);
-        }
-        all.ask(run, |runs| runs.logs(run, question.clone()))
-    }
-
-    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        self.ask(run, |runs| runs.cancel(run, request, reason))
-    }
-
-    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
-        self.ask(run, |runs| runs.leave(run, request, reason))
-    }
-
-    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
-        self.ask(run, |runs| runs.pause(run, request, by))
-    }
-
-    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
-        self.ask(run, |runs| runs.approve(run, answer))
     }
 
     /// A retry has the parameters and the context of the first submission.
@@ -303,11 +284,11 @@ impl RunService for AllRuns {
         self.until_archived(run)?;
         let standing = self.live.progress(run, 0);
         let archive = match &standing {
-            Err(error) if error.code == Code::NotFound => Archive::newest(self.history()?, run)?,
+            Err(error) if error.code == Code::NotFound => Archive::newest(&self.history()?, run)?,
             _ => None,
         };
         let Some(archive) = archive else {
-            return standing.and_then(|_| self.live.retry(run, request, wanted, code, submitter));
+            return standing.and_then(|_| self.live.retry_steps(run, request, wanted)).map(|()| 0);
         };
         let record = archive.manifest.record.clone();
         let run_log = archive.run_log()?;
@@ -338,9 +319,5 @@ impl RunService for AllRuns {
             }
             begun => begun.map(|_| plan.kept()),
         }
-    }
-
-    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
-        self.ask(run, |runs| runs.why(run, path))
     }
 }

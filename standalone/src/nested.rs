@@ -5,7 +5,7 @@ use dagmar_common::graph;
 use dagmar_worker::task::variables::ON_CLUSTER;
 use dagmar_worker::{ancestors, mutexes};
 
-use dagmar_standalone::Project;
+use crate::Project;
 
 /// Refuses to detach a run from a step, whose end would kill it.
 pub fn check_detachable() -> Result<(), Error> {

@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_api::Completion;
 use dagmar_api::RunLog;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
@@ -13,36 +14,22 @@ use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::destinations::Destinations;
 use dagmar_runs::{History, index, notify, tables, traces, track};
 
-use crate::render::failure::Failures;
-use crate::render::left::LeftBehind;
+use crate::git::{self, CodeLookup};
+use crate::live::{self, Live, Standing};
+use crate::{Project, copies, logs, sources};
 use dagmar_common::ids::check_run_id;
-use dagmar_standalone::git::{self, CodeLookup};
-use dagmar_standalone::live::{self, Live, Standing};
-use dagmar_standalone::{Project, copies, logs, sources};
 
 /// The folder in the state directory with the names of runs that their database does not have yet.
 const WAITING: &str = "untold";
 
-/// Summary and failures of an ended run, for the final report.
-pub struct Ending {
-    pub summary: RunSummary,
-    pub failures: Failures,
-    pub left: LeftBehind,
-    /// Whether any step wrote something.
-    pub has_output: bool,
-    /// Attempts whose output is not on disk.
-    pub lost_outputs: u64,
-    /// Whether the services that a configuration names know of the run.
-    pub copied: Result<(), Error>,
-}
-
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
-pub fn archive_run(
+pub fn archive(
     project: &Project,
     live: &Live,
     mut run_log: RunLog,
     looking: CodeLookup,
-) -> Result<Ending, Error> {
+    lost_output: Option<String>,
+) -> Result<Completion, Error> {
     let code = looking.finish();
     git::remember(live.dir(), &code)?;
     let lost = Arc::new(AtomicU64::new(0));
@@ -59,20 +46,28 @@ pub fn archive_run(
     let copied = tell_services(project, live.run(), &context);
     let summary = RunSummary::of(&manifest.record, &pipeline);
     index::append(&history, &summary)?;
-    let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
-    if (summary.counts.failed > 0 || context.code_snapshot.is_some())
-        && let Some(archive) = Archive::newest(&history, live.run())?
-    {
-        for entry in archive.entries() {
-            let entry = entry?;
-            failures.take(&entry);
-            left.take(&entry);
-        }
-    }
     let is_written = |name: &String| fs::metadata(segments.join(name)).is_ok_and(|it| it.len() > 0);
     let has_output = manifest.logs.iter().any(is_written);
-    let lost_outputs = lost.load(Ordering::Relaxed);
-    Ok(Ending { summary, failures, left, has_output, lost_outputs, copied })
+    let lost_output = lost_output.or_else(|| match lost.load(Ordering::Relaxed) {
+        0 => None,
+        1 => Some("one attempt's output never reached the disk before its run stopped".to_owned()),
+        many => {
+            Some(format!("{many} attempts' output never reached the disk before their run stopped"))
+        }
+    });
+    let warnings = [
+        copied
+            .err()
+            .map(|error| format!("the run has ended, but its copies are incomplete: {error}")),
+        lost_output.map(|why| format!("some output of its steps is lost: {why}")),
+    ];
+    let ran_in_place = context.code_snapshot.is_none();
+    Ok(Completion {
+        summary,
+        has_output,
+        ran_in_place,
+        warnings: warnings.into_iter().flatten().collect(),
+    })
 }
 
 /// Tells all services that the configuration of an archived run names, and returns the first

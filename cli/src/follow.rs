@@ -1,0 +1,412 @@
+//! Shows a run on the terminal until it ends, and reports its result.
+
+use std::io::{BufWriter, ErrorKind, IsTerminal, Stdout, Write};
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, after, at, never, select};
+use serde_json::json;
+
+use dagmar_api::{Completion, Foreground, RunService, StartMode, Started, new_request_id};
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::RunStatus;
+use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
+use dagmar_daemon::clock;
+use dagmar_standalone::signals;
+
+use crate::arguments::{AmountArguments, OutputFormat};
+use crate::exit::Exit;
+use crate::failure::{Done, Failure};
+use crate::render::failure::Failures;
+use crate::render::left::LeftBehind;
+use crate::render::output::{OutputPrinter, OutputStyle};
+use crate::render::{events, progress};
+use crate::session::{Session, default_cancel_reason, print_line, stdout};
+
+/// Minimum time between two redraws.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// After a longer gap the process was suspended (Ctrl-Z), and the lines above belong to others.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verbosity {
+    Quiet,
+    /// A status display on a terminal, else one line for each step.
+    Normal,
+    /// One line for every change.
+    Verbose,
+}
+
+impl Verbosity {
+    pub fn of(amount: AmountArguments) -> Self {
+        match amount {
+            AmountArguments { quiet: true, .. } => Verbosity::Quiet,
+            AmountArguments { verbose: true, .. } => Verbosity::Verbose,
+            AmountArguments { .. } => Verbosity::Normal,
+        }
+    }
+
+    pub fn detail(self) -> Detail {
+        if self == Verbosity::Verbose { Detail::Everything } else { Detail::Steps }
+    }
+}
+
+/// What is shown of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct View {
+    pub verbosity: Verbosity,
+    /// Whether the output of steps is printed.
+    pub has_output: bool,
+    /// The result on stdout: a line, or the run log.
+    pub answer: OutputFormat,
+}
+
+impl View {
+    pub fn of(verbosity: Verbosity) -> Self {
+        View { verbosity, has_output: false, answer: OutputFormat::Table }
+    }
+
+    /// The mode for a run that is started to be shown in this view.
+    pub fn attached(self) -> StartMode {
+        StartMode::Attached { detail: self.verbosity.detail(), terminal: None }
+    }
+}
+
+/// Follows a run to its end, and reports it.
+///
+/// If this process executes the run, Ctrl-C cancels it and a second one kills its steps. Otherwise
+/// Ctrl-C only stops following.
+pub fn to_end(session: &Session, started: Started, view: View) -> Done {
+    let Started { run, foreground, .. } = started;
+    let Some(foreground) = foreground else { return wait(session, &run, view, None) };
+    session.set_quiet(view.verbosity == Verbosity::Quiet);
+    show(session, &run, view, Some(&*foreground), None)?;
+    report(session, foreground.finish()?, view)
+}
+
+/// Follows a run that another process executes, and reports its end.
+pub fn wait(session: &Session, run: &RunId, view: View, deadline: Option<Instant>) -> Done {
+    session.set_quiet(view.verbosity == Verbosity::Quiet);
+    show(session, run, view, None, deadline)?;
+    let summary = session.service.summary(run)?;
+    let completion =
+        Completion { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
+    report(session, completion, view)
+}
+
+/// Prints the name of a run that continues without this process.
+pub fn report_detached(session: &Session, run: &RunId, output: OutputFormat) -> Done {
+    match output {
+        OutputFormat::Json => print_line(json!({ "run_id": run.as_str() }))?,
+        OutputFormat::Table => print_line(run)?,
+    }
+    session.notices().info(continues(run));
+    Ok(Exit::Success)
+}
+
+fn continues(run: &RunId) -> String {
+    format!("the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}")
+}
+
+fn show(
+    session: &Session,
+    run: &RunId,
+    View { verbosity, has_output, .. }: View,
+    foreground: Option<&dyn Foreground>,
+    deadline: Option<Instant>,
+) -> Result<(), Failure> {
+    let service = &*session.service;
+    let (interrupts, changes, mut notices) = match foreground {
+        Some(run) => (run.interrupts(), run.changes(), run.notices()),
+        None => (signals::listen(), service.watch(run, verbosity.detail())?, never()),
+    };
+    let is_drawn = verbosity == Verbosity::Normal && session.err.is_live;
+    let has_lines = verbosity != Verbosity::Quiet && !is_drawn;
+    let mut display = StatusDisplay { session, run, lines: 0, last: Instant::now() };
+    let mut output = StepOutput::open(service, run, has_output)?;
+    let timeout = deadline.map_or_else(never, at);
+    let mut interrupt_count = 0;
+    loop {
+        let tick = if is_drawn { after(display.until_next()) } else { never() };
+        select! {
+            recv(changes) -> change => {
+                let Ok(change) = change else {
+                    return match foreground {
+                        Some(_) if interrupt_count > 1 => Err(killed(run).into()),
+                        Some(_) => Err(engine_stopped(service, run).into()),
+                        None => Ok(check_has_ended(service, run)?),
+                    };
+                };
+                let has_ended = matches!(change, Change::Ended { .. });
+                if has_ended {
+                    display.clear();
+                    output.print_rest();
+                }
+                if has_lines && let Some(line) = events::line(run, &change) {
+                    session.hint(&line);
+                }
+                if has_ended {
+                    if is_drawn {
+                        display.draw()?;
+                    }
+                    return Ok(());
+                }
+            }
+            recv(interrupts) -> _ => {
+                let Some(foreground) = foreground else {
+                    session.hint(&continues(run));
+                    return Err(Failure::Interrupted);
+                };
+                interrupt_count += 1;
+                stop(session, run, foreground, interrupt_count)?;
+            }
+            recv(notices) -> notice => match notice {
+                Ok(notice) => session.notices().info(notice),
+                // The engine is stopping, and the stream of changes reports why.
+                Err(_) => notices = never(),
+            },
+            recv(output.pieces) -> piece => {
+                display.clear();
+                output.print(piece.ok());
+            }
+            recv(timeout) -> _ => {
+                // A run that has ended counts, however short the timeout is.
+                if service.summary(run)?.status != RunStatus::Running {
+                    return Ok(());
+                }
+                return Err(timed_out(run).into());
+            }
+            recv(tick) -> _ => {}
+        }
+        if is_drawn && display.until_next().is_zero() {
+            display.draw()?;
+        }
+    }
+}
+
+/// Cancels the run, and from the second interrupt on, kills its steps.
+fn stop(
+    session: &Session,
+    run: &RunId,
+    foreground: &dyn Foreground,
+    interrupt_count: u32,
+) -> Result<(), Error> {
+    let kills = interrupt_count > 1;
+    if kills {
+        session.hint("killing the running steps");
+    } else {
+        session.hint(&format!("cancelling {run}; press Ctrl-C again to kill its steps"));
+    }
+    // Recorded before the kill, so that `resume` does not start the cleanup steps again.
+    let cancelled = session.service.cancel(run, new_request_id()?, &default_cancel_reason());
+    if kills {
+        foreground.kill();
+    }
+    match cancelled {
+        Err(error) if error.code == Code::RunEnded => Ok(()),
+        other => other,
+    }
+}
+
+/// Prints the result of a run, its failures, and the commands that come next.
+pub fn report(session: &Session, completion: Completion, view: View) -> Done {
+    let Completion { summary, has_output, ran_in_place, warnings } = completion;
+    let (run, is_quiet) = (&summary.run_id, view.verbosity == Verbosity::Quiet);
+    // The run has ended whether or not anyone reads stdout.
+    let printed = match view.answer {
+        OutputFormat::Table if is_quiet => print_line(run),
+        OutputFormat::Table => print_line(progress::end_line(&summary, &session.out)),
+        OutputFormat::Json if is_quiet => Ok(()),
+        OutputFormat::Json => {
+            session.hint(&progress::end_line(&summary, &session.err));
+            Ok(())
+        }
+    };
+    if !is_quiet {
+        let (mut failures, mut left) = (Failures::default(), LeftBehind::default());
+        if summary.counts.failed > 0 || !ran_in_place {
+            for entry in session.service.run_log(run)?.entries {
+                let entry = entry?;
+                failures.take(&entry);
+                left.take(&entry);
+            }
+        }
+        let retry = retry_hint(run, summary.status, failures.unsure());
+        let failures = failures.lines(&summary, &session.err);
+        let show = (!failures.is_empty()).then(|| format!("  look   dagmar show {run}"));
+        for line in left.lines().into_iter().chain(failures).chain(show).chain(retry) {
+            session.hint(&line);
+        }
+    }
+    let exit = Exit::of_run(summary.status);
+    if exit == Exit::Success && has_output && view == View::of(view.verbosity) {
+        session.hint(&format!("  logs   dagmar logs {run}"));
+    }
+    warnings.iter().for_each(|warning| session.notices().warn(warning));
+    if view.answer == OutputFormat::Json {
+        crate::commands::show::run_log(session, run)?;
+    }
+    match printed {
+        Err(error) if exit == Exit::Success => Err(error.into()),
+        _ => Ok(exit),
+    }
+}
+
+/// The command that retries a failed run. `unknown_step` is a step that may have run, and runs
+/// again only if it is named.
+pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
+    (status == RunStatus::Failed).then(|| match unknown_step {
+        None => format!("  again  dagmar retry {run}    keeps the results of steps that succeeded"),
+        Some(step) => {
+            let step = shell_word(&step);
+            format!("  again  dagmar retry {run} --step {step}    it may have run already")
+        }
+    })
+}
+
+fn timed_out(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("{run} still runs"))
+        .with_detail("only the wait has ended")
+        .with_help(format!("dagmar why {run}"))
+}
+
+fn killed(run: &RunId) -> Error {
+    Error::new(Code::Interrupted, format!("{run} was killed before its end was recorded"))
+        .with_help(format!("dagmar resume {run}    to record it; no step runs again"))
+}
+
+/// Finds out why the changes of a run in another process have stopped before its end.
+fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
+    let lost = Error::new(Code::Unreachable, format!("the connection broke; {run} continues"))
+        .with_help(format!("dagmar show {run}"));
+    match service.summary(run) {
+        Ok(summary) if summary.status != RunStatus::Running => Ok(()),
+        Ok(summary) if dagmar_standalone::interrupted::is_interrupted(&summary) => {
+            Err(dagmar_api::interrupted(run))
+        }
+        Ok(_) => Err(lost),
+        Err(cause) => Err(lost.with_detail(cause.message)),
+    }
+}
+
+/// The error of a stopped engine, with its own reason. Usually the disk has refused a write.
+fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
+    let causes = service.summary(run).err().map(|error| error.details).unwrap_or_default();
+    let message = format!("{run} is interrupted: its engine stopped before the run ended");
+    causes
+        .into_iter()
+        .fold(Error::new(Code::Interrupted, message), Error::with_detail)
+        .with_detail("its log is on disk, and none of its steps is running")
+        .with_help(format!("dagmar resume {run}    once that is fixed"))
+}
+
+/// Output of steps, printed on stdout while the run goes on.
+struct StepOutput {
+    pieces: Receiver<Result<LogPiece, Error>>,
+    is_open: bool,
+    printer: OutputPrinter<BufWriter<Stdout>>,
+}
+
+impl StepOutput {
+    fn open(runs: &dyn RunService, run: &RunId, is_wanted: bool) -> Result<StepOutput, Error> {
+        let question = LogQuestion { follow: true, ..LogQuestion::default() };
+        let pieces = if is_wanted { runs.logs(run, question)? } else { never() };
+        let is_terminal = std::io::stdout().is_terminal();
+        let style = OutputStyle { is_terminal, ..OutputStyle::default() };
+        let printer = OutputPrinter::new(stdout(), style);
+        Ok(StepOutput { pieces, is_open: is_wanted, printer })
+    }
+
+    /// Prints one piece; None if there are no more. If stdout is closed, the run continues.
+    fn print(&mut self, piece: Option<Result<LogPiece, Error>>) {
+        let printed = match piece {
+            Some(Ok(piece)) => self.printer.print(&piece, &mut |_| {}),
+            // Unreadable output is reported by `logs`, with all details.
+            Some(Err(_)) => Ok(()),
+            None => Err(ErrorKind::BrokenPipe.into()),
+        };
+        let is_last = self.pieces.is_empty();
+        if printed.and_then(|()| if is_last { self.printer.flush() } else { Ok(()) }).is_err() {
+            (self.pieces, self.is_open) = (never(), false);
+        }
+    }
+
+    /// Prints what is left once the run has ended.
+    fn print_rest(&mut self) {
+        while self.is_open {
+            let piece = self.pieces.recv();
+            self.print(piece.ok());
+        }
+        // A closed stdout has no reader who misses it.
+        let _ = self.printer.finish();
+    }
+}
+
+/// A status display of a few lines that is redrawn in place.
+struct StatusDisplay<'a> {
+    session: &'a Session,
+    run: &'a RunId,
+    /// Lines of the last display that are still on the screen.
+    lines: usize,
+    last: Instant,
+}
+
+impl StatusDisplay<'_> {
+    fn until_next(&self) -> Duration {
+        REDRAW_INTERVAL.saturating_sub(self.last.elapsed())
+    }
+
+    /// Removes the display before other output.
+    fn clear(&mut self) {
+        // A closed terminal must not stop the run.
+        let _ = std::io::stderr().write_all(self.erasure().as_bytes());
+    }
+
+    /// Moves to the start of the last display and clears everything below.
+    fn erasure(&mut self) -> String {
+        if self.session.take_stderr_written() {
+            // Other lines are below the display now.
+            self.lines = 0;
+        }
+        match std::mem::take(&mut self.lines) {
+            0 => String::new(),
+            lines => format!("\u{1b}[{lines}A\u{1b}[J"),
+        }
+    }
+
+    fn draw(&mut self) -> Result<(), Error> {
+        let pause = self.last.elapsed();
+        self.last = Instant::now();
+        if pause > SUSPENDED_AFTER {
+            self.lines = 0;
+        }
+        if !is_in_front() {
+            self.lines = 0;
+            return Ok(());
+        }
+        let screen = &self.session.err;
+        let most = progress::steps_that_fit(screen);
+        let progress = match self.session.service.progress(self.run, most) {
+            // The last picture stays until the coordinator is back, or the changes end.
+            Err(error) if error.code == Code::Unreachable => return Ok(()),
+            progress => progress?,
+        };
+        let lines = progress::lines(&progress, clock::wall(), screen);
+        let mut text = self.erasure();
+        for line in &lines {
+            text += line;
+            text.push('\n');
+        }
+        // A closed terminal must not stop the run.
+        let _ = std::io::stderr().write_all(text.as_bytes());
+        self.lines = lines.len();
+        Ok(())
+    }
+}
+
+/// Whether this process may draw on the terminal; a run in the background stays silent.
+fn is_in_front() -> bool {
+    let ours = rustix::process::getpgrp();
+    rustix::termios::tcgetpgrp(std::io::stderr()).is_ok_and(|front| front == ours)
+}

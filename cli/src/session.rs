@@ -1,0 +1,143 @@
+//! What every command gets: the run service, the project, and the terminal.
+
+use std::io::{BufWriter, Stdout, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use dagmar_api::{NoticeLevel, Notices, RunService};
+use dagmar_client::{Client, contexts};
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_standalone::{Directory, Project};
+
+use crate::arguments::ColorChoice;
+use crate::reference::Reference;
+use crate::render::Screen;
+use crate::render::text::escaped;
+
+#[derive(Clone)]
+pub struct Session {
+    /// The runs that the command is about: those of a cluster, or of the project's directory.
+    pub service: Arc<dyn RunService>,
+    pub project: Project,
+    pub directory: Directory,
+    /// The coordinator whose runs are meant; None means the runs of this directory.
+    pub cluster: Option<Arc<Client>>,
+    /// The exported file whose runs are shown, and no others.
+    pub opened: Option<String>,
+    pub color: ColorChoice,
+    pub out: Screen,
+    pub err: Screen,
+    stderr: Arc<Stderr>,
+}
+
+#[derive(Default)]
+struct Stderr {
+    is_quiet: AtomicBool,
+    was_written: AtomicBool,
+}
+
+impl Session {
+    /// A session for the runs of the working directory.
+    pub fn new(color: ColorChoice) -> Result<Self, Error> {
+        let (project, stderr) = (Project::here()?, Arc::<Stderr>::default());
+        let directory = Directory::new(project.clone(), stderr.notices());
+        Ok(Session {
+            service: directory.service(),
+            project,
+            directory,
+            cluster: None,
+            opened: None,
+            color,
+            out: Screen::stdout(color),
+            err: Screen::stderr(color),
+            stderr,
+        })
+    }
+
+    /// The same session for the runs of a cluster, named by a context or by addresses.
+    pub fn on_cluster(&self, address: &str, token_file: Option<&Path>) -> Result<Self, Error> {
+        let (addresses, credentials) = contexts::find(address, token_file)?;
+        let client = Arc::new(Client::join(&addresses, &credentials)?.notifying(self.notices()));
+        Ok(Session { service: client.clone(), cluster: Some(client), ..self.clone() })
+    }
+
+    /// The same session for the runs of another project.
+    pub fn in_project(&self, project: Project) -> Self {
+        let directory = Directory::new(project.clone(), self.notices());
+        Session { service: directory.service(), project, directory, cluster: None, ..self.clone() }
+    }
+
+    /// The same session for the runs of its project's directory.
+    pub fn local(&self) -> Self {
+        self.in_project(self.project.clone())
+    }
+
+    /// Resolves the argument of `dagmar VERB RUN`, which must name a whole run.
+    pub fn resolve_run(&self, verb: &str, argument: &str) -> Result<RunId, Error> {
+        self.service.resolve(&Reference::parse_run(verb, argument)?.run)
+    }
+
+    /// Prints a line of progress or advice on stderr.
+    pub fn hint(&self, text: &str) {
+        self.stderr.print(text);
+    }
+
+    /// Notices that are printed on stderr.
+    pub fn notices(&self) -> Notices {
+        self.stderr.notices()
+    }
+
+    /// Hides all notices except warnings.
+    pub fn set_quiet(&self, is_quiet: bool) {
+        self.stderr.is_quiet.store(is_quiet, Ordering::Relaxed);
+    }
+
+    /// Whether a line was printed on stderr since the last call.
+    pub fn take_stderr_written(&self) -> bool {
+        self.stderr.was_written.swap(false, Ordering::Relaxed)
+    }
+}
+
+impl Stderr {
+    fn print(&self, text: &str) {
+        self.was_written.store(true, Ordering::Relaxed);
+        // A closed stderr must not stop a run.
+        let _ = writeln!(std::io::stderr(), "{text}");
+    }
+
+    fn notices(self: &Arc<Self>) -> Notices {
+        let stderr = self.clone();
+        Notices::new(move |level, text| {
+            let text = text.lines().map(escaped).collect::<Vec<_>>().join("\n");
+            match level {
+                NoticeLevel::Warning => stderr.print(&format!("warning: {text}")),
+                NoticeLevel::Info if stderr.is_quiet.load(Ordering::Relaxed) => {}
+                NoticeLevel::Info => stderr.print(&text),
+            }
+        })
+    }
+}
+
+/// Buffered stdout, for the command's result only.
+pub fn stdout() -> BufWriter<Stdout> {
+    BufWriter::with_capacity(64 << 10, std::io::stdout())
+}
+
+/// Prints a result that is a single line.
+pub fn print_line(line: impl std::fmt::Display) -> std::io::Result<()> {
+    let mut out = std::io::stdout();
+    writeln!(out, "{line}")?;
+    out.flush()
+}
+
+/// The user's name, for the record of a pause, a cancellation or an approval.
+pub fn user_name() -> Option<String> {
+    std::env::var("USER").ok().filter(|name| !name.is_empty())
+}
+
+/// The reason that is recorded for a cancellation if the user gives none.
+pub fn default_cancel_reason() -> String {
+    user_name().map_or_else(|| "cancelled".to_owned(), |user| format!("cancelled by {user}"))
+}

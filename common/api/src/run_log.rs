@@ -1,0 +1,25 @@
+//! The record of a run, with its entries streamed.
+
+use bytes::Bytes;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{self, Graph};
+use dagmar_common::record::{RunLogEntry, RunRecord};
+
+pub struct RunLog {
+    pub record: RunRecord,
+    /// The canonical encoding of the graph.
+    pub graph: Bytes,
+    pub entries: Entries,
+}
+
+pub type Entries = Box<dyn Iterator<Item = Result<RunLogEntry, Error>> + Send>;
+
+impl RunLog {
+    pub fn decode_graph(&self) -> Result<Graph, Error> {
+        graph::decode(&self.graph).map_err(|error| {
+            let run = &self.record.run_id;
+            Error::new(Code::Damaged, format!("the graph of {run} cannot be read: {error}"))
+        })
+    }
+}

@@ -1,0 +1,95 @@
+//! Requests that start a run, and their response.
+
+use std::path::PathBuf;
+
+use crossbeam_channel::Receiver;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::again::{Earlier, StepPlan, Taken};
+use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::{RunSummary, Submission};
+
+pub struct SubmitRequest {
+    pub submission: Submission,
+    pub reuse: Option<Reuse>,
+    pub mode: StartMode,
+}
+
+impl From<Submission> for SubmitRequest {
+    fn from(submission: Submission) -> Self {
+        SubmitRequest { submission, reuse: None, mode: StartMode::Detached }
+    }
+}
+
+/// Results that a run starts with.
+pub enum Reuse {
+    /// Those of an earlier run that are still valid.
+    Earlier(Earlier),
+    /// Those that the client has chosen.
+    Taken(Taken),
+}
+
+/// Which process executes the run of a directory. Runs on a cluster are always detached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartMode {
+    /// The caller's process, through [`Started::foreground`].
+    Attached {
+        /// Which changes the caller receives.
+        detail: Detail,
+        /// A terminal that steps use instead of having their output captured.
+        terminal: Option<PathBuf>,
+    },
+    /// A process that outlives the caller.
+    Detached,
+}
+
+/// A run that has been started durably.
+pub struct Started {
+    pub run: RunId,
+    /// How many results it takes from an earlier run or generation.
+    pub kept: u64,
+    /// Which steps keep their results, and why the others run.
+    pub steps: Vec<StepPlan>,
+    /// Steps that no worker can run at the moment, one line each.
+    pub warnings: Vec<String>,
+    /// Present if the run executes in this process.
+    pub foreground: Option<Box<dyn Foreground>>,
+}
+
+impl Started {
+    /// A run that executes in another process.
+    pub fn detached(run: RunId) -> Self {
+        Started { run, kept: 0, steps: Vec::new(), warnings: Vec::new(), foreground: None }
+    }
+}
+
+/// A run that executes in this process. Dropping it before [`Foreground::finish`] kills its steps,
+/// and leaves it interrupted.
+pub trait Foreground: Send {
+    /// Every change since the run started or resumed. Disconnects early if the engine stops.
+    fn changes(&self) -> Receiver<Change>;
+
+    /// One message for each SIGINT or SIGTERM. They are caught from before the first step starts.
+    fn interrupts(&self) -> Receiver<()>;
+
+    /// Messages about the engine, such as that steps cannot start.
+    fn notices(&self) -> Receiver<String>;
+
+    /// Kills all running steps, and stops the engine.
+    fn kill(&self);
+
+    /// Archives the run after [`Change::Ended`].
+    fn finish(self: Box<Self>) -> Result<Completion, Error>;
+}
+
+/// A run that has ended and is archived.
+pub struct Completion {
+    pub summary: RunSummary,
+    /// Whether any step wrote to stdout or stderr.
+    pub has_output: bool,
+    /// Whether steps ran in the working tree, and not in copies of it.
+    pub ran_in_place: bool,
+    /// Failures that did not affect the result, such as an unreachable run sink.
+    pub warnings: Vec<String>,
+}

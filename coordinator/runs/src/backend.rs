@@ -1,0 +1,86 @@
+//! What differs between the runs of a cluster and those of a directory.
+
+use std::path::Path;
+
+use crossbeam_channel::Receiver;
+
+use dagmar_api::{NewCode, RunAccess, StartMode, Started};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, RequestId, RunId};
+use dagmar_common::record::again::{Earlier, RetrySelection};
+use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::{RunSummary, Submission};
+use dagmar_storage::Manifest;
+
+use crate::History;
+
+/// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
+pub trait Backend: Clone + Send + Sync + 'static {
+    /// Whether steps can run in the caller's working tree.
+    const SHARES_WORKING_TREE: bool;
+
+    /// The archives of ended runs.
+    fn history(&self) -> Result<History, Error>;
+
+    /// Calls `call` with the run where it is now, and again if the run moved meanwhile.
+    fn with_run<T>(
+        &self,
+        run: &RunId,
+        call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
+    ) -> Result<T, Error>;
+
+    fn contains(&self, run: &RunId) -> Result<bool, Error>;
+
+    /// All runs, oldest first. The summary of a live run may have only its name and start time.
+    fn summaries(&self) -> Result<Vec<RunSummary>, Error>;
+
+    fn list(&self, query: &ListQuestion) -> Result<Page, Error>;
+
+    /// Writes a run to the log, and returns when it is durable.
+    fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error>;
+
+    /// Takes over a run whose process has died. Returns None if the run is not interrupted.
+    fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error>;
+
+    fn store_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error>;
+
+    /// See [`RunAccess::for_stream`].
+    fn for_stream(&self, _closed: Receiver<()>) -> Option<Self> {
+        None
+    }
+
+    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Started, Error>;
+
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        code: Option<NewCode>,
+        submitter: Option<Submitter>,
+    ) -> Result<u64, Error>;
+}
+
+/// A new run, or the next generation of an archived one.
+pub struct Launch {
+    pub submission: Submission,
+    pub import: Option<ImportedSteps>,
+}
+
+/// The results and earlier attempts that a run starts with.
+pub struct ImportedSteps {
+    /// 0 for a new run.
+    pub generation: u32,
+    /// Encoded for the state machine's import command.
+    pub steps: Vec<u8>,
+}
+
+/// What happens to an interrupted run.
+pub enum Recovery {
+    Resume(StartMode),
+    /// The run is cancelled before any of its steps can start.
+    Cancel {
+        reason: String,
+    },
+}

@@ -1,0 +1,103 @@
+//! Resolves references to runs: names, prefixes of names, `@latest` and `@failed`.
+
+use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::{RunStatus, RunSummary};
+
+use crate::Backend;
+
+/// How many matching runs the error for an ambiguous prefix lists.
+const NAMED_MAX: usize = 5;
+/// The search for similar names takes time in proportion to the length of the reference.
+const REFERENCE_BYTES_MAX: usize = 1_024;
+
+pub fn resolve(backend: &impl Backend, reference: &str) -> Result<RunId, Error> {
+    if reference.is_empty() || reference.len() > REFERENCE_BYTES_MAX {
+        return check_run_id(reference);
+    }
+    // An exact name needs no list of all runs.
+    if let Ok(run) = check_run_id(reference)
+        && backend.contains(&run)?
+    {
+        return Ok(run);
+    }
+    choose(reference, &backend.summaries()?)
+}
+
+/// `runs` has the newest last.
+fn choose(reference: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
+    match reference {
+        "@latest" => runs.last().map(|run| run.run_id.clone()).ok_or_else(|| {
+            Error::new(Code::NotFound, "there is no run here yet").with_help("dagmar run FILE")
+        }),
+        "@failed" => {
+            let failed = runs.iter().rfind(|run| run.status == RunStatus::Failed);
+            failed.map(|run| run.run_id.clone()).ok_or_else(|| {
+                Error::new(Code::NotFound, "no run here has failed").with_help("dagmar ls")
+            })
+        }
+        name => by_name(name, runs),
+    }
+}
+
+fn by_name(name: &str, runs: &[RunSummary]) -> Result<RunId, Error> {
+    if let Some(exact) = runs.iter().find(|run| run.run_id.as_str() == name) {
+        return Ok(exact.run_id.clone());
+    }
+    let begins = runs.iter().rev().filter(|run| run.run_id.as_str().starts_with(name));
+    let found: Vec<&RunSummary> = begins.collect();
+    match found.as_slice() {
+        [one] => Ok(one.run_id.clone()),
+        [] => {
+            let near = runs.iter().map(|run| run.run_id.as_str()).filter_map(|run| {
+                let distance = strsim::damerau_levenshtein(run, name);
+                (distance <= 1 + name.len() / 4).then_some((distance, run))
+            });
+            let error = Error::new(Code::NotFound, format!("no run \"{}\" here", shown(name)));
+            Err(match near.min() {
+                Some((_, run)) => error.with_detail(format!("did you mean {run}?")),
+                None => error,
+            }
+            .with_help("dagmar ls --all"))
+        }
+        several => {
+            let names: Vec<&str> =
+                several.iter().take(NAMED_MAX).map(|run| run.run_id.as_str()).collect();
+            let more = if several.len() > NAMED_MAX { ", …" } else { "" };
+            let count = several.len();
+            let message = format!("{name:?} matches {count} runs: {}{more}", names.join(", "));
+            Err(Error::new(Code::Ambiguous, message).with_help("add characters, or use @latest"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::summary;
+
+    #[test]
+    fn a_run_is_found_by_name_prefix_or_keyword() {
+        let runs = [
+            summary("etl-2041", RunStatus::Failed),
+            summary("etl-2042", RunStatus::Succeeded),
+            summary("etl", RunStatus::Succeeded),
+            summary("train-1", RunStatus::Cancelled),
+        ];
+        let choose = |name: &str| {
+            let chosen = choose(name, &runs);
+            chosen.map(|run| run.as_str().to_owned()).map_err(|error| (error.code, error))
+        };
+        assert_eq!(choose("etl").unwrap(), "etl");
+        assert_eq!(choose("train").unwrap(), "train-1");
+        assert_eq!(choose("@latest").unwrap(), "train-1");
+        assert_eq!(choose("@failed").unwrap(), "etl-2041");
+        let (code, error) = choose("etl-").unwrap_err();
+        assert_eq!(code, Code::Ambiguous);
+        assert_eq!(error.message, "\"etl-\" matches 2 runs: etl-2042, etl-2041");
+        let (code, error) = choose("trian-1").unwrap_err();
+        assert_eq!((code, &*error.details[0]), (Code::NotFound, "did you mean train-1?"));
+        let nothing = super::choose("@latest", &[]);
+        assert_eq!(nothing.map_err(|error| error.code), Err(Code::NotFound));
+    }
+}

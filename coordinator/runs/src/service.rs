@@ -1,0 +1,150 @@
+//! The implementation of [`RunService`]. Each method calls the module of its operation.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crossbeam_channel::Receiver;
+
+use dagmar_api::{
+    Approval, NewCode, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
+};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
+use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::eta::{self, Eta};
+use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
+use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
+use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_daemon::clock;
+use dagmar_storage::Manifest;
+
+use crate::{Backend, lifecycle, resolve};
+
+/// The runs of a cluster or of a directory.
+#[derive(Clone)]
+pub struct Runs<B>(pub B);
+
+impl<B: Backend> RunService for Runs<B> {
+    fn submit(&self, request: SubmitRequest) -> Result<Started, Error> {
+        lifecycle::submit(&self.0, request)
+    }
+
+    fn resume(&self, run: &RunId, request: RequestId, mode: StartMode) -> Result<Started, Error> {
+        lifecycle::resume(&self.0, run, request, mode)
+    }
+
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        code: Option<NewCode>,
+        submitter: Option<Submitter>,
+    ) -> Result<u64, Error> {
+        self.0.retry(run, request, wanted, code, submitter)
+    }
+
+    fn resolve(&self, reference: &str) -> Result<RunId, Error> {
+        resolve::resolve(&self.0, reference)
+    }
+
+    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+        self.0.list(query)
+    }
+
+    fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
+        let run = self.summary(run)?;
+        if run.status != RunStatus::Running {
+            return Ok(None);
+        }
+        let earlier = self.list(&ListQuestion {
+            statuses: vec![RunStatus::Succeeded],
+            pipeline: run.pipeline.clone(),
+            most: eta::RUNS,
+            ..ListQuestion::default()
+        })?;
+        Ok(eta::eta(&run, &earlier.runs, clock::wall()))
+    }
+
+    fn shares_working_tree(&self) -> bool {
+        B::SHARES_WORKING_TREE
+    }
+
+    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+        self.0.store_snapshot(root, manifest)
+    }
+}
+
+impl<B: Backend> RunAccess for Runs<B> {
+    fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
+        self.0.with_run(run, |access| access.run_log(run))
+    }
+
+    fn progress(&self, run: &RunId, max_steps: usize) -> Result<Progress, Error> {
+        self.0.with_run(run, |access| access.progress(run, max_steps))
+    }
+
+    fn summary(&self, run: &RunId) -> Result<RunSummary, Error> {
+        self.0.with_run(run, |access| access.summary(run))
+    }
+
+    fn timeline(&self, run: &RunId, query: &TimelineQuestion) -> Result<Timeline, Error> {
+        self.0.with_run(run, |access| access.timeline(run, query))
+    }
+
+    fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {
+        self.0.with_run(run, |access| access.why(run, path))
+    }
+
+    fn watch(&self, run: &RunId, detail: Detail) -> Result<Receiver<Change>, Error> {
+        self.0.with_run(run, |access| access.watch(run, detail))
+    }
+
+    fn watch_after(
+        &self,
+        run: &RunId,
+        detail: Detail,
+        after: LogIndex,
+    ) -> Result<Receiver<Change>, Error> {
+        self.0.with_run(run, |access| access.watch_after(run, detail, after))
+    }
+
+    fn logs(
+        &self,
+        run: &RunId,
+        query: LogQuestion,
+    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        self.0.with_run(run, |access| access.logs(run, query.clone()))
+    }
+
+    fn for_stream(&self, closed: Receiver<()>) -> Option<Box<dyn RunAccess>> {
+        Some(Box::new(Runs(self.0.for_stream(closed)?)))
+    }
+
+    fn cancel(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+        lifecycle::cancel(&self.0, run, request, reason)
+    }
+
+    fn leave(&self, run: &RunId, request: RequestId, reason: &str) -> Result<(), Error> {
+        self.0.with_run(run, |access| access.leave(run, request, reason))
+    }
+
+    fn pause(&self, run: &RunId, request: RequestId, by: Option<&str>) -> Result<(), Error> {
+        self.0.with_run(run, |access| access.pause(run, request, by))
+    }
+
+    fn approve(&self, run: &RunId, answer: &Approval) -> Result<Arc<str>, Error> {
+        self.0.with_run(run, |access| access.approve(run, answer))
+    }
+
+    fn retry_steps(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        selection: RetrySelection,
+    ) -> Result<(), Error> {
+        self.0.with_run(run, |access| access.retry_steps(run, request, selection.clone()))
+    }
+}

@@ -1,0 +1,135 @@
+//! Runs in the background: a child process starts the run attached to itself.
+//!
+//! The parent writes one request to the child's stdin, and reads one response from its stdout.
+
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::process::{Command, Stdio};
+
+use prost::Message;
+
+use dagmar_api::{StartMode, Started};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_common::record::follow::Detail;
+use dagmar_proto::convert::{submission, submit_request};
+use dagmar_proto::v1;
+use dagmar_runs::{Backend as _, ImportedSteps, Launch, Recovery};
+
+use crate::directory::{Directory, taken_over};
+use crate::{Project, nested};
+
+/// The hidden subcommand that calls [`accept`].
+pub const SUBCOMMAND: &str = "__detached";
+
+#[derive(Message)]
+pub(crate) struct Request {
+    /// Absent if a run is resumed.
+    #[prost(message, tag = "1")]
+    submission: Option<v1::SubmitRequest>,
+    #[prost(uint32, tag = "2")]
+    generation: u32,
+    #[prost(bytes = "vec", optional, tag = "3")]
+    imported_steps: Option<Vec<u8>>,
+    #[prost(string, tag = "4")]
+    resumed_run: String,
+}
+
+#[derive(Message)]
+struct Response {
+    #[prost(string, tag = "1")]
+    run_id: String,
+    #[prost(message, tag = "2")]
+    error: Option<v1::Error>,
+}
+
+impl Request {
+    pub(crate) fn resume(run: &RunId) -> Self {
+        Request { resumed_run: run.to_string(), ..Request::default() }
+    }
+}
+
+impl From<Launch> for Request {
+    fn from(Launch { submission, import }: Launch) -> Self {
+        Request {
+            submission: Some(submit_request(submission)),
+            generation: import.as_ref().map_or(0, |import| import.generation),
+            imported_steps: import.map(|import| import.steps),
+            resumed_run: String::new(),
+        }
+    }
+}
+
+/// Starts the child, and returns when the run is durable.
+pub(crate) fn spawn(project: &Project, request: Request) -> Result<Started, Error> {
+    nested::check_detachable()?;
+    let exchange = || -> io::Result<Response> {
+        let mut child = Command::new(std::env::current_exe()?)
+            .arg(SUBCOMMAND)
+            .current_dir(project.root())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut response = Vec::new();
+        if let (Some(mut stdin), Some(mut stdout)) = (child.stdin.take(), child.stdout.take()) {
+            stdin.write_all(&request.encode_to_vec())?;
+            drop(stdin);
+            stdout.read_to_end(&mut response)?;
+        }
+        // A long-lived parent, such as the web UI, must not collect zombies.
+        let _ = dagmar_daemon::spawn_thread("reaper", move || drop(child.wait()));
+        Ok(Response::decode(&*response)?)
+    };
+    let failed = |cause: &dyn std::fmt::Display| {
+        Error::new(Code::Internal, format!("the background process failed: {cause}"))
+            .with_help("dagmar run, without --detach, shows why")
+    };
+    match exchange().map_err(|error| failed(&error))? {
+        Response { error: Some(error), .. } => Err(error.into()),
+        Response { run_id, .. } if run_id.is_empty() => {
+            Err(failed(&"it exited without a response"))
+        }
+        Response { run_id, .. } => Ok(Started::detached(RunId::new(&run_id))),
+    }
+}
+
+/// The child's side: starts the requested run, responds, and leaves the parent's terminal.
+pub fn accept(directory: &Directory) -> Result<Started, Error> {
+    // This fails only for the leader of a process group, which a new child is not.
+    let _ = rustix::process::setsid();
+    let started = start(directory);
+    let response = match &started {
+        Ok(started) => Response { run_id: started.run.to_string(), error: None },
+        Err(error) => Response { run_id: String::new(), error: Some(error.into()) },
+    };
+    // The run is durable, so it continues also if the parent is gone.
+    let _ = io::stdout().write_all(&response.encode_to_vec()).and_then(|()| io::stdout().flush());
+    let _ = close_output();
+    started
+}
+
+fn start(directory: &Directory) -> Result<Started, Error> {
+    let invalid = |cause: &dyn std::fmt::Display| {
+        Error::new(Code::Internal, format!("cannot read the request of the parent: {cause}"))
+    };
+    let mut bytes = Vec::new();
+    io::stdin().read_to_end(&mut bytes).map_err(|error| invalid(&error))?;
+    let request = Request::decode(&*bytes).map_err(|error| invalid(&error))?;
+    let mode = StartMode::Attached { detail: Detail::Steps, terminal: None };
+    let Some(submit) = request.submission else {
+        let run = check_run_id(&request.resumed_run)?;
+        return directory.recover(&run, Recovery::Resume(mode))?.ok_or_else(|| taken_over(&run));
+    };
+    let generation = request.generation;
+    let launch = Launch {
+        submission: submission(submit).map_err(|error| invalid(&error))?,
+        import: request.imported_steps.map(|steps| ImportedSteps { generation, steps }),
+    };
+    directory.start(launch, mode)
+}
+
+fn close_output() -> io::Result<()> {
+    let null = File::options().write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdout(&null)?;
+    Ok(rustix::stdio::dup2_stderr(&null)?)
+}

@@ -1,0 +1,305 @@
+//! The [`Backend`] for the runs of a directory.
+//!
+//! Each live run has a directory of its own under `.dagmar/live`, locked by the process that
+//! executes it: its owner. Other processes reach the owner over a Unix socket. If the lock is free,
+//! the run is interrupted.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_api::{NewCode, Notices, RunAccess, RunService, StartMode, Started};
+use dagmar_common::context::Submitter;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
+use dagmar_common::record::again::{Earlier, RetrySelection};
+use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::{Counts, RunStatus, RunSummary, Submission};
+use dagmar_common::time::WallTime;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::paging::page_of;
+use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs};
+use dagmar_storage::Manifest;
+
+use crate::foreground::{self, FirstCommand};
+use crate::interrupted::{self, StoredLogs};
+use crate::live::{self, Live, Owner, Standing};
+use crate::{Project, archiving, code, detached, nested, sent};
+
+/// How often a call is repeated because its run moved, as from its owner to its archive.
+const MOVES_MAX: u32 = 3;
+/// How long [`Directory::settled`] waits for an owner to archive its run.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone)]
+pub struct Directory {
+    pub(crate) project: Project,
+    pub(crate) notices: Notices,
+    /// The runs that this process owns.
+    owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
+}
+
+/// Where the current generation of a run is.
+#[derive(PartialEq)]
+enum Location {
+    Archive,
+    Owner(Owner),
+    Interrupted,
+}
+
+impl Directory {
+    pub fn new(project: Project, notices: Notices) -> Self {
+        Directory { project, notices, owned: Arc::default() }
+    }
+
+    pub fn service(&self) -> Arc<dyn RunService> {
+        Arc::new(Runs(self.clone()))
+    }
+
+    pub(crate) fn owned(&self) -> MutexGuard<'_, HashMap<RunId, Arc<dyn RunAccess>>> {
+        self.owned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the standing of a run. If the run has just ended, waits until it is archived.
+    pub fn settled(&self, run: &RunId) -> Result<Option<Standing>, Error> {
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        loop {
+            let standing = live::look(&self.project, run)?;
+            let Some(Standing::Owned(owner)) = &standing else { return Ok(standing) };
+            let summary = owner.connect(run).and_then(|owner| owner.summary(run));
+            if summary.is_ok_and(|summary| summary.status == RunStatus::Running) {
+                return Ok(standing);
+            }
+            if Instant::now() >= deadline {
+                return live::look(&self.project, run);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn locate(&self, run: &RunId) -> Result<Location, Error> {
+        Ok(match live::look(&self.project, run)? {
+            None => return Err(not_found(run)),
+            Some(Standing::Ended) => Location::Archive,
+            Some(_) if self.is_archived(run) => Location::Archive,
+            Some(Standing::Owned(owner)) => Location::Owner(owner),
+            Some(Standing::Interrupted) => Location::Interrupted,
+        })
+    }
+
+    /// Whether a run that still has a live directory has ended. A damaged archive does not count:
+    /// the live directory can replace it.
+    fn is_archived(&self, run: &RunId) -> bool {
+        let archive = Archive::newest(&self.project.history(), run).ok().flatten();
+        let live_generation = || live::generation(&self.project, run);
+        archive.is_some_and(|archive| archive.manifest.record.generation >= live_generation())
+    }
+
+    fn open(&self, run: &RunId, location: &Location) -> Result<Arc<dyn RunAccess>, Error> {
+        match location {
+            Location::Archive => {
+                let archive = Archive::newest(&self.project.history(), run)?;
+                let archive = archive.ok_or_else(|| not_found(run))?;
+                let logs = Arc::new(StoredLogs(archive.logs()));
+                Ok(Arc::new(ArchivedRuns::new(archive, logs)))
+            }
+            Location::Owner(owner) => Ok(Arc::new(owner.connect(run)?)),
+            Location::Interrupted => {
+                let replayed = live::look_into(&self.project, run, interrupted::look)?;
+                let replayed = replayed.ok_or_else(|| taken_over(run))?;
+                if replayed.contains(run) {
+                    return Ok(Arc::new(replayed));
+                }
+                let live = Live::adopt(&self.project, run)?.ok_or_else(|| taken_over(run))?;
+                Err(foreground::discard_unaccepted(live))
+            }
+        }
+    }
+
+    /// Returns all live runs and at least the newest `limit` ended ones, oldest first, with the
+    /// standing of those that are live. Calls `on_damage` for what cannot be read.
+    pub fn scan(
+        &self,
+        limit: Option<usize>,
+        on_damage: impl Fn(&str),
+    ) -> Result<Vec<(RunSummary, Standing)>, Error> {
+        // Live runs first: one that ends in between is then found twice, and not never.
+        let live = live::list(&self.project)?;
+        let (history, name) = (self.project.history(), |name: &str| check_run_id(name).ok());
+        let index = match limit {
+            Some(limit) => history.newest(limit, name)?.0,
+            None => history.list(name)?,
+        };
+        index.damage.iter().for_each(|damage| on_damage(damage));
+        let mut runs: Vec<_> = index.runs.into_iter().map(|run| (run, Standing::Ended)).collect();
+        for (run, standing) in live {
+            match standing {
+                _ if self.is_archived(&run) => {}
+                Ok(standing) => {
+                    runs.retain(|(earlier, _)| earlier.run_id != run);
+                    runs.push((self.summary_from_files(&run), standing));
+                }
+                Err(error) => on_damage(&error.message),
+            }
+        }
+        runs.sort_by(|(a, _), (b, _)| (a.submitted, &a.run_id).cmp(&(b.submitted, &b.run_id)));
+        Ok(runs)
+    }
+
+    /// What is known about a live run without its log or its owner.
+    fn summary_from_files(&self, run: &RunId) -> RunSummary {
+        let project = &self.project;
+        let owner = live::owner(project, run).ok().flatten();
+        let started = owner.and_then(|owner| owner.started.parse::<jiff::Timestamp>().ok());
+        let started = started.or_else(|| {
+            let directory = std::fs::metadata(project.live().join(run.as_str())).ok()?;
+            directory.modified().ok()?.try_into().ok()
+        });
+        RunSummary {
+            run_id: run.clone(),
+            tag: String::new(),
+            pipeline: live::pipeline(project, run),
+            generation: live::generation(project, run),
+            graph: Digest::default(),
+            status: RunStatus::Running,
+            reason: String::new(),
+            submitted: WallTime(started.map_or(0, |at| at.as_microsecond())),
+            ended: None,
+            first: None,
+            counts: Counts::default(),
+        }
+    }
+
+    /// Adds to a summary what only the owner or the files beside the archive know.
+    fn complete(&self, mut summary: RunSummary, standing: &Standing) -> RunSummary {
+        let run = summary.run_id.clone();
+        match standing {
+            Standing::Ended => {}
+            Standing::Interrupted => summary.reason = interrupted::reason(&run),
+            Standing::Owned(owner) if owner.is_starting() => {}
+            Standing::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
+                Ok(current) => summary = current,
+                Err(error) if error.code == Code::NotFound => {}
+                Err(error) => self.notices.warn(error),
+            },
+        }
+        if summary.status != RunStatus::Succeeded
+            && let Ok(Some(cluster)) = sent::cluster_of(&self.project, &run)
+        {
+            summary.reason = format!("sent to {cluster}");
+        }
+        summary
+    }
+}
+
+impl Backend for Directory {
+    const SHARES_WORKING_TREE: bool = true;
+
+    fn history(&self) -> Result<History, Error> {
+        Ok(self.project.history())
+    }
+
+    fn with_run<T>(
+        &self,
+        run: &RunId,
+        call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let owned = self.owned().get(run).cloned();
+        if let Some(access) = owned {
+            return call(&*access);
+        }
+        let mut location = self.locate(run)?;
+        for _ in 0..MOVES_MAX {
+            let error = match self.open(run, &location).and_then(|access| call(&*access)) {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            match self.locate(run) {
+                Ok(moved) if moved != location => location = moved,
+                _ => return Err(error),
+            }
+        }
+        call(&*self.open(run, &location)?)
+    }
+
+    fn contains(&self, run: &RunId) -> Result<bool, Error> {
+        Ok(live::look(&self.project, run)?.is_some())
+    }
+
+    fn summaries(&self) -> Result<Vec<RunSummary>, Error> {
+        Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
+    }
+
+    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+        // The index of a directory with very many runs is read only as far as needed.
+        let limit = if query.statuses == [RunStatus::Running] {
+            Some(1)
+        } else {
+            let is_unfiltered = *query == ListQuestion { most: query.most, ..Default::default() };
+            query.most.checked_add(1).filter(|_| is_unfiltered)
+        };
+        let runs = self.scan(limit, |damage| self.notices.warn(damage))?;
+        let runs = runs.into_iter().map(|(summary, standing)| self.complete(summary, &standing));
+        page_of(runs.collect(), query)
+    }
+
+    fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error> {
+        archiving::clean_up(&self.project)?;
+        nested::check_mutexes(&self.project, &launch.submission.graph)?;
+        match mode {
+            StartMode::Attached { detail, terminal } => {
+                foreground::launch(self, launch, detail, terminal.as_deref())
+            }
+            StartMode::Detached => detached::spawn(&self.project, launch.into()),
+        }
+    }
+
+    fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error> {
+        if self.owned().contains_key(run) {
+            return Ok(None);
+        }
+        archiving::clean_up(&self.project)?;
+        if live::look(&self.project, run)? != Some(Standing::Interrupted) {
+            return Ok(None);
+        }
+        let (command, detail) = match recovery {
+            Recovery::Resume(StartMode::Detached) => {
+                return detached::spawn(&self.project, detached::Request::resume(run)).map(Some);
+            }
+            Recovery::Resume(StartMode::Attached { detail, .. }) => (FirstCommand::Resume, detail),
+            Recovery::Cancel { reason } => (FirstCommand::Cancel { reason }, Default::default()),
+        };
+        let live = Live::adopt(&self.project, run)?.ok_or_else(|| taken_over(run))?;
+        foreground::start(self, live, command, detail).map(Some)
+    }
+
+    fn store_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+        code::store(&self.project.catalog(), root, manifest)
+    }
+
+    fn submit_after(&self, _submission: Submission, earlier: &Earlier) -> Result<Started, Error> {
+        Err(Error::new(Code::Usage, format!("cannot reuse {} through the API", earlier.run)))
+    }
+
+    fn retry(
+        &self,
+        run: &RunId,
+        request: RequestId,
+        wanted: RetrySelection,
+        _code: Option<NewCode>,
+        _submitter: Option<Submitter>,
+    ) -> Result<u64, Error> {
+        self.with_run(run, |access| access.retry_steps(run, request, wanted.clone())).map(|()| 0)
+    }
+}
+
+pub fn not_found(run: &RunId) -> Error {
+    Error::new(Code::NotFound, format!("no run {run} here")).with_help("dagmar ls --all")
+}
+
+pub fn taken_over(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("another process has just taken over {run}"))
+        .with_help(format!("dagmar show {run}"))
+}

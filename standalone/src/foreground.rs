@@ -1,0 +1,265 @@
+//! A run that this process executes: from the claim of its name to its archive.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crossbeam_channel::Receiver;
+
+use dagmar_api::{Completion, Foreground, RunAccess, Started, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::words::PAUSED;
+use dagmar_coordinator::services::LiveRuns;
+use dagmar_daemon::clock;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::{ImportedSteps, Launch};
+
+use crate::directory::{Directory, not_found, taken_over};
+use crate::embedded::{Embedded, Opening};
+use crate::git::{self, CodeLookup};
+use crate::live::Live;
+use crate::owner::OwnerSocket;
+use crate::{Project, archiving, names, pipeline_files, signals, sources};
+
+/// How many suffixes are tried for a generated name that is taken.
+const SUFFIXES_MAX: u32 = 1_000;
+
+/// The first command that the engine of a run gets.
+pub enum FirstCommand {
+    Launch(Box<Launch>),
+    Resume,
+    Cancel { reason: String },
+}
+
+/// Claims a live directory for a new run or generation, and starts it.
+pub(crate) fn launch(
+    directory: &Directory,
+    mut launch: Launch,
+    detail: Detail,
+    terminal: Option<&Path>,
+) -> Result<Started, Error> {
+    let (project, submission) = (&directory.project, &mut launch.submission);
+    let live = match launch.import {
+        Some(ImportedSteps { generation: generation @ 1.., .. }) => {
+            claim_generation(project, &submission.run, generation)?
+        }
+        _ => claim(project, &submission.run, submission.generated)?,
+    };
+    (submission.run, submission.generated) = (live.run().clone(), false);
+    live.note_jobs(submission.context.jobs)?;
+    live.note_terminal(terminal)?;
+    start(directory, live, FirstCommand::Launch(Box::new(launch)), detail)
+}
+
+/// Claims the name of a new run. A generated name that is taken gets a suffix.
+pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<Live, Error> {
+    for taken in 0..if is_generated { SUFFIXES_MAX } else { 1 } {
+        if let Some(live) = Live::claim(project, &names::with_suffix(run, taken))? {
+            return Ok(live);
+        }
+    }
+    Err(Error::new(Code::RunIdTaken, format!("there is already a run {run}"))
+        .with_help(format!("dagmar show {run}    or another --run-id, or none")))
+}
+
+/// Claims the next generation of an archived run. It inherits the output of earlier attempts, the
+/// identity of their code, and the files that they read.
+fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<Live, Error> {
+    let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
+    let live = Live::claim_next(project, run, generation)?.ok_or_else(|| taken_over(run))?;
+    archive.link_logs_into(&live.logs())?;
+    for code in &archive.manifest.code {
+        git::remember(live.dir(), code)?;
+    }
+    sources::hand_on(&live, &archive.sources()?)?;
+    Ok(live)
+}
+
+/// Opens the engine on a live directory, and gives it its first command.
+pub fn start(
+    directory: &Directory,
+    live: Live,
+    command: FirstCommand,
+    detail: Detail,
+) -> Result<Started, Error> {
+    let interrupts = signals::listen();
+    let code = git::begin(directory.project.root(), Some(live.dir()), clock::wall());
+    let (run, opening) = (live.run().clone(), command.opening());
+    let opened = Embedded::of(&live, opening, None).and_then(|engine| {
+        // Subscribe first, so that no change is missed.
+        let changes = engine.runs().follow(detail)?;
+        let is_accepted = command.apply(&engine.runs(), &run)?;
+        Ok(is_accepted.then_some((engine, changes)))
+    });
+    let (engine, changes) = match opened {
+        Ok(Some(opened)) => opened,
+        Ok(None) => return Err(discard_unaccepted(live)),
+        Err(error) if opening == Opening::New => {
+            // If this fails, the next run in this directory removes it.
+            let _ = live.remove();
+            return Err(error.with_detail("nothing was submitted"));
+        }
+        Err(error) => return Err(error),
+    };
+    let runs = engine.runs();
+    if let Err(error) = record_start(directory, &live, &runs, opening) {
+        tracing::warn!(%error, "cannot record the pipeline and the inputs of the run");
+    }
+    let service = Service::open(directory, &live, runs);
+    let foreground = LocalRun { service, engine, live, code, changes, interrupts };
+    Ok(Started { foreground: Some(Box::new(foreground)), ..Started::detached(run) })
+}
+
+impl FirstCommand {
+    fn opening(&self) -> Opening {
+        match self {
+            FirstCommand::Launch(_) => Opening::New,
+            FirstCommand::Resume => Opening::Resume,
+            FirstCommand::Cancel { .. } => Opening::Cancel,
+        }
+    }
+
+    /// Returns false if the log of an interrupted run has no submission.
+    fn apply(self, runs: &LiveRuns, run: &RunId) -> Result<bool, Error> {
+        let result = match self {
+            FirstCommand::Launch(launch) => return runs.launch(&launch).map(|_| true),
+            FirstCommand::Resume => runs.summary(run).and_then(|summary| {
+                if !summary.reason.starts_with(PAUSED) {
+                    return Ok(());
+                }
+                runs.pause(run, new_request_id()?, None)
+            }),
+            FirstCommand::Cancel { reason } => runs.cancel(run, new_request_id()?, &reason),
+        };
+        match result {
+            Err(error) if error.code == Code::NotFound => Ok(false),
+            // Only the archive is missing.
+            Err(error) if error.code == Code::RunEnded => Ok(true),
+            result => result.map(|()| true),
+        }
+    }
+}
+
+/// Records the pipeline's name for `ls`, and the files that steps read for later reuse.
+fn record_start(
+    directory: &Directory,
+    live: &Live,
+    runs: &LiveRuns,
+    opening: Opening,
+) -> Result<(), Error> {
+    let run = live.run();
+    live.note_pipeline(&runs.summary(run)?.pipeline)?;
+    let run_log = runs.run_log(run)?;
+    let context = &run_log.record.context;
+    if opening == Opening::Resume
+        && let Some(changed) = pipeline_files::changed(directory.project.root(), context)
+    {
+        directory.notices.info(format!("{changed}; {run} continues with the submitted version"));
+    }
+    if context.code_snapshot.is_some() {
+        return Ok(());
+    }
+    sources::begin(live, &run_log.decode_graph()?, &run_log.record)
+}
+
+/// Removes a live directory whose process died before the submission was acknowledged, and returns
+/// the error that says so.
+pub(crate) fn discard_unaccepted(live: Live) -> Error {
+    let run = live.run().clone();
+    let (what, help) = if live.is_retry() {
+        (format!("the retry of {run}"), format!("dagmar retry {run}"))
+    } else {
+        (run.to_string(), format!("dagmar run FILE --run-id {run}"))
+    };
+    if let Err(error) = live.remove() {
+        return error;
+    }
+    Error::new(Code::NotFound, format!("{what} was never accepted, and none of its steps ran"))
+        .with_detail("its process ended before the graph was on disk; its files are removed now")
+        .with_help(help)
+}
+
+/// Makes a run reachable, in this process and for others, until it is dropped.
+struct Service {
+    directory: Directory,
+    run: RunId,
+    socket: Option<OwnerSocket>,
+}
+
+impl Service {
+    fn open(directory: &Directory, live: &Live, runs: LiveRuns) -> Self {
+        directory.owned().insert(live.run().clone(), Arc::new(runs));
+        // The run itself does not need the socket.
+        let socket = OwnerSocket::open(live, directory.service());
+        let socket = socket.inspect_err(|error| directory.notices.warn(error)).ok();
+        Service { directory: directory.clone(), run: live.run().clone(), socket }
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        // The socket first, or a late request would be forwarded to the socket itself.
+        self.socket = None;
+        self.directory.owned().remove(&self.run);
+    }
+}
+
+/// Fields are dropped in this order: the lock on the live directory is released last.
+struct LocalRun {
+    service: Service,
+    engine: Embedded,
+    live: Live,
+    code: CodeLookup,
+    changes: Receiver<Change>,
+    interrupts: Receiver<()>,
+}
+
+impl Foreground for LocalRun {
+    fn changes(&self) -> Receiver<Change> {
+        self.changes.clone()
+    }
+
+    fn interrupts(&self) -> Receiver<()> {
+        self.interrupts.clone()
+    }
+
+    fn notices(&self) -> Receiver<String> {
+        self.engine.notices()
+    }
+
+    fn kill(&self) {
+        // The worker stops with the driver, and its supervisor kills the steps.
+        self.engine.handle().stop();
+    }
+
+    fn finish(self: Box<Self>) -> Result<Completion, Error> {
+        let LocalRun { service, engine, live, code, .. } = *self;
+        let archived = engine.runs().run_log(live.run()).and_then(|run_log| {
+            let project = &service.directory.project;
+            archiving::archive(project, &live, run_log, code, engine.lost_output())
+        });
+        drop((service, engine));
+        // Without an archive the live directory is the only copy, so it stays.
+        let completion = archived.map_err(|error| not_archived(&live, error))?;
+        live.remove()?;
+        Ok(completion)
+    }
+}
+
+fn not_archived(live: &Live, error: Error) -> Error {
+    let run = live.run();
+    if !live.dir().exists() {
+        return error
+            .with_detail(format!(
+                "somebody removed that directory while {run} was running: its steps ended as \
+                 shown above, but no record of them is left"
+            ))
+            .with_help("leave .dagmar where it is until its runs have ended");
+    }
+    error
+        .with_detail(format!(
+            "{run} has ended and no result is lost, but its archive could not be written"
+        ))
+        .with_help(format!("dagmar resume {run}    to write it; no step runs again"))
+}

@@ -1,0 +1,101 @@
+//! Submitting, finding, following, pausing, approving and cancelling runs.
+
+use dagmar_api::{Approval, StartMode, list_runs, new_request_id};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::RunStatus;
+use dagmar_common::record::follow::{Change, Detail, LogQuestion};
+use dagmar_common::record::list::ListQuestion;
+
+use super::{Target, both};
+use crate::support::project::until;
+
+const EXITS: &str = "parameters: {code: 0}\nsteps:\n  a: {command: 'echo hello; exit $code'}";
+const GATED: &str = "steps:\n  gate: {type: approval}\n  a: {needs: [gate], command: echo hello}";
+
+fn code<T>(result: Result<T, Error>) -> Option<Code> {
+    result.err().map(|error| error.code)
+}
+
+fn approve(target: &Target<'_>, run: &RunId) {
+    let answer =
+        Approval { path: None, is_approved: true, by: "anna".into(), comment: String::new() };
+    let path = until("the step asks", || target.service.approve(run, &answer).ok());
+    assert_eq!(&*path, "gate");
+}
+
+#[test]
+fn runs_are_resolved_and_listed() {
+    both(EXITS, |target| {
+        let service = &*target.service;
+        assert_eq!(code(service.resolve("@latest")), Some(Code::NotFound));
+        for (run, exit) in [("etl-1", "code=1"), ("etl-2", "code=0"), ("train", "code=0")] {
+            target.wait(&target.start(run, &["-p", exit]));
+        }
+        let resolve = |reference| service.resolve(reference).unwrap().to_string();
+        assert_eq!(
+            ["etl-2", "tr", "@latest", "@failed"].map(resolve),
+            ["etl-2", "train", "train", "etl-1"]
+        );
+        assert_eq!(code(service.resolve("etl")), Some(Code::Ambiguous));
+        assert_eq!(code(service.resolve("../etl-1")), Some(Code::NotFound));
+        assert_eq!(code(service.summary(&RunId::new("other"))), Some(Code::NotFound));
+
+        let list = |statuses: &[RunStatus], limit| {
+            let query = ListQuestion { statuses: statuses.to_vec(), ..ListQuestion::default() };
+            let (runs, _) = list_runs(service, query, limit).unwrap();
+            runs.iter().map(|run| run.run_id.to_string()).collect::<Vec<_>>()
+        };
+        assert_eq!(list(&[], 10), ["train", "etl-2", "etl-1"]);
+        assert_eq!(list(&[], 2), ["train", "etl-2"]);
+        assert_eq!(list(&[RunStatus::Failed], 10), ["etl-1"]);
+        assert_eq!(list(&[RunStatus::Running], 10), [""; 0]);
+
+        let taken = target.dagmar(&["run", "--detach", "--run-id", "train"]);
+        assert!(taken.err.contains(&format!("error[{}]", Code::RunIdTaken)), "{taken:?}");
+        assert_eq!(target.dagmar(&["wait", "etl-2", "etl-1"]).code, Some(1));
+    });
+}
+
+#[test]
+fn a_watcher_sees_the_end_and_the_output_stays_readable() {
+    both(GATED, |target| {
+        let (service, run) = (&target.service, target.start("r", &[]));
+        let changes = service.watch(&run, Detail::Steps).unwrap();
+        approve(target, &run);
+        for changes in [changes, service.watch(&run, Detail::Steps).unwrap()] {
+            let last = changes.iter().last();
+            assert!(matches!(last, Some(Change::Ended { status: RunStatus::Succeeded, .. })));
+        }
+        let pieces = service.logs(&run, LogQuestion::default()).unwrap();
+        let output: Vec<u8> = pieces.iter().flat_map(|piece| piece.unwrap().bytes).collect();
+        assert_eq!(output, b"hello\n");
+        assert_eq!(service.eta(&run), Ok(None));
+    });
+}
+
+#[test]
+fn only_a_paused_run_resumes() {
+    both(GATED, |target| {
+        let (service, run) = (&target.service, target.start("r", &[]));
+        let resume = || service.resume(&run, new_request_id().unwrap(), StartMode::Detached);
+        assert_eq!(code(resume()), Some(Code::StillRunning));
+        service.pause(&run, new_request_id().unwrap(), Some("anna")).unwrap();
+        assert_eq!(code(resume()), None);
+        approve(target, &run);
+        assert_eq!(target.wait(&run).status, RunStatus::Succeeded);
+        assert_eq!(code(resume()), Some(Code::RunEnded));
+    });
+}
+
+#[test]
+fn a_cancellation_keeps_its_reason_and_is_refused_after_the_end() {
+    both(GATED, |target| {
+        let (service, run) = (&target.service, target.start("r", &[]));
+        let cancel = || service.cancel(&run, new_request_id().unwrap(), "not needed");
+        cancel().unwrap();
+        let summary = target.wait(&run);
+        assert_eq!((summary.status, &*summary.reason), (RunStatus::Cancelled, "not needed"));
+        assert_eq!(code(cancel()), Some(Code::RunEnded));
+    });
+}

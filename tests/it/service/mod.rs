@@ -1,0 +1,57 @@
+//! The conformance suite of `RunService`: every test runs against a directory and a cluster.
+
+mod lifecycle;
+
+use std::sync::Arc;
+
+use dagmar_api::{Notices, RunService};
+use dagmar_client::{Client, contexts};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_standalone::{Directory, Project};
+
+use crate::support::cluster::Cluster;
+use crate::support::project::{CommandOutput, TestProject, until};
+
+/// A project, and the service that has its runs.
+pub struct Target<'a> {
+    pub project: &'a TestProject,
+    pub service: Arc<dyn RunService>,
+    address: Option<&'a str>,
+}
+
+/// Runs a test twice, each time in a new project with this `pipeline.yaml`.
+pub fn both(pipeline: &str, test: impl Fn(&Target<'_>)) {
+    println!("in a directory:");
+    let project = TestProject::with(pipeline);
+    let service = Directory::new(Project::at(project.path("")), Notices::default()).service();
+    test(&Target { project: &project, service, address: None });
+
+    println!("on a cluster:");
+    let cluster = Cluster::with(pipeline);
+    dagmar_client::connection::choose_cryptography();
+    let (addresses, credentials) = contexts::find(&cluster.address, None).unwrap();
+    let service = Arc::new(Client::join(&addresses, &credentials).unwrap());
+    test(&Target { project: &cluster.project, service, address: Some(&cluster.address) });
+}
+
+impl Target<'_> {
+    /// Runs the CLI against the same service.
+    pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
+        let on = self.address.into_iter().flat_map(|address| ["--on", address]);
+        self.project.dagmar(&on.chain(arguments.iter().copied()).collect::<Vec<_>>())
+    }
+
+    /// Starts a detached run. This goes through the CLI, because a local run needs its binary.
+    pub fn start(&self, run: &str, arguments: &[&str]) -> RunId {
+        let started = self.dagmar(&[&["run", "--detach", "--run-id", run], arguments].concat());
+        assert_eq!((started.code, started.out.trim()), (Some(0), run), "{started:?}");
+        RunId::new(run)
+    }
+
+    pub fn wait(&self, run: &RunId) -> RunSummary {
+        until("the run ends", || {
+            self.service.summary(run).ok().filter(|summary| summary.status != RunStatus::Running)
+        })
+    }
+}
