@@ -1,59 +1,16 @@
 //! Tests with SIGKILL at random moments: everything acknowledged before is there after.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use dagmar_common::ids::LogIndex;
-use dagmar_coordinator::store::{SnapshotStore, Store};
 use tempfile::TempDir;
 
-use crate::builders::{Pair, contents};
+use crate::builders::contents;
+use crate::writer::writer;
 
 /// The number of kills; `DAGMAR_KILLS=500` takes longer and sees more.
 const ROUNDS: u64 = 20;
-const ROOM: &str = "DAGMAR_TEST_KILLED_STORE";
-/// Entries between two snapshots, each followed by a truncation.
-const SNAPSHOT_EVERY: u64 = 40;
-
-/// The process that is killed: writes numbered entries, and prints each number once it is durable.
-#[test]
-#[ignore = "started, and killed, by the test below"]
-fn the_writer() {
-    let temp = std::env::var_os(ROOM).unwrap();
-    let temp = Path::new(&temp);
-    let mut pair =
-        if temp.join("log.redb").exists() { Pair::open(temp) } else { Pair::create(temp, b"") };
-    let stdout = std::io::stdout();
-    loop {
-        let next = pair.applied.0.0 + 1;
-        let length = 24 + (next * 7_919 % 9_000) as usize;
-        let mut data = next.to_le_bytes().to_vec();
-        data.resize(length, next as u8);
-        pair.propose(&data);
-        writeln!(stdout.lock(), "durable {next}").unwrap();
-        if next.is_multiple_of(SNAPSHOT_EVERY) {
-            let meta = pair.snapshot_meta();
-            let chunks = vec![meta.index.0.to_le_bytes().to_vec(), vec![next as u8; 200_000]];
-            pair.snapshots.save(&meta, &mut chunks.into_iter()).unwrap();
-            pair.replica.snapshot_saved(meta.clone());
-            pair.store.truncate_before(LogIndex(meta.index.0 + 1)).unwrap();
-            pair.store.sync_watermark().unwrap();
-        }
-    }
-}
-
-/// The command that starts the writer.
-pub fn writer(temp: &Path) -> Command {
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command
-        .args(["--exact", "kills::the_writer", "--ignored", "--nocapture"])
-        .env(ROOM, temp)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null());
-    command
-}
 
 /// Kills the writer a moment after it has printed this many entries; returns the last number
 /// printed.

@@ -6,4 +6,4 @@ mod builders;
 mod damage;
 mod keeps;
 mod kills;
-mod synced;
+mod writer;

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use walkdir::WalkDir;
 
-use crate::security::secrets::search;
 use crate::support::cluster::Cluster;
 use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, TestProject, until};
+use crate::support::secrets::search;
 
 /// The step hands on a file that is the same in every run, and one with the text of the run.
 const FILES: &str = "

@@ -1,7 +1,7 @@
 //! Runs that begin on a laptop, go on on a cluster, and come back.
 
-use crate::cli::shell::typed;
 use crate::support::cluster::Cluster;
+use crate::support::project::typed;
 use crate::support::project::{CommandOutput, TestProject};
 
 /// The second step needs a file, a value and a long value of the first one.

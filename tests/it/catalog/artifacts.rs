@@ -4,50 +4,9 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use serde_json::{Value as Json, json};
-
+use crate::support::artifacts::{PIPELINE, check_sum};
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, TestProject, until};
-
-/// The last step sees files of both, and none that nobody put.
-pub const PIPELINE: &str = "
-parameters: {cities: [oslo, bergen]}
-steps:
-  make:
-    command: mkdir -p data; echo 1,2 > data/a.csv; echo x > data/a.log
-    catalog: {put: [data/*.csv]}
-  each:
-    needs: [make]
-    type: map
-    iterate_on: cities
-    iterate_as: city
-    max_parallel: 1
-    branch:
-      steps:
-        ask: {command: 'cat data/a.csv > $city.txt', catalog: {get: [data], put: ['*.txt']}}
-  sum:
-    needs: [each]
-    command: cat data/a.csv bergen.txt oslo.txt; env | grep -c 'file ' || true
-    catalog: {get: [data/a.csv, '*.txt']}
-";
-
-pub fn check_sum(dagmar: &dyn Fn(&[&str]) -> CommandOutput) {
-    let ran = dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert_eq!(dagmar(&["logs", "r/sum"]).out, "1,2\n1,2\n1,2\n0\n");
-    let shown = dagmar(&["show", "r"]).out;
-    assert!(shown.contains("data/a.csv (4 bytes)"), "{shown}");
-    let record: Json = serde_json::from_str(&dagmar(&["show", "r", "-o", "json"]).out)
-        .expect("the run log is JSON");
-    let data = |step: &str| {
-        let all = record["steps"][step]["data_catalog"].as_array().cloned().unwrap_or_default();
-        all.iter().map(|one| json!([one["stage"], one["name"]])).collect::<Vec<_>>()
-    };
-    assert_eq!(data("make"), [json!(["put", "data/a.csv"])]);
-    let got = ["bergen.txt", "data/a.csv", "oslo.txt"].map(|name| json!(["get", name]));
-    assert_eq!(data("sum"), got);
-    assert_eq!(record["parameters"], json!({"cities": ["oslo", "bergen"]}));
-}
+use crate::support::project::{TestProject, until};
 
 #[test]
 fn files_go_from_step_to_step_in_place() {

@@ -2,9 +2,9 @@
 
 use dagmar_common::ids::Digest;
 
-use crate::catalog::stores::Bucket;
+use crate::support::assertions::check;
 use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{CommandOutput, TestProject};
+use crate::support::project::TestProject;
 
 const PIPELINE: &str = "
 parameters: {text: plain, code: 0}
@@ -12,45 +12,6 @@ steps:
   a: {command: 'echo same > same; echo $text > own', catalog: {put: [same, own]}}
   b: {needs: [a], command: 'exit $code', catalog: {get: [own]}}
 ";
-
-#[track_caller]
-fn check(said: CommandOutput, code: i32, words: &[&str]) {
-    assert_eq!(said.code, Some(code), "{said:?}");
-    assert!(words.iter().all(|word| said.err.contains(word)), "{said:?}");
-}
-
-#[test]
-fn a_removal_takes_nothing_from_uploads_that_go_on() {
-    let Some(bucket) = Bucket::open() else { return };
-    let cluster = Cluster::with_settings(TestProject::with(PIPELINE), bucket.settings());
-    let (project, on, away) = (&cluster.project, &*cluster.address, TestProject::new());
-    let remove_during = |run, arguments: &[&str]| {
-        let (upload, removed) =
-            bucket.holding(|| project.start(arguments), || cluster.dagmar(&["rm", run]));
-        (upload.end(), removed)
-    };
-    let tar = away.beside("run.tar");
-    let check_whole = |run| check(cluster.dagmar(&["export", run, "-o", &tar]), 0, &[]);
-    check(cluster.dagmar(&["run", "--run-id", "one"]), 0, &[]);
-
-    let (ran, removed) =
-        remove_during("one", &["run", "--run-id", "two", "-p", "text=held-file", "--on", on]);
-    check(removed, 0, &["2 files stay for now"]);
-    check(ran, 0, &[]);
-    check_whole("two");
-
-    project.write("data", "held-project");
-    let (ran, removed) = remove_during("two", &["run", "--run-id", "three", "--on", on]);
-    check(removed, 0, &[]);
-    check(ran, 0, &[]);
-    check_whole("three");
-
-    // `send` is done with the project when the results are on their way.
-    let local = ["run", "--isolated", "--run-id", "four", "-p", "text=held-result", "-p", "code=1"];
-    check(project.dagmar(&local), 1, &[]);
-    let (sent, _) = remove_during("three", &["send", "four", on]);
-    assert!(sent.err.contains("have just been removed"), "{sent:?}");
-}
 
 #[test]
 fn a_damaged_file_leaves_a_shared_store_and_is_made_again() {

@@ -6,9 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use rustix::process::Signal;
 
-use crate::cluster::systemd::SmallDisk;
 use crate::support::project::{TestProject, signal, until};
-use crate::support::strace::skip;
 
 /// Two parallel steps; each prints a line, waits, and prints another one.
 const TWO: &str = "
@@ -194,10 +192,6 @@ fn lines_have_the_times_at_which_they_were_written() {
 
 #[test]
 fn python_steps_are_heard_while_they_run() {
-    if std::process::Command::new("python3").arg("--version").output().is_err() {
-        println!("-- SKIPPED: there is no python3");
-        return;
-    }
     let script = "
 import os, time
 print('begun')
@@ -214,33 +208,6 @@ while not os.path.exists('go'): time.sleep(0.01)
     assert_eq!(follower.end(), ["one | begun"]);
     let output = run.wait_with_output().expect("it is our child");
     assert!(output.status.success());
-}
-
-/// The supervisor knows more of the output than the disk has.
-#[test]
-fn output_that_a_full_disk_has_lost_is_told_and_hides_nothing_else() {
-    let project = TestProject::with(
-        "
-steps:
-  loud: {command: 'yes a loud line | head -c 20000000'}
-  after: {needs: [loud], command: 'echo after'}
-",
-    );
-    let Some(disk) = SmallDisk::on(project.path(".dagmar"), 3) else {
-        return skip("a test of full disks, since no disk can be mounted; run it as root");
-    };
-    project.write(".dagmar/filler", &"x".repeat(1 << 20));
-    let full = project.dagmar(&["run", "--run-id", "r"]);
-    assert!(full.err.contains("No space left"), "{full:?}");
-    project.remove(".dagmar/filler");
-    let resumed = project.dagmar(&["resume", "r"]);
-    assert_eq!(resumed.code, Some(0), "{resumed:?}");
-    assert!(resumed.err.contains("some output of its steps is lost"), "{resumed:?}");
-    let logs = project.dagmar(&["logs", "r"]);
-    assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
-    assert!(logs.out.contains("of output dropped\n"), "it is told");
-    assert!(logs.out.ends_with("after | after\n"));
-    drop(disk);
 }
 
 #[test]

@@ -1,10 +1,7 @@
 //! Shells in steps of earlier runs: here, on a cluster, and from a cluster.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::support::project::{TestProject, typed};
 
 /// The second step needs a value, a file and a script, and fails.
 const FAILS: &str = "
@@ -13,20 +10,13 @@ steps:
   make: {command: 'echo n=4 >> $DAGMAR_OUTPUT; echo made > notes.txt', catalog: {put: [notes.txt]}}
   last: {needs: [make], env: {LEVEL: 3}, command: sh s.sh, catalog: {get: [notes.txt]}}
 ";
+
 const SCRIPT: &str = "echo \"it is $n\"; exit 7";
+
 /// A look at everything that the step had, and its command.
 const LOOK: &str = "echo $city $n $LEVEL; cat notes.txt; step; echo code $?\n";
-const SEEN: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
 
-/// Types a text into the shell that a command starts.
-pub fn typed(mut command: Command, text: &str) -> CommandOutput {
-    let mut child =
-        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");
-    let mut input = child.stdin.take().expect("it is piped");
-    input.write_all(text.as_bytes()).expect("it reads");
-    drop(input);
-    RunningCommand::of(child).end()
-}
+const SEEN: &str = "Oslo 4 3\nmade\nit is 4\ncode 7\n";
 
 #[track_caller]
 fn check(project: &TestProject, arguments: &[&str], expected: &str) {

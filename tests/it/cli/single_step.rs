@@ -4,7 +4,6 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::support::project::{RunningCommand, TestProject};
-use crate::support::strace::skip;
 
 const PIPELINE: &str = "
 parameters: {city: Oslo, days: [mon, tue]}
@@ -116,9 +115,6 @@ const ON_A_TERMINAL: &str = "import os, pty, sys\n\
 
 #[test]
 fn a_debugger_in_a_step_has_the_terminal() {
-    if Command::new("python3").arg("--version").output().is_err() {
-        return skip("a debugger: there is no python3");
-    }
     let project = TestProject::with("steps: {fit: {command_type: python, command: steps.fit}}\n");
     project.write("steps.py", "def fit(rate: int):\n    breakpoint()\n    print('went on')\n");
     let run = project.command(&["run", "--step", "fit", "--debug", "-p", "rate=20"]);

@@ -1,15 +1,10 @@
-//! Backups of a single coordinator, and the owner of the files that a restore leaves.
+//! Backups of a single coordinator.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, chown, symlink};
-use std::path::{Path, PathBuf};
 
-use walkdir::WalkDir;
-
-use crate::cluster::stalled_clients::{IDLE, succeeds};
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::assertions::succeeds;
+use crate::support::cluster::{Cluster, Settings, copy_authority};
 use crate::support::project::{TestProject, until};
-use crate::support::strace::skip;
 
 const PIPELINE: &str = "
 steps:
@@ -17,15 +12,6 @@ steps:
   ask: {needs: [one], type: approval}
   two: {needs: [ask], command: cat words}
 ";
-const AUTHORITY: [&str; 2] = ["authority.pem", "authority.key"];
-const SERVICE: u32 = 54_321;
-
-fn copy_authority(project: &TestProject, from: &str, to: &str) {
-    fs::create_dir_all(project.path(to)).expect("the directory can be written");
-    for name in AUTHORITY {
-        fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it is there");
-    }
-}
 
 #[test]
 fn a_single_coordinator_is_restored_from_its_store() {
@@ -72,51 +58,4 @@ fn a_single_coordinator_is_restored_from_its_store() {
     succeeds(cluster.dagmar(&["wait", "live"]));
     assert_eq!(cluster.dagmar(&["logs", "live/two"]).out, "from the project\n");
     assert_eq!(cluster.project.read("ran"), "ended\nlive\n", "no finished step ran again");
-}
-
-/// The entries in and below a directory that do not belong to the service.
-fn foreign(path: &Path) -> Vec<PathBuf> {
-    let entries = WalkDir::new(path).into_iter().map(|entry| entry.expect("it can be read"));
-    let foreign = entries.filter(|entry| entry.metadata().expect("it exists").uid() != SERVICE);
-    foreign.map(|entry| entry.into_path()).collect()
-}
-
-#[test]
-fn commands_of_root_leave_the_files_to_the_service() {
-    if !rustix::process::geteuid().is_root() {
-        return skip("the owner of restored files: needs root");
-    }
-    let cluster = Cluster::with(IDLE);
-    succeeds(cluster.dagmar(&["run", "--detach"]));
-    succeeds(cluster.dagmar(&["cluster", "backup", "file"]));
-    let project = &cluster.project;
-    let coordinator =
-        |line: &[&str], data| project.dagmar(&[&["coordinator"], line, &["--data", data]].concat());
-    let of_service =
-        |name| chown(project.path(name), Some(SERVICE), Some(SERVICE)).expect("as root");
-    let check = |name| assert_eq!(foreign(&project.path(name)), [] as [PathBuf; 0]);
-    // The directory is the service's, and root has copied the authority into it.
-    copy_authority(project, "c", "old");
-    of_service("old");
-    project.write("secret", "");
-    symlink(project.path("secret"), project.path("old/link"))
-        .expect("the directory can be written");
-    for line in [["restore", "file"], ["recover", "--force"]] {
-        succeeds(coordinator(&line, "old"));
-        check("old");
-    }
-    assert_eq!(foreign(&project.path("secret")).len(), 1, "no link is followed");
-    // Only the parent is the service's.
-    fs::create_dir(project.path("srv")).expect("the directory can be written");
-    of_service("srv");
-    succeeds(coordinator(&["init"], "srv/deep/new"));
-    copy_authority(project, "c", "srv/copied");
-    succeeds(coordinator(&["restore", "file"], "srv/copied"));
-    assert_ne!(coordinator(&["restore", "file"], "srv/failed").code, Some(0));
-    check("srv");
-    // A directory that root uses is not given away.
-    copy_authority(project, "c", "srv/private");
-    project.write("srv/private/notes", "");
-    succeeds(coordinator(&["init"], "srv/private"));
-    assert_eq!(foreign(&project.path("srv/private")).len(), 4);
 }

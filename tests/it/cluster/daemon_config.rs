@@ -1,7 +1,7 @@
 //! `--config FILE` of the coordinator and the worker.
 
-use crate::docs::transcripts::block;
 use crate::support::cluster::{Cluster, Settings};
+use crate::support::docs::block;
 use crate::support::project::{TestProject, until};
 
 #[test]

@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::path::Path;
 
 use dagmar_client::connection::{self, Credentials, Places, Token};
 use dagmar_common::error::Code;
@@ -12,36 +11,11 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use rustix::process::Signal;
 
-use crate::cluster::systemd::SmallDisk;
-use crate::security::tls::told;
+use crate::support::assertions::told;
 use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
-use crate::support::strace::skip;
 
 const ECHO: &str = "steps:\n  one: {command: 'echo said'}\n";
-
-/// The results of the second step need some megabytes in the log: longer values would go to the
-/// catalog, and workers keep those while there is no room.
-const LONG_OUTPUTS: &str = r#"
-parameters:
-  items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,
-    21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40,
-    41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60]
-steps:
-  one: {command: 'touch $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
-  each:
-    needs: [one]
-    type: map
-    iterate_on: items
-    iterate_as: item
-    branch:
-      steps:
-        write:
-          command: |
-            for name in a b; do
-              echo "$name=$(head -c 11000 /dev/urandom | base64 -w 0)" >> $DAGMAR_OUTPUT
-            done
-"#;
 
 /// A program that answers each connection with `answer`; without one, it says nothing.
 fn stranger(answer: Option<&'static str>) -> String {
@@ -132,57 +106,6 @@ fn a_worker_of_another_version_is_told_which_one_it_needs() {
     assert_eq!(error.code, Code::Newer, "{error:?}");
     assert_eq!(error.message, "a worker of version 0.0.1 cannot work for this coordinator");
     assert!(error.help[0].starts_with("install dagmar "), "{error:?}");
-}
-
-/// Fills a disk to the last byte.
-fn fill(directory: &Path) {
-    let mut filler = File::create(directory.join("filler")).expect("the disk takes a name");
-    for piece in [1 << 20, 1 << 12, 1] {
-        while filler.write_all(&vec![1; piece]).is_ok() {}
-    }
-}
-
-#[test]
-fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
-    let project = TestProject::with(LONG_OUTPUTS);
-    let Some(disk) = SmallDisk::on(project.path("c"), 64) else {
-        return skip("a test of full disks, since no disk can be mounted; run it as root");
-    };
-    let mut cluster = Cluster::within(project);
-    let place = format!("room={}", cluster.project.path("").display());
-    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &place]);
-    assert_eq!(ran.code, Some(0), "{ran:?}");
-    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
-    fill(&cluster.project.path("c"));
-    cluster.project.write("go", "");
-    let said = cluster.coordinator.take().expect("it runs").end();
-    for part in ["No space left on device", "make room"] {
-        assert!(said.err.contains(part), "no {part:?} in {said:?}");
-    }
-    cluster.project.remove("c/filler");
-    cluster.start_coordinator();
-    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
-    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
-    drop(disk);
-}
-
-#[test]
-fn a_worker_whose_disk_is_full_says_so_and_goes_on_later() {
-    let project = TestProject::with(ECHO);
-    let Some(disk) = SmallDisk::on(project.path("w"), 64) else {
-        return skip("a test of full disks, since no disk can be mounted; run it as root");
-    };
-    let cluster = Cluster::within(project);
-    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
-    fill(&cluster.project.path("w"));
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
-    until("`why` names the full disk", || {
-        let why = cluster.dagmar(&["why", "r"]);
-        why.out.contains("No space left").then_some(())
-    });
-    cluster.project.remove("w/filler");
-    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
-    drop(disk);
 }
 
 #[test]

@@ -1,12 +1,10 @@
 //! Coordinators: replication, backups and the API.
 
-pub mod api_clients;
 pub mod backups;
 pub mod basics;
 pub mod daemon_config;
 pub mod errors;
 pub mod high_availability;
-pub mod outages;
 pub mod quarantine;
 pub mod restore;
 pub mod stalled_clients;

@@ -16,16 +16,17 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::assertions::succeeds;
+use crate::support::cluster::{Cluster, IDLE, Settings};
 use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, TestProject, until};
 
-/// A run without events until it is approved or cancelled.
-pub const IDLE: &str = "steps: {ask: {type: approval}}";
 /// More than the default number of Tokio's blocking threads.
 const FLOOD: usize = 600;
+
 /// The quota of a person or a program.
 const STREAMS_MAX: usize = 200;
+
 static BLOB: [u8; 64 << 10] = [7; 64 << 10];
 
 /// A gRPC client that chooses the token of each call.
@@ -135,11 +136,6 @@ fn of_coordinator(project: &TestProject, directory: &str) -> Vec<std::path::Path
 
 fn uploads(project: &TestProject) -> usize {
     project.names("c/blobs").iter().filter(|name| name.starts_with("new-")).count()
-}
-
-#[track_caller]
-pub fn succeeds(said: CommandOutput) {
-    assert_eq!(said.code, Some(0), "{said:?}");
 }
 
 #[test]

@@ -2,14 +2,9 @@
 
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::process::Command;
 
-use crate::support::cluster::{Cluster, WAITS};
+use crate::support::cluster::Cluster;
 use crate::support::project::{TestProject, until};
-use crate::support::strace::skip;
-
-/// The program as the unit files name it.
-const PROGRAM: &str = "/usr/bin/dagmar";
 
 /// Collects messages until one of them contains `wanted`.
 fn heard(manager: &UnixDatagram, wanted: &str) -> String {
@@ -50,26 +45,6 @@ fn systemd_is_told_when_a_daemon_is_ready_and_when_it_stops() {
         crate::support::project::signal(daemon.id(), rustix::process::Signal::TERM);
         heard(manager, "STOPPING=1");
         assert!(daemon.wait().is_ok_and(|status| status.success()));
-    }
-}
-
-/// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is a fault.
-#[test]
-fn unit_files_have_no_fault() {
-    let project = TestProject::new();
-    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
-    for name in ["dagmar-coordinator.service", "dagmar-worker.service"] {
-        let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
-        let start = format!("ExecStart={PROGRAM} ");
-        assert!(text.contains(&start), "{name} starts {PROGRAM}");
-        let here = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
-        project.write(name, &text.replace(&start, &here));
-        let mut check = Command::new("systemd-analyze");
-        let Ok(said) = check.arg("verify").arg(project.path(name)).output() else {
-            return skip("a test of unit files: no systemd-analyze; install systemd");
-        };
-        let said = [said.stdout, said.stderr].concat();
-        assert_eq!(String::from_utf8_lossy(&said), "", "{name}");
     }
 }
 
@@ -122,47 +97,4 @@ fn a_monitoring_system_sees_what_the_cluster_does() {
     ] {
         assert!(figures.lines().any(|one| one.starts_with(line)), "no `{line}` in:\n{figures}");
     }
-}
-
-/// A small disk on a directory, for as long as this lives.
-pub struct SmallDisk(std::path::PathBuf);
-
-impl SmallDisk {
-    pub fn on(directory: std::path::PathBuf, megabytes: u32) -> Option<SmallDisk> {
-        std::fs::create_dir(&directory).expect("the room can be written");
-        let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"]).arg(&directory);
-        let mounted = mount.output().is_ok_and(|done| done.status.success());
-        mounted.then_some(SmallDisk(directory))
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Lazily, since a coordinator may still run after a failed test.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
-
-#[test]
-fn a_coordinator_with_a_full_disk_refuses_new_runs_and_takes_results() {
-    let project = TestProject::with(WAITS);
-    let Some(disk) = SmallDisk::on(project.path("c"), 64) else {
-        return skip("a test of full disks, since no disk can be mounted; run it as root");
-    };
-    let cluster = Cluster::within(project);
-    let project = &cluster.project;
-    let place = format!("room={}", project.path("").display());
-    let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &place]);
-    assert_eq!(submit("r").code, Some(0));
-    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
-    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("there is room");
-    let refused = submit("s");
-    assert!(refused.code != Some(0) && refused.err.contains("disk is nearly full"), "{refused:?}");
-    project.write("go", "");
-    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
-    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
-    project.remove("c/filler");
-    assert_eq!(submit("s").code, Some(0));
-    drop(disk);
 }

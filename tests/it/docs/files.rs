@@ -1,6 +1,6 @@
 //! The files in the documentation: pipelines compile without a warning, configurations are valid.
 
-use crate::docs::transcripts::{Block, blocks, pages, read};
+use crate::support::docs::{Block, blocks, pages, read};
 use crate::support::project::TestProject;
 
 /// The first keys of files that Prometheus and Ansible read.

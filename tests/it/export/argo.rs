@@ -1,73 +1,17 @@
 //! Workflows for Argo: each step in a process of its own, with the same results as a local run.
 
-mod controller;
 mod limits;
 mod steps;
-mod tutorial;
 
-use std::path::Path;
+use crate::support::argo_controller::{Controller, Phase};
+use crate::support::export::{
+    COMPOSITES, HANDLED_FAILURE, UNHANDLED_FAILURE, UNUSUAL_NAMES, VALUES_AND_FILES, check_logs,
+    export, project, run_here,
+};
+use crate::support::project::TestProject;
 
-use serde_json::Value as Json;
-
-use crate::cluster::api_clients::{has, python};
-use crate::support::project::{CommandOutput, TestProject};
-use crate::support::strace::skip;
-use controller::{Controller, Phase};
-
-/// A room with a pipeline, and a configuration for Argo whose store is a directory.
-fn project(pipeline: &str) -> TestProject {
-    let project = TestProject::with(pipeline);
-    std::fs::create_dir(project.path(".store")).expect("the room can be written");
-    let store = project.path(".store").display().to_string();
-    project.write(
-        "argo.yaml",
-        &format!("executor: {{type: argo, image: x, store: 'file://{store}'}}"),
-    );
-    project
-}
-
-fn export(project: &TestProject) {
-    let said =
-        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
-}
-
-/// A run log without names, times and places, which differ from run to run.
-fn run_log(mut record: Json) -> Json {
-    const CHANGING: [&str; 12] = [
-        "run_id",
-        "run_config",
-        "submitted",
-        "ended",
-        "log_indices",
-        "ended_index",
-        "start_time",
-        "end_time",
-        "duration",
-        "log",
-        "granted_index",
-        "recorded_index",
-    ];
-    fn strip(json: &mut Json) {
-        match json {
-            Json::Object(map) => {
-                map.retain(|key, _| !CHANGING.contains(&key.as_str()));
-                map.values_mut().for_each(strip);
-            }
-            Json::Array(list) => list.iter_mut().for_each(strip),
-            _ => {}
-        }
-    }
-    strip(&mut record);
-    record
-}
-
-/// Runs a pipeline here, as a workflow of Argo and as a state machine of AWS, and compares the run
-/// logs.
+/// Runs a pipeline locally and as an Argo workflow, and compares the run logs.
 fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
-    if let Some((project, last, pods)) = run_on_aws(pipeline, given) {
-        check_logs(&project, last, &pods);
-    }
     let project = project(pipeline);
     export(&project);
     let local = run_here(&project, given);
@@ -79,114 +23,10 @@ fn check_same(pipeline: &str, given: &[(&str, &str)]) -> Phase {
     phase
 }
 
-/// Compares the run log of the last pod with that of the local run.
-fn check_logs(project: &TestProject, last: usize, pods: &str) {
-    let there = log_of_pod(project, last, pods);
-    let here = project.record("here").expect("the local run has a log");
-    let (there, here) = (format!("{:#}", run_log(there)), format!("{:#}", run_log(here)));
-    assert!(there == here, "{pods}\n{}", differences(&there, &here));
-}
-
-fn log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
-    let mut show = project.command(&["show", "there", "-o", "json"]);
-    let shown = show.current_dir(project.path(&format!("pod-{last}"))).output();
-    let shown = shown.expect("the program starts").stdout;
-    serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
-}
-
-/// Runs a pipeline here and as a state machine, if this machine has an interpreter for these.
-/// Returns the room, the number of the last container, and what all containers said.
-fn run_on_aws(pipeline: &str, given: &[(&str, &str)]) -> Option<(TestProject, usize, String)> {
-    let project = TestProject::with(pipeline);
-    if !has(&project, "moto.stepfunctions.parser.api", "moto[server]") {
-        return None;
-    }
-    let executor = "executor: {type: step-functions, cluster: c, task_definition: t}";
-    let store = "run_log_store: {type: s3, bucket: runs, prefix: team}";
-    project.write("aws.yaml", &format!("{executor}\n{store}\n"));
-    let local = run_here(&project, given);
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("it/export/argo/aws.py");
-    let program = project.command(&[]).get_program().to_string_lossy().into_owned();
-    let given: Json = given.iter().map(|(name, value)| (*name, *value)).collect();
-    let script = script.display().to_string();
-    let ran = python(&project, &[&script, &program, "there", &given.to_string()]).output();
-    let ran = ran.expect("python runs");
-    let said = String::from_utf8_lossy(&ran.stdout).into_owned();
-    let ended: Json = serde_json::from_str(&said)
-        .unwrap_or_else(|_| panic!("{said}\n{}", String::from_utf8_lossy(&ran.stderr)));
-    let pods = format!("{ended:#}");
-    assert_eq!(ended["status"] == "SUCCEEDED", local.code == Some(0), "{pods}");
-    Some((project, ended["pods"].as_array().map_or(0, Vec::len) - 1, pods))
-}
-
-fn run_here(project: &TestProject, given: &[(&str, &str)]) -> CommandOutput {
-    let mut words = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
-    words.extend(
-        given.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
-    );
-    project.dagmar(&words.iter().map(String::as_str).collect::<Vec<_>>())
-}
-
-/// The lines that only one of two texts has.
-fn differences(there: &str, here: &str) -> String {
-    let only = |sign: char, text: &str, other: &str| {
-        let lines = text.lines().filter(|line| !other.lines().any(|it| it == *line));
-        lines.map(|line| format!("{sign} {line}\n")).collect::<String>()
-    };
-    only('-', here, there) + &only('+', there, here)
-}
-
 #[test]
 fn steps_hand_on_values_and_files() {
-    let pipeline = "
-parameters: {day: monday}
-steps:
-  load: {command: 'echo rows=3 >> $DAGMAR_OUTPUT; echo $day > day.txt', catalog: {put: [day.txt]}}
-  total:
-    needs: [load]
-    command: 'test \"$rows of $(cat day.txt)\" = \"3 of friday\"; echo sum=$rows >> $DAGMAR_OUTPUT'
-    catalog: {get: [day.txt]}
-";
-    assert_eq!(check_same(pipeline, &[("day", "friday")]), Phase::Succeeded);
+    assert_eq!(check_same(VALUES_AND_FILES, &[("day", "friday")]), Phase::Succeeded);
 }
-
-/// Each kind of step that holds others.
-const COMPOSITES: &str = "
-parameters: {cities: [oslo, rome, lima], size: small}
-steps:
-  each:
-    type: map
-    iterate_on: cities
-    iterate_as: city
-    reducer: 'lambda *lengths: max(lengths)'
-    branch:
-      steps:
-        measure: {command: 'echo length=${#city} >> $DAGMAR_OUTPUT', returns: [length]}
-        check: {needs: [measure], command: 'test $length = 4'}
-  both:
-    type: parallel
-    branches:
-      left: {steps: {a: {command: 'echo left=1 >> $DAGMAR_OUTPUT'}}}
-      right: {steps: {a: {command: 'echo right=2 >> $DAGMAR_OUTPUT'}}}
-  neither:
-    type: parallel
-    when: 'params.size == \"large\"'
-    branches: {x: {steps: {a: {command: 'echo never'}}}}
-  choose:
-    type: conditional
-    needs: [each, both]
-    parameter: size
-    branches:
-      small: {steps: {a: {command: 'test $left$right$length = 124'}}}
-      large: {steps: {a: {command: 'exit 1'}}}
-  again:
-    type: loop
-    needs: [choose]
-    max_iterations: 5
-    break_on: enough
-    index_as: n
-    branch: {steps: {a: {command: 'test $n = 2 && echo enough=true >> $DAGMAR_OUTPUT || true'}}}
-";
 
 #[test]
 fn composites_run_the_frames_that_a_local_run_has() {
@@ -195,30 +35,8 @@ fn composites_run_the_frames_that_a_local_run_has() {
 
 #[test]
 fn failures_lead_to_handlers_and_closing_steps() {
-    let handled = "
-start_at: a
-steps:
-  a: {command: 'exit 3', retry: {max_attempts: 2}, next: b, on_failure: mend}
-  b: {command: 'echo never'}
-  mend: {command: 'test $DAGMAR_STATE = failed', next: success}
-  clean: {command: 'echo $DAGMAR_STATE', when: always()}
-  tell: {command: 'echo never', when: failure()}
-";
-    assert_eq!(check_same(handled, &[]), Phase::Succeeded);
-    let unhandled = "
-steps:
-  a: {command: 'echo oh no >&2; exit 3'}
-  b: {needs: [a], command: 'echo never'}
-  tell: {command: 'grep -q \"oh no\" $DAGMAR_FAILURES', when: failure()}
-  both: {type: parallel, needs: [a], branches: {x: {steps: {c: {command: 'echo never'}}}}}
-  each:
-    type: map
-    needs: [a]
-    iterate_on: nothing
-    iterate_as: item
-    branch: {steps: {c: {command: 'echo never'}}}
-";
-    assert_eq!(check_same(unhandled, &[]), Phase::Failed);
+    assert_eq!(check_same(HANDLED_FAILURE, &[]), Phase::Succeeded);
+    assert_eq!(check_same(UNHANDLED_FAILURE, &[]), Phase::Failed);
 }
 
 #[test]
@@ -347,54 +165,8 @@ steps:
 }
 
 #[test]
-fn argo_itself_accepts_the_workflows() {
-    let Some(program) = std::env::var_os("DAGMAR_ARGO_VALIDATE") else {
-        skip(
-            "the rules of Argo: no DAGMAR_ARGO_VALIDATE; it names a program that \
-             `go build` makes in tests/it/export/argo/validate",
-        );
-        return;
-    };
-    let night = "
-schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}
-time_limit: 2h
-parameters: {prompt: 'Hello {{name}}, {{=2+2}}'}
-steps:
-  none: {type: conditional, parameter: prompt, branches: {a: {steps: {x: {type: stub}}}}}
-  a: {command: x, mutex: db, secrets: [TOKEN], on_failure: h}
-  h: {command: x}
-  b: {command: x, needs: [a], resources: {cpus: 2, memory: 1G, gpus: 1}}
-  clean: {command: x, when: always()}
-";
-    for pipeline in [COMPOSITES, night] {
-        let project = project(pipeline);
-        let options = "
-  namespace: team
-  parallelism: 5
-  secrets_from_k8s: [{environment_variable: TOKEN, secret_name: tokens, secret_key: token}]
-  persistent_volumes: [{name: data, mount_path: /data}]
-  resources: {requests: {memory: 1Gi}}
-  tolerations: [{key: spot, operator: Exists}]
-";
-        let store = project.path(".store").display().to_string();
-        let executor = format!("executor:\n  type: argo\n  image: x\n  store: 'file://{store}'");
-        project.write("argo.yaml", &(executor + options));
-        export(&project);
-        let mut command = std::process::Command::new(&program);
-        let checked = command.arg(project.path("workflow.yaml")).output().expect("it starts");
-        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
-    }
-}
-
-#[test]
 fn parameters_and_names_arrive_as_they_were_written() {
-    let pipeline = r#"
-parameters: {my-p: 1, quoted: '"a"', typed: {type: text, default: '"b"'}, digits: '7'}
-steps:
-  cost $$: {command: 'true'}
-  it's: {type: parallel, branches: {"{{a}}'": {steps: {'load {} \': {command: 'true'}}}}}
-"#;
-    assert_eq!(check_same(pipeline, &[("my-p", "2")]), Phase::Succeeded);
+    assert_eq!(check_same(UNUSUAL_NAMES, &[("my-p", "2")]), Phase::Succeeded);
 }
 
 #[test]
@@ -447,25 +219,6 @@ steps:
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
     assert_eq!(controller.pods.iter().filter(|(step, _)| step == "rounds.0.a").count(), 1);
-}
-
-#[test]
-fn a_state_machine_ends_its_run_at_the_time_limit() {
-    let pipeline = "
-time_limit: 2s
-steps:
-  a: {command: sleep 100}
-  b: {needs: [a], type: loop, max_iterations: 2, branch: {steps: {c: {command: 'true'}}}}
-  tell: {command: 'true', when: failure()}
-";
-    let Some((project, last, pods)) = run_on_aws(pipeline, &[]) else { return };
-    let (there, here) =
-        (log_of_pod(&project, last, &pods), project.record("here").expect("it ran"));
-    // On a busy machine, the time is over before the first attempt.
-    for field in ["/status", "/reason", "/dag_hash", "/steps/b/status", "/steps/tell/status"] {
-        let expected = here.pointer(field).expect("run logs have the field");
-        assert_eq!(there.pointer(field), Some(expected), "{field}: {pods}");
-    }
 }
 
 #[test]

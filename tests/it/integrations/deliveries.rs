@@ -3,8 +3,9 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::integrations::destinations::{Recorder, SUCCEEDS, configured, submit};
+use crate::integrations::destinations::{Recorder, SUCCEEDS, submit};
 use crate::support::cluster::Cluster;
+use crate::support::cluster::configured;
 use crate::support::dev_cluster::Three;
 use crate::support::project::{TestProject, until};
 

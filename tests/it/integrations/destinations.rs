@@ -8,19 +8,12 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value as Json, json};
 
-use crate::support::cluster::{Cluster, Settings};
+use crate::support::cluster::{Cluster, configured};
 use crate::support::project::{CommandOutput, TestProject, until};
 
 pub const SUCCEEDS: &str = "steps: {a: {command: 'true'}}";
-const TOKEN: (&str, &str) = ("MLFLOW_TRACKING_TOKEN", "daemon-secret");
 
-/// A cluster whose coordinator has this configuration file.
-pub fn configured(project: TestProject, config: &str, variables: &[(&str, &str)]) -> Cluster {
-    project.write("coordinator.toml", config);
-    let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
-    let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
-    Cluster::with_settings(project, Settings { config, variables, ..Settings::default() })
-}
+const TOKEN: (&str, &str) = ("MLFLOW_TRACKING_TOKEN", "daemon-secret");
 
 /// Starts a run with these services, and returns at once.
 pub fn submit(cluster: &Cluster, run: &str, services: &str) -> CommandOutput {
@@ -206,12 +199,12 @@ fn a_run_selects_what_the_operator_has_defined() {
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());
     let block =
-        crate::docs::transcripts::block("docs/cluster.md", "Notifiers, trackers and databases", 1);
+        crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 1);
     let config = block.replace("https://", &format!("{}/", server.url));
     let config = config.replace("/var/lib/dagmar/", "");
     let cluster = configured(project, &config, &[TOKEN, ("PATH", &path)]);
     let services =
-        crate::docs::transcripts::block("docs/cluster.md", "Notifiers, trackers and databases", 2);
+        crate::support::docs::block("docs/cluster.md", "Notifiers, trackers and databases", 2);
     let said = submit(&cluster, "r", &services.replace(", when: failure", ""));
     assert_eq!(said.code, Some(0), "{said:?}");
     assert!(!server.until(&["POST /chat.example.com/", "r done"]).contains(TOKEN.1));

@@ -1,18 +1,10 @@
 //! Pipelines that run by themselves: what systemd and cron get, and what they start.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use crate::support::cluster::Cluster;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject};
-use crate::support::strace::skip;
-
-const NIGHTLY: &str = "
-schedule: {cron: 0 6 * * MON-FRI, time_zone: Europe/Oslo}
-parameters: {city: {type: text}}
-steps: {tell: {command: 'echo $city >> told; helper >> told'}}
-";
+use crate::support::project::{RunningCommand, TestProject};
+use crate::support::schedules::{NIGHTLY, dagmar, project};
 
 /// Keeps the crontab of the test in a file.
 const CRONTAB: &str = r#"#!/bin/sh
@@ -21,28 +13,6 @@ case "$1" in
   -) cat > "$HOME/tab";;
 esac
 "#;
-
-/// A room whose programs come before those of the machine.
-fn project(pipeline: &str, programs: &[(&str, &str)]) -> TestProject {
-    let project = TestProject::with(pipeline);
-    fs::create_dir(project.path("bin")).expect("the room can be written");
-    for (name, text) in programs {
-        let path = format!("bin/{name}");
-        project.write(&path, text);
-        let mode = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(project.path(&path), mode).expect("it is ours");
-    }
-    project
-}
-
-/// Runs a command of a user whose home is the room.
-fn dagmar(project: &TestProject, arguments: &[&str]) -> CommandOutput {
-    let path = std::env::var("PATH").unwrap_or_default();
-    let mut command = project.command(arguments);
-    command.env("PATH", format!("{}:{path}", project.path("bin").display()));
-    command.env("HOME", project.path("")).env_remove("XDG_CONFIG_HOME");
-    RunningCommand::start(command).end()
-}
 
 #[test]
 fn cron_runs_a_pipeline_where_no_systemd_answers() {
@@ -101,38 +71,6 @@ fn with_a_time_zone_the_command_itself_decides_when_it_is_time() {
     assert!(command.ends_with(" --if-due"), "{command}");
     cron_runs(&project, command);
     assert_eq!(project.read("told"), "ran\n");
-}
-
-#[test]
-fn systemd_gets_a_timer_that_it_understands() {
-    let systemctl = ("systemctl", "#!/bin/sh\necho \"$*\" >> \"$HOME/asked\"\n");
-    let project = project(NIGHTLY, &[systemctl]);
-    let said = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    let units = project.names(".config/systemd/user");
-    let [service, timer] = &units[..] else { panic!("{units:?}") };
-    let text = project.read(&format!(".config/systemd/user/{timer}"));
-    assert!(text.contains("\nOnCalendar=Mon..Fri *-*-* 06:00:00 Europe/Oslo\n"), "{text}");
-    assert!(project.read("asked").contains(&format!("--user enable {timer}\n")));
-
-    if Command::new("systemd-analyze").arg("--version").output().is_err() {
-        skip("units of schedules: there is no systemd-analyze");
-    } else {
-        let analyze = |arguments: &[&str]| {
-            let mut command = Command::new("systemd-analyze");
-            command.args(arguments).current_dir(project.path(".config/systemd/user"));
-            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-            let said = RunningCommand::start(command).end();
-            assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
-            assert!(!said.err.contains(timer) && !said.err.contains(service), "{}", said.err);
-        };
-        let calendars = text.lines().filter_map(|line| line.strip_prefix("OnCalendar="));
-        calendars.for_each(|calendar| analyze(&["calendar", calendar]));
-        analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
-    }
-    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
-    assert_eq!(project.names(".config/systemd/user"), [""; 0]);
-    assert!(project.read("asked").contains(&format!("--user disable --now {timer}\n")));
 }
 
 #[test]

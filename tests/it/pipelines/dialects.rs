@@ -1,6 +1,6 @@
 //! Pipelines as users of Magnus and runnable have written them.
 
-use crate::sdk::functions::{check, has_python};
+use crate::sdk::functions::check;
 use crate::support::project::TestProject;
 
 /// Magnus 0.4: `retry` is a number, branches have a `max_time`, functions return a dictionary.
@@ -39,9 +39,6 @@ dag:
 
 #[test]
 fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
-    if !has_python() {
-        return;
-    }
     let project = TestProject::with(MAGNUS_0_4);
     project.write(
         "steps.py",
@@ -165,9 +162,6 @@ fn the_time_limit_of_a_branch_ends_its_steps() {
 
 #[test]
 fn scripts_of_steps_import_the_names_of_the_ancestors() {
-    if !has_python() {
-        return;
-    }
     let project = TestProject::with(
         "
 parameters: {x: 4}

@@ -2,7 +2,6 @@
 
 pub mod corruption;
 pub mod crashing_steps;
-pub mod fsync;
 pub mod host_faults;
 pub mod interrupted_runs;
 pub mod kills;

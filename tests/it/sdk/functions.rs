@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::cluster::api_clients::{has, interpreter};
 use crate::support::project::{CommandOutput, TestProject};
-use crate::support::strace::skip;
+use crate::support::python::skip;
+use crate::support::python::{has, interpreter};
 
 const FUNCTIONS: &str = r#"
 import asyncio

@@ -1,8 +1,8 @@
 //! Code that was written for Magnus: it asks for files and secrets that its steps do not name.
 
 use crate::sdk::functions::{check, has_python};
-use crate::security::secrets::search;
 use crate::support::project::TestProject;
+use crate::support::secrets::search;
 
 const PIPELINE: &str = "
 dag:

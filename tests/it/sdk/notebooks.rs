@@ -4,10 +4,10 @@ use std::process::Command;
 
 use serde_json::{Value as Json, json};
 
-use crate::cluster::api_clients::{has, interpreter};
 use crate::sdk::functions::check;
 use crate::support::project::TestProject;
-use crate::support::strace::skip;
+use crate::support::python::skip;
+use crate::support::python::{has, interpreter};
 
 fn has_ipython() -> bool {
     let has_it = Command::new("python3").args(["-c", "import IPython"]).output();

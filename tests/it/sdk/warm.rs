@@ -2,9 +2,9 @@
 
 use rustix::process::Signal;
 
-use crate::cluster::api_clients::{has, interpreter};
 use crate::sdk::functions::has_python;
 use crate::support::project::{RunningCommand, TestProject, signal, until};
+use crate::support::python::{has, interpreter};
 
 /// The iterations of `first` end with the first one that is a fork; all later steps are forks.
 const PIPELINE: &str = "

@@ -4,5 +4,4 @@ pub mod isolation;
 pub mod project_safety;
 pub mod revocation;
 pub mod secrets;
-pub mod tls;
 pub mod users;

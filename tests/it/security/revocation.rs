@@ -5,8 +5,10 @@ use dagmar_proto::v1::run_service_client::RunServiceClient;
 use serde_json::Value as Json;
 use tonic::Code;
 
-use crate::cluster::stalled_clients::{Grpc, IDLE, address_of, succeeds, viewer, with_token};
+use crate::cluster::stalled_clients::{Grpc, address_of, viewer, with_token};
+use crate::support::assertions::succeeds;
 use crate::support::cluster::Cluster;
+use crate::support::cluster::IDLE;
 use crate::support::dev_cluster::Three;
 use crate::support::project::{CommandOutput, RunningCommand, until};
 

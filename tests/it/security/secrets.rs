@@ -2,18 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
-use walkdir::WalkDir;
-
-use crate::cluster::api_clients::{has, python};
 use crate::support::cluster::{Cluster, Settings};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
-use crate::support::servers::Server;
+use crate::support::secrets::{KEY, check_given, search, wants};
 
 /// Values that must stand in no file and in no output.
 const TOKEN: &str = "canary-7f3a9c/\u{e9}+x";
-const KEY: &str = "second canary value";
 
 const PIPELINE: &str = r#"
 secrets: {type: dotenv}
@@ -116,20 +111,6 @@ steps:
     search(&project.path(".dagmar"), &["canary_o'", "canary_o\\'"]);
 }
 
-pub fn search(folder: &Path, forms: &[&str]) {
-    for entry in WalkDir::new(folder).follow_links(true) {
-        let path = entry.expect("a directory can be read").into_path();
-        if path.is_dir() {
-            continue;
-        }
-        let bytes = fs::read(&path).expect("a file can be read");
-        for form in forms {
-            let is_there = bytes.windows(form.len()).any(|part| part == form.as_bytes());
-            assert!(!is_there, "{form} stands in {}", path.display());
-        }
-    }
-}
-
 #[test]
 fn a_secret_that_was_replaced_stays_masked_in_the_step_that_has_it() {
     let settings = Settings {
@@ -188,22 +169,6 @@ fn a_step_without_its_secret_does_not_start() {
     assert!(!project.path("ran").exists());
 }
 
-/// A step that succeeds if its secret is `a canary`. The text itself must not stand in the file.
-fn wants(source: &str, secret: &str) -> String {
-    let command = format!("[ \"${secret}\" = \"a $(printf can)ary\" ] && echo \"got ${secret}\"");
-    format!("secrets: {source}\nsteps:\n  a: {{secrets: [{secret}], command: '{command}'}}\n")
-}
-
-#[track_caller]
-fn check_given(project: &TestProject, variables: &[(&str, &str)]) {
-    let mut run = project.command(&["run", "--run-id", "r"]);
-    run.envs(variables.iter().copied());
-    let run = RunningCommand::start(run).end();
-    assert_eq!(run.code, Some(0), "{}", run.err);
-    assert_eq!(project.dagmar(&["logs", "r/a"]).out, "got ***\n");
-    search(&project.path(".dagmar"), &["canary"]);
-}
-
 #[test]
 fn a_program_is_asked_for_secrets() {
     let command = "{type: command, command: 'cat of-$DAGMAR_SECRET'}";
@@ -218,41 +183,6 @@ fn a_program_is_asked_for_secrets() {
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").expect("it is set"));
     check_given(&project, &[("PATH", &path)]);
-}
-
-#[test]
-fn aws_secrets_manager_has_secrets() {
-    let source = "{type: aws-secrets-manager, prefix: app/, region: eu-west-1}";
-    let project = TestProject::with(&wants(source, "KEY"));
-    if !has(&project, "moto, boto3, flask", "moto[server]") {
-        return;
-    }
-    let server = Server::start(|port| python(&project, &["-m", "moto.server", "-p", port]));
-    let url = format!("http://{}", server.as_ref().expect("Python was there before").address);
-    let variables = [
-        ("AWS_ENDPOINT_URL", url.as_str()),
-        ("AWS_ACCESS_KEY_ID", "tester"),
-        ("AWS_SECRET_ACCESS_KEY", "not secret"),
-    ];
-    let create = "import boto3, json, sys\n\
-                  client = boto3.client('secretsmanager', region_name='eu-west-1')\n\
-                  client.create_secret(Name='app/KEY', SecretString='a canary')\n\
-                  all = json.dumps({'KEY': 'a canary'})\n\
-                  client.create_secret(Name='all', SecretString=all)\n";
-    let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
-    assert!(created.status.success(), "{created:?}");
-    check_given(&project, &variables);
-    let one = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
-    check_given(&TestProject::with(&wants(one, "KEY")), &variables);
-    let project = TestProject::with(&wants(source, "GONE"));
-    let mut run = project.command(&["run"]);
-    let run = RunningCommand::start({
-        run.envs(variables);
-        run
-    });
-    let run = run.end();
-    assert_eq!(run.code, Some(1));
-    assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
 }
 
 const QUOTED: &str = r#"

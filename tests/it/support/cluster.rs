@@ -1,5 +1,7 @@
 //! A cluster of real processes on loopback: one coordinator and one worker.
 
+use std::fs;
+
 use rustix::process::Signal;
 
 use super::project::{CommandOutput, RunningCommand, TestProject, until};
@@ -95,5 +97,25 @@ impl Cluster {
 
     pub fn dagmar(&self, arguments: &[&str]) -> CommandOutput {
         self.project.dagmar(&[arguments, &["--on", &self.address]].concat())
+    }
+}
+
+/// A run without events until it is approved or cancelled.
+pub const IDLE: &str = "steps: {ask: {type: approval}}";
+
+/// A cluster whose coordinator has this configuration file.
+pub fn configured(project: TestProject, config: &str, variables: &[(&str, &str)]) -> Cluster {
+    project.write("coordinator.toml", config);
+    let variables = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
+    let (config, variables) = (Some("coordinator.toml".to_owned()), variables.collect());
+    Cluster::with_settings(project, Settings { config, variables, ..Settings::default() })
+}
+
+pub const AUTHORITY: [&str; 2] = ["authority.pem", "authority.key"];
+
+pub fn copy_authority(project: &TestProject, from: &str, to: &str) {
+    fs::create_dir_all(project.path(to)).expect("the directory can be written");
+    for name in AUTHORITY {
+        fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it is there");
     }
 }

@@ -1,10 +1,18 @@
-//! The test harness.
+//! The harness, and the fixtures that `tests/it` and `tests/system` share.
 
-pub mod browser;
+pub mod argo_controller;
+pub mod artifacts;
+pub mod assertions;
 pub mod cluster;
 pub mod dev_cluster;
-pub mod hosts;
+pub mod docs;
+pub mod export;
+pub mod isolation;
 pub mod project;
+pub mod python;
 pub mod repository;
-pub mod servers;
-pub mod strace;
+pub mod schedules;
+pub mod secrets;
+pub mod sql;
+pub mod ui;
+pub mod workers;

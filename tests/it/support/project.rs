@@ -1,7 +1,7 @@
 //! A directory with pipelines in which the real program runs, as in a person's terminal.
 
 use std::fs;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{JoinHandle, sleep};
@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 /// Every wait is over long before; after this time the test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
+
 const BETWEEN_LOOKS: Duration = Duration::from_millis(5);
 
 /// The second step writes a line to `ran` when it starts, and then waits for a file `go`.
@@ -250,4 +251,14 @@ fn reader(mut pipe: impl Read + Send + 'static) -> JoinHandle<String> {
         pipe.read_to_end(&mut bytes).expect("a pipe can be read");
         String::from_utf8_lossy(&bytes).into_owned()
     })
+}
+
+/// Types a text into the shell that a command starts.
+pub fn typed(mut command: Command, text: &str) -> CommandOutput {
+    let mut child =
+        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).spawn().expect("it starts");
+    let mut input = child.stdin.take().expect("it is piped");
+    input.write_all(text.as_bytes()).expect("it reads");
+    drop(input);
+    RunningCommand::of(child).end()
 }

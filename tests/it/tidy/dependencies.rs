@@ -32,11 +32,11 @@ const OWNERS: &[(&str, &str)] = &[
     ("redb", "coordinator"),
     ("bollard", "worker"),
     ("git2", "cli standalone common/client"),
-    ("object_store", "common/storage common/web common/integrations"),
+    ("object_store", "common/storage common/integrations"),
     (
         "tokio tonic",
-        "proto common/api common/client common/storage common/web common/tables \
-         common/integrations coordinator coordinator/runs worker standalone cli sdk/rust",
+        "proto common/api common/client common/storage common/integrations \
+         coordinator coordinator/runs worker standalone cli sdk/rust",
     ),
 ];
 

@@ -1,4 +1,3 @@
 //! The web UI.
 
 pub mod access;
-pub mod views;

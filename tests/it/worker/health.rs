@@ -4,40 +4,13 @@ use std::fs;
 
 use serde_json::Value as Json;
 
-use crate::cluster::systemd::SmallDisk;
-use crate::support::cluster::{Cluster, Settings};
-use crate::support::project::{RunningCommand, TestProject, until};
-use crate::support::strace::skip;
+use crate::support::cluster::Cluster;
+use crate::support::project::{RunningCommand, until};
+use crate::support::workers::{
+    attempts, listed, ready_worker, until_status, without_workers, workers_of,
+};
 
 const ONE_STEP: &str = "steps: {a: {command: 'true', idempotent: false}}";
-
-pub fn without_workers(pipeline: &str) -> Cluster {
-    let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
-    let settings = Settings::default();
-    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
-    cluster.start_coordinator();
-    cluster
-}
-
-/// A worker as `worker ls` has it; null if it is not listed.
-pub fn listed(cluster: &Cluster, name: &str) -> Json {
-    let all = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
-    let all: Vec<Json> = all.unwrap_or_default();
-    all.into_iter().find(|worker| worker["name"] == name).unwrap_or_default()
-}
-
-fn until_status(cluster: &Cluster, name: &str, status: &str) {
-    until(&format!("{name} is {status}"), || {
-        (listed(cluster, name)["status"] == status).then_some(())
-    });
-}
-
-/// A ready worker whose directory has its name.
-fn ready_worker(cluster: &Cluster, name: &str) -> RunningCommand {
-    let worker = cluster.worker(&["--data", name, "--name", name]);
-    until_status(cluster, name, "ready");
-    worker
-}
 
 /// A ready worker that cannot make workspaces.
 fn broken_worker(cluster: &Cluster) -> RunningCommand {
@@ -45,17 +18,6 @@ fn broken_worker(cluster: &Cluster) -> RunningCommand {
     fs::remove_dir(cluster.project.path("broken/workspaces")).expect("it is empty");
     cluster.project.write("broken/workspaces", "");
     worker
-}
-
-/// The attempts of the step `a`.
-fn attempts(cluster: &Cluster, run: &str) -> Vec<Json> {
-    let log = cluster.dagmar(&["show", run, "-o", "json"]).out;
-    let log: Json = serde_json::from_str(&log).expect("it is JSON");
-    log["steps"]["a"]["attempts"].as_array().expect("it is a list").clone()
-}
-
-fn workers_of(cluster: &Cluster, run: &str) -> Vec<Json> {
-    attempts(cluster, run).iter().map(|attempt| attempt["worker"].clone()).collect()
 }
 
 #[test]
@@ -75,32 +37,6 @@ fn a_worker_below_its_floor_takes_no_steps_and_says_why() {
     let _healthy = ready_worker(&cluster, "healthy");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["healthy"]);
-}
-
-#[test]
-fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
-    let cluster = without_workers(
-        "steps: {a: {command: head -c 3000000 /dev/zero > big, catalog: {put: [big]}}}",
-    );
-    let project = &cluster.project;
-    let Some(_disk) = SmallDisk::on(project.path("w"), 32) else {
-        return skip("a test of full disks, since no disk can be mounted; run it as root");
-    };
-    let _worker = ready_worker(&cluster, "w");
-    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
-    assert!(!project.names("w/blobs").is_empty());
-    let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
-    fill("w/filler");
-    until("the cache is evicted", || project.names("w/blobs").is_empty().then_some(()));
-    until("the worker is unhealthy", || {
-        // A workspace or the cache may have been removed since.
-        fill("w/more");
-        (listed(&cluster, "w")["status"] == "unhealthy").then_some(())
-    });
-    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
-    project.remove("w/filler");
-    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
-    assert_eq!(workers_of(&cluster, "r"), ["w"]);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{RunningCommand, TestProject, until};
-use crate::worker::health::{listed, without_workers};
+use crate::support::workers::{listed, without_workers};
 
 #[test]
 fn less_than_a_minute_is_refused() {

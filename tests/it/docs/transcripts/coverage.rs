@@ -1,15 +1,15 @@
 //! The rule that each block of code on a page for users has its test.
 
 use crate::docs::files::is_compiled;
+use crate::support::docs::{Block, block, blocks, pages, read};
 use crate::support::repository;
 
 use super::scenes::SCENES;
-use super::{Block, blocks, pages, read};
 
 /// Files that take all blocks of a language from a page, or that write the page.
 const WHOLE_PAGES: [(&str, &str, &str); 6] = [
-    ("docs/argo-tutorial.md", "console", "tests/it/export/argo/tutorial.rs"),
-    ("docs/argo-tutorial.md", "python", "tests/it/export/argo/tutorial.rs"),
+    ("docs/argo-tutorial.md", "console", "tests/system/argo.rs"),
+    ("docs/argo-tutorial.md", "python", "tests/system/argo.rs"),
     ("docs/commands.md", "", "cli/src/arguments/page.rs"),
     ("docs/python-reference.md", "python", "tests/it/sdk/docs.rs"),
     ("docs/rust.md", "rust,no_run", "sdk/rust/src/lib.rs"),
@@ -54,7 +54,7 @@ fn the_lists_of_blocks_are_true() {
     }
     for (page, section, numbers, reason) in NOT_RUN {
         assert!(read(page).contains(reason), "{page} does not say {reason:?}");
-        assert!(numbers.iter().all(|number| !super::block(page, section, *number).is_empty()));
+        assert!(numbers.iter().all(|number| !block(page, section, *number).is_empty()));
     }
 }
 

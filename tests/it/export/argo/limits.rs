@@ -1,7 +1,7 @@
 //! Limits of exported runs: their time, and secrets that cannot travel.
 
-use super::controller::{Controller, Phase};
-use super::{export, project};
+use crate::support::argo_controller::{Controller, Phase};
+use crate::support::export::{export, project};
 
 #[test]
 fn a_workflow_fails_at_its_time_limit_and_calls_the_steps_for_failures() {

@@ -1,6 +1,6 @@
 //! Single processes of exported runs, in an order that the test chooses.
 
-use super::{export, project};
+use crate::support::export::{export, project};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
 /// Executes a step of the run `r` of the exported workflow, or without words, ends the run.

@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::support::project::{TWO_STEPS, TestProject, until};
-use crate::support::strace::{Call, Disk, calls, traced};
+use crate::tools::strace::{Call, Disk, calls, traced};
 
 /// Writes to the log more often than the watermark has to be synced.
 const EVERY_QUARTER_SECOND: &str = "
@@ -22,7 +22,7 @@ steps:
 /// Runs a command under `strace`, and shows each of its calls with the disk before it.
 fn watch(project: &TestProject, arguments: &[&str], mut check: impl FnMut(&Call, &Disk)) {
     let file = project.path("calls");
-    let Some(mut command) = traced(&project.command(arguments), &file) else { return };
+    let mut command = traced(&project.command(arguments), &file);
     let output = command.output().expect("strace starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut disk = Disk::default();
@@ -119,11 +119,13 @@ const REPLACEABLE: [&str; 6] =
 fn files_of_daemons_are_synced_before_they_get_their_names() {
     let project = TestProject::with("steps:\n  one: {command: echo 1 > a, catalog: {put: [a]}}\n");
     let start = |arguments: &[&str], calls: &str| {
-        let command = traced(&project.command(arguments), &project.path(calls));
-        command.map(crate::support::project::RunningCommand::start)
+        crate::support::project::RunningCommand::start(traced(
+            &project.command(arguments),
+            &project.path(calls),
+        ))
     };
     let listen = ["coordinator", "--data", "c", "--listen", "127.0.0.1:0"];
-    let Some(_coordinator) = start(&listen, "coordinator.calls") else { return };
+    let _coordinator = start(&listen, "coordinator.calls");
     let address = until("the coordinator listens", || {
         let address = fs::read_to_string(project.path("c/address"));
         address.ok().filter(|text| text.ends_with('\n'))
@@ -163,7 +165,7 @@ fn outputs_stay_while_their_record_cannot_be_written() {
     let live = project.path(".dagmar/live/r");
     let (records, output) = (live.join("records"), live.join("tasks/1/outputs/1"));
     let run = project.command(&["run", "--run-id", "r"]);
-    let Some(plain) = traced(&run, &project.path("unused")) else { return };
+    let plain = traced(&run, &project.path("unused"));
     let mut command = std::process::Command::new(plain.get_program());
     command.args(["-f", "-o"]).arg(project.path("calls"));
     command.arg("-P").arg(&records).arg("-P").arg(&output);

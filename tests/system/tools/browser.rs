@@ -8,11 +8,12 @@ use std::time::Duration;
 use serde_json::{Value as Json, json};
 
 use crate::support::project::until;
-use crate::support::servers::Server;
-use crate::support::strace::skip;
+use crate::tools::servers::Server;
+use crate::tools::{require_program, require_variable};
 
 /// The name under which WebDriver hands out elements.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+
 /// A browser that answers later hangs.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 
@@ -23,17 +24,13 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// None if this machine has no Chromium; the test is then skipped.
-    pub fn open() -> Option<Browser> {
+    pub fn open() -> Browser {
+        require_program("chromedriver", "chromium-driver");
         let driver = Server::start(|port| {
             let mut command = Command::new("chromedriver");
             command.arg(format!("--port={port}"));
             command
         });
-        let Some(driver) = driver else {
-            skip("a test of the page, since there is no chromedriver; install chromium-driver");
-            return None;
-        };
         let mut arguments = vec![
             "--headless",
             "--disable-gpu",
@@ -56,7 +53,7 @@ impl Browser {
         let session = browser.ask("POST", "/session", &wanted);
         let id = session["sessionId"].as_str().unwrap_or_else(|| panic!("no session: {session}"));
         browser.session = format!("/session/{id}");
-        Some(browser)
+        browser
     }
 
     pub fn go(&self, address: &str) {
@@ -108,11 +105,8 @@ impl Browser {
 
     /// Fails if axe finds a fault that keeps people from using the page as it stands now.
     pub fn check_access(&self) {
-        let Some(axe) = std::env::var_os("DAGMAR_AXE") else {
-            return skip(
-                "barriers on the page; npm pack axe-core, and name axe.min.js in DAGMAR_AXE",
-            );
-        };
+        let axe =
+            require_variable("DAGMAR_AXE", "the path of axe.min.js from the npm package axe-core");
         let axe = std::fs::read_to_string(axe).expect("DAGMAR_AXE names a file");
         let install = json!({ "script": format!("{axe}; window.axe = axe"), "args": [] });
         self.tell("/execute/sync", &install);

@@ -3,13 +3,14 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::docs::transcripts::{block, talk, with_program};
+use crate::support::docs::{block, talk, with_program};
+use crate::tools::require;
 
 /// A group of processes with 50 MB of memory, if this user can make one.
 struct Narrow(PathBuf);
 
 impl Narrow {
-    fn make() -> Option<Narrow> {
+    fn make() -> Narrow {
         let name = format!("dagmar-test-{}", std::process::id());
         let mut made = [("memory", "memory.limit_in_bytes"), ("", "memory.max")].into_iter();
         let made = made.find_map(|(controller, limit)| {
@@ -18,11 +19,8 @@ impl Narrow {
             let narrow = Narrow(group);
             fs::write(narrow.0.join(limit), "50000000").ok().map(|()| narrow)
         });
-        if made.is_none() {
-            assert!(std::env::var_os("CI").is_none(), "CI can make control groups");
-            println!("-- SKIPPED: no control group can be made");
-        }
-        made
+        require(made.is_some(), "root, to create a memory cgroup");
+        made.expect("checked above")
     }
 }
 
@@ -35,7 +33,7 @@ impl Drop for Narrow {
 
 #[test]
 fn a_step_that_ran_out_of_memory_runs_again_with_more() {
-    let Some(narrow) = Narrow::make() else { return };
+    let narrow = Narrow::make();
     let eat = "python3 -c 'b\"x\" * (200 << 20)'";
     let project = with_program();
     project.write(

@@ -2,8 +2,8 @@
 
 use serde_json::Value as Json;
 
-use crate::cli::shell::typed;
-use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, typed};
+use crate::tools::require_python;
 
 /// Writes a package with one module, so that no index is asked.
 const PACKAGE: &str = r#"
@@ -35,6 +35,7 @@ fn run(project: &TestProject, name: &str) -> CommandOutput {
 
 #[test]
 fn an_environment_is_built_once_for_each_list_of_packages() {
+    require_python("ensurepip", "python3-venv");
     let project = TestProject::with(STEPS);
     project.write("report.py", "def name():\n    import tiny\n    return tiny.name\n");
     project.write("requirements.txt", "--no-index\n--find-links .\ntiny==1.0\n");
@@ -112,6 +113,7 @@ def build_editable(folder, *_, **__): return build(folder, "own.pth", os.getcwd(
 
 #[test]
 fn a_package_of_the_project_outlives_its_workspace_and_follows_its_code() {
+    require_python("ensurepip", "python3-venv");
     let project = TestProject::with(
         "
 python: {requirements: requirements.txt}

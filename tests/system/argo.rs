@@ -1,17 +1,17 @@
-//! The tutorial for Argo, followed to the letter. The controller stands for Kubernetes and Argo,
-//! and an S3 server on this machine for the bucket.
+//! Argo workflows: the tutorial, with a fake controller and a real S3 server, and Argo's own
+//! validation.
 
-use crate::catalog::stores::Bucket;
-use crate::docs::transcripts::{block, blocks, compare, read, shell, talk, with_program};
-use crate::sdk::functions::has_python;
-
-use super::controller::{Controller, Phase, Values};
+use crate::support::argo_controller::{Controller, Phase, Values};
+use crate::support::docs::{block, blocks, compare, read, shell, talk, with_program};
+use crate::support::export::{COMPOSITES, export, project};
+use crate::tools::bucket::Bucket;
+use crate::tools::require_variable;
 
 const PAGE: &str = "docs/argo-tutorial.md";
 
 #[test]
 fn the_tutorial_leads_to_a_run_on_argo() {
-    let (true, Some(bucket)) = (has_python(), Bucket::open()) else { return };
+    let bucket = Bucket::open();
     let project = with_program();
     let variables = bucket.variables();
     let export: String =
@@ -65,4 +65,41 @@ fn the_tutorial_leads_to_a_run_on_argo() {
     elsewhere.write("variables", &export);
     let past = block("docs/argo.md", "Runs of the past", 1).replace("report-", "weather-");
     talk(&elsewhere, &format!("$ eval . ./variables\n{past}"));
+}
+
+#[test]
+fn argo_itself_accepts_the_workflows() {
+    let program = require_variable(
+        "DAGMAR_ARGO_VALIDATE",
+        "the program built from tests/system/argo/validate",
+    );
+    let night = "
+schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}
+time_limit: 2h
+parameters: {prompt: 'Hello {{name}}, {{=2+2}}'}
+steps:
+  none: {type: conditional, parameter: prompt, branches: {a: {steps: {x: {type: stub}}}}}
+  a: {command: x, mutex: db, secrets: [TOKEN], on_failure: h}
+  h: {command: x}
+  b: {command: x, needs: [a], resources: {cpus: 2, memory: 1G, gpus: 1}}
+  clean: {command: x, when: always()}
+";
+    for pipeline in [COMPOSITES, night] {
+        let project = project(pipeline);
+        let options = "
+  namespace: team
+  parallelism: 5
+  secrets_from_k8s: [{environment_variable: TOKEN, secret_name: tokens, secret_key: token}]
+  persistent_volumes: [{name: data, mount_path: /data}]
+  resources: {requests: {memory: 1Gi}}
+  tolerations: [{key: spot, operator: Exists}]
+";
+        let store = project.path(".store").display().to_string();
+        let executor = format!("executor:\n  type: argo\n  image: x\n  store: 'file://{store}'");
+        project.write("argo.yaml", &(executor + options));
+        export(&project);
+        let mut command = std::process::Command::new(&program);
+        let checked = command.arg(project.path("workflow.yaml")).output().expect("it starts");
+        assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stdout));
+    }
 }

@@ -5,9 +5,8 @@ use std::process::{Child, Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::cli::shell::typed;
-use crate::support::project::{RunningCommand, TestProject, signal, until};
-use crate::support::strace::skip;
+use crate::support::project::{RunningCommand, TestProject, signal, typed, until};
+use crate::tools::{require_program, require_root};
 
 /// A shell and a few programs of this machine with their libraries, as an image.
 const IMAGE: &str = r#"
@@ -50,13 +49,10 @@ struct Engine {
 }
 
 impl Engine {
-    /// None if this machine has no engine. It changes neither networks nor the firewall.
-    fn start() -> Option<Engine> {
-        let has = Command::new("dockerd").arg("--version").output();
-        if !rustix::process::geteuid().is_root() || has.is_err() {
-            skip("no container engine; install docker.io and run this test as root");
-            return None;
-        }
+    /// Changes neither networks nor the firewall.
+    fn start() -> Engine {
+        require_root();
+        require_program("dockerd", "docker.io");
         let project = TestProject::new();
         let log = File::create(project.path("log")).expect("the room can be written");
         let mut command = Command::new("dockerd");
@@ -70,7 +66,7 @@ impl Engine {
         until("the engine answers", || engine.docker(&["version"]).status.success().then_some(()));
         let made = engine.command("sh").args(["-c", IMAGE]).output().expect("sh starts");
         assert!(made.status.success(), "{made:?}");
-        Some(engine)
+        engine
     }
 
     fn command(&self, program: &str) -> Command {
@@ -108,7 +104,7 @@ impl Drop for Engine {
 
 #[test]
 fn a_step_runs_in_the_container_that_it_names() {
-    let Some(engine) = Engine::start() else { return };
+    let engine = Engine::start();
     let project = TestProject::with(STEPS);
     let run = engine.dagmar(&project, &["run", "--run-id", "r"]).end();
     assert_eq!(run.code, Some(1), "{}", run.err);
@@ -170,7 +166,7 @@ fn check_a_name_that_moves(engine: &Engine) {
 
 #[test]
 fn a_container_ends_with_its_step() {
-    let Some(engine) = Engine::start() else { return };
+    let engine = Engine::start();
     let project = TestProject::with(
         "steps: {a: {container: 'tools:1', command: 'echo $$ > began; sleep 1000 & wait'}}\n",
     );
@@ -203,7 +199,7 @@ fn a_container_ends_with_its_step() {
 
 #[test]
 fn a_container_that_is_too_small_runs_again_with_more_memory() {
-    let Some(engine) = Engine::start() else { return };
+    let engine = Engine::start();
     let project = TestProject::with(
         r#"
 steps:
@@ -226,7 +222,7 @@ steps:
 
 #[test]
 fn a_container_sees_no_other_run_and_no_secret_and_has_a_shell() {
-    let Some(engine) = Engine::start() else { return };
+    let engine = Engine::start();
     let project = TestProject::with(
         "
 secrets: {type: dotenv}

@@ -2,11 +2,10 @@
 
 use std::process::Command;
 
-use crate::sdk::programs::repository;
+use crate::support::docs::{compare, files, play_all};
 use crate::support::project::TestProject;
-use crate::support::strace::skip;
-
-use super::{compare, files, play_all};
+use crate::support::repository;
+use crate::tools::require;
 
 /// The exit code of the stage if this machine lacks something.
 const CANNOT: i32 = 77;
@@ -18,13 +17,11 @@ fn pages_say_what_happens_between_machines() {
 
 fn play(file: &str) {
     let project = TestProject::new();
-    let mut stage = Command::new(repository().join("tests/docs/stage"));
+    let mut stage = Command::new(repository::path("tests/docs/stage"));
     stage.args([env!("CARGO_BIN_EXE_test-dagmar"), file]).arg(project.path(""));
     let ended = stage.output().expect("the stage starts");
     let log = String::from_utf8_lossy(&ended.stdout);
-    if ended.status.code() == Some(CANNOT) {
-        return skip(&format!("{file}: {}", log.trim()));
-    }
+    require(ended.status.code() != Some(CANNOT), &format!("root and tools: {}", log.trim()));
     assert!(ended.status.success(), "{file}:\n{log}");
     let turns = project.names("");
     assert!(!turns.is_empty(), "{file} compares nothing");

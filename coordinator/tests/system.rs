@@ -1,14 +1,21 @@
 //! Snapshots under `strace`: durable before they get their names, and before the log is cut.
 
-#[path = "../../../tests/it/support/strace.rs"]
-mod trace;
+#![allow(clippy::unwrap_used)]
+
+#[path = "store/builders.rs"]
+#[expect(dead_code, reason = "the store tests use the rest")]
+mod builders;
+#[path = "../../tests/system/tools/strace.rs"]
+mod strace;
+#[path = "store/writer.rs"]
+mod writer;
 
 use std::io::{BufRead, BufReader};
 
 use tempfile::TempDir;
 
-use self::trace::{Call, Disk, calls, traced};
-use crate::kills::writer;
+use self::strace::{Call, Disk, calls, traced};
+use self::writer::writer;
 
 /// Enough for two snapshots, each followed by a truncation of the log.
 const ENTRIES: usize = 100;
@@ -17,7 +24,7 @@ const ENTRIES: usize = 100;
 fn a_snapshot_is_durable_before_its_name_and_before_the_log_is_cut() {
     let temp = TempDir::new().unwrap();
     let file = temp.path().join("calls");
-    let Some(mut command) = traced(&writer(temp.path()), &file) else { return };
+    let mut command = traced(&writer(temp.path()), &file);
     let mut child = command.spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     // Without a reader of its output the writer ends.

@@ -8,9 +8,9 @@ use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
 use dagmar_coordinator::authority::{Authority, Grant};
 
-use crate::support::hosts::{FIRST, Hosts};
+use crate::support::assertions::told;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};
-use crate::support::strace::skip;
+use crate::tools::hosts::{FIRST, Hosts};
 
 const PIPELINE: &str = "steps:\n  greet: {command: 'echo hello from afar'}\n";
 
@@ -22,15 +22,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// None where no network can be made.
-    fn start() -> Option<Cluster> {
-        let Some(hosts) = Hosts::new() else {
-            skip("clusters between machines: no network namespaces; needs root and iproute2");
-            return None;
-        };
+    fn start() -> Cluster {
+        let hosts = Hosts::new();
         let cluster = Cluster { project: TestProject::with(PIPELINE), hosts };
         cluster.start_coordinator();
-        Some(cluster)
+        cluster
     }
 
     fn start_coordinator(&self) -> RunningCommand {
@@ -68,19 +64,9 @@ impl Cluster {
     }
 }
 
-/// The sentence for people comes within five seconds.
-#[track_caller]
-pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
-    let asked = Instant::now();
-    let said = ask();
-    assert_eq!(said.code.map(|code| code != 0), Some(true), "{said:?}");
-    assert!(said.err.contains(sentence) && said.err.contains(next), "{said:?}");
-    assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
-}
-
 #[test]
 fn a_worker_and_a_person_on_another_machine_join_with_one_line_each() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let _worker = cluster.start_worker();
     let line = cluster.invitation("submitter");
     assert!(line.contains(&format!("dagmar context add cluster {FIRST}:7420")), "{line}");
@@ -98,7 +84,7 @@ fn a_worker_and_a_person_on_another_machine_join_with_one_line_each() {
 
 #[test]
 fn nobody_gets_in_without_a_certificate() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let ls = format!("dagmar ls --on {FIRST}");
     told(
         || cluster.there(&ls),
@@ -131,7 +117,7 @@ fn redate(cluster: &Cluster, then: impl Fn(WallTime) -> WallTime) -> PathBuf {
 #[test]
 fn a_certificate_is_renewed_in_time_and_else_refused_in_words() {
     const DAY: i64 = 24 * 3_600 * 1_000_000;
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     assert_eq!(cluster.there(&cluster.invitation("viewer")).code, Some(0));
     let ls = || cluster.there("dagmar ls --on cluster");
     let path = redate(&cluster, |now| WallTime(now.0 - 40 * DAY));
@@ -148,7 +134,7 @@ fn a_certificate_is_renewed_in_time_and_else_refused_in_words() {
 
 #[test]
 fn a_removed_member_is_cut_off_and_can_come_back() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let join = || cluster.there(&format!("{} --as anna", cluster.invitation("submitter")));
     assert_eq!(join().code, Some(0));
     // Without a worker the run waits for ever.
@@ -170,7 +156,7 @@ fn a_removed_member_is_cut_off_and_can_come_back() {
 
 #[test]
 fn a_removed_worker_comes_back_with_a_new_token() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let viewers = cluster.invitation("viewer");
     let token = viewers.split_whitespace().find(|word| word.starts_with("dagmar1."));
     let token = token.expect("the line has a token").trim_matches('\'');
@@ -196,7 +182,7 @@ fn a_removed_worker_comes_back_with_a_new_token() {
 
 #[test]
 fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let line = cluster.invitation("viewer");
     let nobody = line.replace(FIRST, "10.77.0.99");
     told(|| cluster.there(&nobody), "no coordinator answers at 10.77.0.99:7420", "serves");
@@ -212,7 +198,7 @@ fn a_wrong_address_and_a_foreign_token_are_told_in_words() {
 
 #[test]
 fn a_flood_of_half_requests_leaves_room_for_others() {
-    let Some(cluster) = Cluster::start() else { return };
+    let cluster = Cluster::start();
     let flood = "python3 -c \"
 import socket, time
 flood = [socket.create_connection(('10.77.0.1', 7420)) for _ in range(600)]

@@ -1,7 +1,6 @@
 //! The files of a program under `strace`: which data and which names a power failure would lose.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -37,23 +36,10 @@ pub enum Call {
     },
 }
 
-/// Says that a test is skipped on this machine. CI must have all that tests need, so it fails
-/// there.
-pub fn skip(why: &str) {
-    assert!(std::env::var_os("CI").is_none(), "skipped in CI: {why}");
-    // Not `eprintln!`, which the test runner hides.
-    let says = format!("-- SKIPPED: {why}\n");
-    std::io::stderr().write_all(says.as_bytes()).expect("stderr can be written");
-}
-
-/// The same command under `strace`, with its calls in `file`. `None` if this machine has no
-/// `strace`.
-pub fn traced(command: &Command, file: &Path) -> Option<Command> {
+/// The same command under `strace`, with its calls in `file`.
+pub fn traced(command: &Command, file: &Path) -> Command {
     let tried = Command::new("strace").args(["-o", "/dev/null", "true"]).output();
-    if !tried.is_ok_and(|tried| tried.status.success()) {
-        skip("a test of fsyncs, since strace does not work; install strace");
-        return None;
-    }
+    assert!(tried.is_ok_and(|tried| tried.status.success()), "this test needs a working `strace`");
     let mut traced = Command::new("strace");
     traced.args(["-f", "-y", "-s", "4096", "-e", CALLS, "-o"]).arg(file);
     traced.arg(command.get_program()).args(command.get_args());
@@ -67,7 +53,7 @@ pub fn traced(command: &Command, file: &Path) -> Option<Command> {
             None => traced.env_remove(name),
         };
     }
-    Some(traced)
+    traced
 }
 
 /// The calls in a file of `strace`. A call that another thread interrupts stands on two lines: a

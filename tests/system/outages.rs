@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::support::dev_cluster::Three;
 use crate::support::project::{signal, until};
-use crate::support::strace::skip;
+use crate::tools::require;
 
 /// The faults: signals, and what a disk answers, in the words of strace.
 const FAULTS: [&str; 6] = [
@@ -20,12 +20,13 @@ const FAULTS: [&str; 6] = [
     "pwrite64:error=ENOSPC",
     "fsync,fdatasync:delay_enter=2000000",
 ];
-/// The number of signals, which stand first.
-const SIGNALS: usize = 3;
+
 /// Faults that a coordinator outlives.
 const PASSING: [&str; 2] = [FAULTS[1], FAULTS[5]];
+
 /// The number of faults; `DAGMAR_OUTAGES=200` takes longer and sees more.
 const OUTAGES: usize = 12;
+
 /// Longer than an election takes.
 const FROZEN_FOR: Duration = Duration::from_secs(3);
 
@@ -46,10 +47,7 @@ const ALL: [&str; 3] = ["coordinator-1", "coordinator-2", "coordinator-3"];
 
 #[test]
 fn no_run_is_lost_and_no_step_runs_twice_whatever_happens_to_coordinators() {
-    let kinds = if may_attach() { &FAULTS[..] } else { &FAULTS[..SIGNALS] };
-    if kinds.len() == SIGNALS {
-        skip("faults of disks; install strace, and be root or allow it to trace other processes");
-    }
+    require(may_attach(), "`strace`, and the right to trace other processes");
     let asked = std::env::var("DAGMAR_OUTAGES").ok();
     let faults = asked.map_or(OUTAGES, |text| text.parse().expect("DAGMAR_OUTAGES is a number"));
     let three = Three::with(MARKS);
@@ -61,7 +59,7 @@ fn no_run_is_lost_and_no_step_runs_twice_whatever_happens_to_coordinators() {
         // A failure here ends the other thread, too.
         let over = Over(&is_over);
         for number in 0..faults {
-            hurt(&three, number, kinds);
+            hurt(&three, number);
             three.until_whole(&on);
         }
         drop(over);
@@ -112,9 +110,9 @@ fn submit(three: &Three, on: &str, is_over: &AtomicBool) -> Vec<String> {
 }
 
 /// Does something else to one coordinator each time, every second time to the leader.
-fn hurt(three: &Three, number: usize, kinds: &[&str]) {
-    let fault = kinds[number % kinds.len()];
-    let is_leader = (number + number / kinds.len()).is_multiple_of(2);
+fn hurt(three: &Three, number: usize) {
+    let fault = FAULTS[number % FAULTS.len()];
+    let is_leader = (number + number / FAULTS.len()).is_multiple_of(2);
     let one = if is_leader { "leader" } else { ALL[number / 2 % 3] };
     let is_of_disk = fault.contains(':');
     // This signal changes nothing, and its answer says who leads.

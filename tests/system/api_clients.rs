@@ -7,34 +7,13 @@ use serde_json::{Value as Json, json};
 
 use crate::integrations::destinations::{assert_refused, call};
 use crate::support::cluster::Cluster;
-use crate::support::project::TestProject;
-use crate::support::strace::skip;
+use crate::support::python::python;
+use crate::tools::{require_program, require_python};
 
 const PIPELINE: &str = "
 steps:
   greet: {command: 'echo hello from a client; echo greeting=hi >> $DAGMAR_OUTPUT'}
 ";
-
-/// The interpreter with the libraries that tests need, as `DAGMAR_PYTHON` names it.
-pub fn interpreter() -> String {
-    std::env::var("DAGMAR_PYTHON").unwrap_or_else(|_| "python3".to_owned())
-}
-
-pub fn python(project: &TestProject, arguments: &[&str]) -> Command {
-    let mut command = Command::new(interpreter());
-    command.args(arguments).current_dir(project.path("")).env("PYTHONPATH", project.path(""));
-    command
-}
-
-/// Whether Python has these modules; says so if not.
-pub fn has(project: &TestProject, modules: &str, package: &str) -> bool {
-    let tried = python(project, &["-c", &format!("import {modules}")]).output();
-    let has_them = tried.is_ok_and(|tried| tried.status.success());
-    if !has_them {
-        skip(&format!("libraries for Python: install {package}, or name a Python that has it"));
-    }
-    has_them
-}
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)
@@ -61,9 +40,7 @@ fn join(cluster: &Cluster, role: &str) -> PathBuf {
 fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
     let cluster = Cluster::with(PIPELINE);
     let project = &cluster.project;
-    if !has(project, "grpc, grpc_tools", "grpcio-tools") {
-        return;
-    }
+    require_python("grpc, grpc_tools", "grpcio-tools");
     let protos = file("proto").display().to_string();
     let ours = ["-m", "grpc_tools.protoc", "-I", &protos, "--python_out=.", "--grpc_python_out=."];
     let made = python(
@@ -91,10 +68,7 @@ fn the_example_in_python_submits_a_pipeline_and_fetches_its_result() {
 
 #[test]
 fn the_example_in_go_builds_a_graph_and_submits_it() {
-    if Command::new("go").arg("version").output().is_err() {
-        skip("the example in Go: there is no go");
-        return;
-    }
+    require_program("go", "golang-go");
     let cluster = Cluster::with(PIPELINE);
     let client = file("examples/clients/go/submit.go");
     let mut command = Command::new("go");
@@ -116,11 +90,9 @@ fn the_example_in_go_builds_a_graph_and_submits_it() {
 fn a_client_that_knows_only_reflection_finds_and_uses_every_method() {
     let cluster = Cluster::with(PIPELINE);
     let project = &cluster.project;
-    if !has(project, "grpc, grpc_reflection", "grpcio-reflection") {
-        return;
-    }
+    require_python("grpc, grpc_reflection", "grpcio-reflection");
     let certificate = join(&cluster, "submitter").display().to_string();
-    let client = file("tests/it/cluster/api_clients/raw.py").display().to_string();
+    let client = file("tests/system/api_clients/raw.py").display().to_string();
     let ran = python(project, &[&client, &cluster.address, &certificate]).output();
     let output = said(&ran.expect("python runs"));
     assert!(output.ends_with("all is well\n"), "{output}");

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::support::project::until;
+use crate::tools::require;
 
 /// A running server, with all of its processes.
 pub struct Server {
@@ -16,17 +17,18 @@ pub struct Server {
 
 impl Server {
     /// Starts the command that `build` makes for a port, and waits until somebody listens there.
-    /// None if there is no such program.
-    pub fn start(build: impl FnOnce(&str) -> Command) -> Option<Server> {
+    pub fn start(build: impl FnOnce(&str) -> Command) -> Server {
         let free = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
         let address = free.local_addr().expect("it is bound");
         drop(free);
         let mut command = build(&address.port().to_string());
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let process = command.spawn().ok()?;
+        let process = command.spawn();
+        require(process.is_ok(), &format!("`{}`", command.get_program().display()));
+        let process = process.expect("checked above");
         let server = Server { process, address: address.to_string() };
         until("the server listens", || TcpStream::connect(address).ok());
-        Some(server)
+        server
     }
 }
 

@@ -4,9 +4,11 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
+use crate::tools::require;
 
 /// The address of the first machine, as the second sees it.
 pub const FIRST: &str = "10.77.0.1";
+
 const SECOND: &str = "10.77.0.2";
 
 /// The machines. Their files are shared; each has a home of its own in the room.
@@ -15,8 +17,7 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// None where no network can be made.
-    pub fn new() -> Option<Hosts> {
+    pub fn new() -> Hosts {
         static PAIRS: AtomicU32 = AtomicU32::new(0);
         let pair = PAIRS.fetch_add(1, Ordering::Relaxed);
         let names = ["a", "b"].map(|side| format!("dagmar-{}-{pair}{side}", std::process::id()));
@@ -31,7 +32,9 @@ impl Hosts {
                 && ip(&["-n", name, "link", "set", "eth0", "up"])
                 && ip(&["-n", name, "route", "add", "default", "via", other])
         };
-        (made && is_up(a, FIRST, SECOND) && is_up(b, SECOND, FIRST)).then_some(hosts)
+        let is_ready = made && is_up(a, FIRST, SECOND) && is_up(b, SECOND, FIRST);
+        require(is_ready, "root and iproute2, for network namespaces");
+        hosts
     }
 
     /// Starts a line of shell on the first or the second machine. `dagmar` in it is the program.

@@ -1,14 +1,17 @@
 //! The page in a real browser: runs of a directory, and runs of a cluster.
 
-use std::fs::File;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::support::browser::Browser;
+use crate::support::assertions::succeeds;
 use crate::support::cluster::{Cluster, WAITS};
 use crate::support::dev_cluster::Three;
 use crate::support::project::{RunningCommand, TestProject, signal, until};
+use crate::support::ui::page;
+use crate::tools::browser::Browser;
 
 const TALKER: &str = "
 parameters: {colour: green, numbers: [3, 5]}
@@ -26,20 +29,9 @@ steps:
   after: {needs: [talk], command: 'echo done'}
 ";
 
-/// Starts `dagmar ui` and returns its address, too.
-pub fn page(project: &TestProject, arguments: &[&str]) -> (RunningCommand, String) {
-    let mut command = project.command(&[&["ui", "--no-browser"], arguments].concat());
-    command.stdout(File::create(project.path("address")).expect("the room can be written"));
-    let page = RunningCommand::start(command);
-    let address = until("the page has an address", || {
-        Some(project.read("address")).filter(|address| address.ends_with('\n'))
-    });
-    (page, address.trim().to_owned())
-}
-
 #[test]
 fn a_run_of_this_directory_is_followed_on_the_page() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let project = TestProject::with(TALKER);
     let run = project.begin("one");
     let (page, address) = page(&project, &[]);
@@ -80,7 +72,7 @@ fn a_run_of_this_directory_is_followed_on_the_page() {
 
 #[test]
 fn a_coordinator_serves_the_page_and_asks_for_a_token() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let mut cluster = Cluster::with(WAITS);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
@@ -102,7 +94,7 @@ fn a_coordinator_serves_the_page_and_asks_for_a_token() {
 
 #[test]
 fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let mut cluster = Cluster::with(WAITS);
     let project = format!("room={}", cluster.project.path("").display());
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &project]);
@@ -123,7 +115,7 @@ fn the_page_of_a_cluster_needs_no_token_with_dagmar_ui() {
 
 #[test]
 fn the_page_tells_what_waits_and_what_begins_by_itself() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let cluster =
         Cluster::with("schedule: 0 2 * * *\nsteps: {a: {command: echo, resources: {cpus: 999}}}\n");
     let added = cluster.dagmar(&["schedule", "add", "--name", "nightly"]);
@@ -155,7 +147,7 @@ fn the_page_tells_what_waits_and_what_begins_by_itself() {
 /// Browsers keep pages that were left, and open six connections to a server for all of them.
 #[test]
 fn pages_that_nobody_sees_hold_no_connection() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let project = TestProject::with(TALKER);
     let run = project.begin("one");
     let (page, address) = page(&project, &[]);
@@ -175,7 +167,7 @@ fn pages_that_nobody_sees_hold_no_connection() {
 
 #[test]
 fn a_step_is_approved_on_the_page() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let sure = "sure: {type: approval, needs: [first], message: 'Ship it?'}";
     let sure = format!("first: {{type: approval}}\n  {sure}");
     let project =
@@ -196,7 +188,7 @@ fn a_step_is_approved_on_the_page() {
 
 #[test]
 fn a_step_is_shown_as_running_as_soon_as_it_runs() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let until_there = |file| format!("command: 'until [ -e {file} ]; do sleep 0.01; done'");
     let (a, b) = (until_there("go-a"), until_there("go-b"));
     let project = TestProject::with(&format!("steps: {{a: {{{a}}}, b: {{needs: [a], {b}}}}}"));
@@ -215,7 +207,7 @@ fn a_step_is_shown_as_running_as_soon_as_it_runs() {
 
 #[test]
 fn the_page_follows_what_is_typed_on_a_terminal() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let project = TestProject::with(
         r"
 steps:
@@ -266,7 +258,7 @@ steps:
 /// Lines of output and items of a map, both far beyond what a page draws at once.
 #[test]
 fn what_is_far_away_is_found() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let items: Vec<String> = (0..300).map(|item| item.to_string()).collect();
     let project = TestProject::with(&format!(
         "
@@ -304,7 +296,7 @@ steps:
 
 #[test]
 fn the_page_leads_to_other_coordinators_when_its_own_has_died() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let three = Three::with("steps: {one: {command: 'echo said by one'}}");
     let (address, process) = three.coordinator("coordinator-1");
     three.until_whole(&address);
@@ -331,7 +323,7 @@ fn the_page_leads_to_other_coordinators_when_its_own_has_died() {
 
 #[test]
 fn viewers_have_no_buttons_that_would_be_refused() {
-    let Some(browser) = Browser::open() else { return };
+    let browser = Browser::open();
     let cluster = Cluster::with(WAITS);
     let run = cluster.dagmar(&["run", "--detach", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{run:?}");
@@ -352,4 +344,31 @@ fn viewers_have_no_buttons_that_would_be_refused() {
     assert!(!browser.text().contains("Cancel"), "{}", browser.text());
     look(&cluster.project.read("c/token"));
     browser.until_text("Cancel");
+}
+
+#[test]
+fn the_browser_gets_the_token_through_a_private_file() {
+    let project = TestProject::with("steps: {a: {command: echo said by a}}");
+    succeeds(project.dagmar(&["run", "--run-id", "r"]));
+    project.write("xdg-open", "#!/bin/sh\necho \"$@\" > arguments\n");
+    fs::set_permissions(project.path("xdg-open"), Permissions::from_mode(0o755))
+        .expect("it is ours");
+    let mut command = project.command(&["ui", "r"]);
+    command.env("DISPLAY", ":0").env("PATH", project.path(""));
+    command.stdout(File::create(project.path("address")).expect("the directory can be written"));
+    let ui = RunningCommand::start(command);
+    let arguments = until("a browser starts", || {
+        Some(project.read("arguments")).filter(|it| it.ends_with('\n'))
+    });
+    let (link, file) = (project.read("address"), arguments.trim());
+    let (_, token) = link.split_once("#token=").expect("the link has a token");
+    assert!(!arguments.contains(&token[..32]), "{arguments}");
+    assert!(fs::read_to_string(file).expect("it is a file").contains(link.trim()));
+    assert_eq!(fs::metadata(file).expect("it is there").permissions().mode() & 0o077, 0);
+    let browser = Browser::open();
+    browser.go(&format!("file://{file}"));
+    browser.until_text("said by a");
+    ui.signal(Signal::INT);
+    succeeds(ui.end());
+    assert!(fs::metadata(file).is_err(), "the file is removed");
 }

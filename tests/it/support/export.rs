@@ -1,0 +1,164 @@
+//! Pipelines for exporters, and the comparison of an exported run with a local one.
+
+use serde_json::Value as Json;
+
+use crate::support::project::{CommandOutput, TestProject};
+
+/// A room with a pipeline, and a configuration for Argo whose store is a directory.
+pub fn project(pipeline: &str) -> TestProject {
+    let project = TestProject::with(pipeline);
+    std::fs::create_dir(project.path(".store")).expect("the room can be written");
+    let store = project.path(".store").display().to_string();
+    project.write(
+        "argo.yaml",
+        &format!("executor: {{type: argo, image: x, store: 'file://{store}'}}"),
+    );
+    project
+}
+
+pub fn export(project: &TestProject) {
+    let said =
+        project.dagmar(&["compile", "--to", "argo", "-c", "argo.yaml", "-o", "workflow.yaml"]);
+    assert_eq!(said.code, Some(0), "{}", said.err);
+}
+
+/// A run log without names, times and places, which differ from run to run.
+pub fn run_log(mut record: Json) -> Json {
+    const CHANGING: [&str; 12] = [
+        "run_id",
+        "run_config",
+        "submitted",
+        "ended",
+        "log_indices",
+        "ended_index",
+        "start_time",
+        "end_time",
+        "duration",
+        "log",
+        "granted_index",
+        "recorded_index",
+    ];
+    fn strip(json: &mut Json) {
+        match json {
+            Json::Object(map) => {
+                map.retain(|key, _| !CHANGING.contains(&key.as_str()));
+                map.values_mut().for_each(strip);
+            }
+            Json::Array(list) => list.iter_mut().for_each(strip),
+            _ => {}
+        }
+    }
+    strip(&mut record);
+    record
+}
+
+/// Compares the run log of the last pod with that of the local run.
+pub fn check_logs(project: &TestProject, last: usize, pods: &str) {
+    let there = log_of_pod(project, last, pods);
+    let here = project.record("here").expect("the local run has a log");
+    let (there, here) = (format!("{:#}", run_log(there)), format!("{:#}", run_log(here)));
+    assert!(there == here, "{pods}\n{}", differences(&there, &here));
+}
+
+pub fn log_of_pod(project: &TestProject, last: usize, pods: &str) -> Json {
+    let mut show = project.command(&["show", "there", "-o", "json"]);
+    let shown = show.current_dir(project.path(&format!("pod-{last}"))).output();
+    let shown = shown.expect("the program starts").stdout;
+    serde_json::from_slice(&shown).unwrap_or_else(|_| panic!("{pods}"))
+}
+
+pub fn run_here(project: &TestProject, given: &[(&str, &str)]) -> CommandOutput {
+    let mut words = vec!["run".to_owned(), "--run-id".to_owned(), "here".to_owned()];
+    words.extend(
+        given.iter().flat_map(|(name, value)| ["-p".to_owned(), format!("{name}={value}")]),
+    );
+    project.dagmar(&words.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+/// The lines that only one of two texts has.
+pub fn differences(there: &str, here: &str) -> String {
+    let only = |sign: char, text: &str, other: &str| {
+        let lines = text.lines().filter(|line| !other.lines().any(|it| it == *line));
+        lines.map(|line| format!("{sign} {line}\n")).collect::<String>()
+    };
+    only('-', here, there) + &only('+', there, here)
+}
+
+/// Each kind of step that holds others.
+pub const COMPOSITES: &str = "
+parameters: {cities: [oslo, rome, lima], size: small}
+steps:
+  each:
+    type: map
+    iterate_on: cities
+    iterate_as: city
+    reducer: 'lambda *lengths: max(lengths)'
+    branch:
+      steps:
+        measure: {command: 'echo length=${#city} >> $DAGMAR_OUTPUT', returns: [length]}
+        check: {needs: [measure], command: 'test $length = 4'}
+  both:
+    type: parallel
+    branches:
+      left: {steps: {a: {command: 'echo left=1 >> $DAGMAR_OUTPUT'}}}
+      right: {steps: {a: {command: 'echo right=2 >> $DAGMAR_OUTPUT'}}}
+  neither:
+    type: parallel
+    when: 'params.size == \"large\"'
+    branches: {x: {steps: {a: {command: 'echo never'}}}}
+  choose:
+    type: conditional
+    needs: [each, both]
+    parameter: size
+    branches:
+      small: {steps: {a: {command: 'test $left$right$length = 124'}}}
+      large: {steps: {a: {command: 'exit 1'}}}
+  again:
+    type: loop
+    needs: [choose]
+    max_iterations: 5
+    break_on: enough
+    index_as: n
+    branch: {steps: {a: {command: 'test $n = 2 && echo enough=true >> $DAGMAR_OUTPUT || true'}}}
+";
+
+pub const VALUES_AND_FILES: &str = "
+parameters: {day: monday}
+steps:
+  load: {command: 'echo rows=3 >> $DAGMAR_OUTPUT; echo $day > day.txt', catalog: {put: [day.txt]}}
+  total:
+    needs: [load]
+    command: 'test \"$rows of $(cat day.txt)\" = \"3 of friday\"; echo sum=$rows >> $DAGMAR_OUTPUT'
+    catalog: {get: [day.txt]}
+";
+
+pub const HANDLED_FAILURE: &str = "
+start_at: a
+steps:
+  a: {command: 'exit 3', retry: {max_attempts: 2}, next: b, on_failure: mend}
+  b: {command: 'echo never'}
+  mend: {command: 'test $DAGMAR_STATE = failed', next: success}
+  clean: {command: 'echo $DAGMAR_STATE', when: always()}
+  tell: {command: 'echo never', when: failure()}
+";
+
+pub const UNHANDLED_FAILURE: &str = "
+steps:
+  a: {command: 'echo oh no >&2; exit 3'}
+  b: {needs: [a], command: 'echo never'}
+  tell: {command: 'grep -q \"oh no\" $DAGMAR_FAILURES', when: failure()}
+  both: {type: parallel, needs: [a], branches: {x: {steps: {c: {command: 'echo never'}}}}}
+  each:
+    type: map
+    needs: [a]
+    iterate_on: nothing
+    iterate_as: item
+    branch: {steps: {c: {command: 'echo never'}}}
+";
+
+pub const UNUSUAL_NAMES: &str = r#"
+parameters: {my-p: 1, quoted: '"a"', typed: {type: text, default: '"b"'}, digits: '7'}
+steps:
+  cost $$: {command: 'true'}
+  it's: {type: parallel, branches: {"{{a}}'": {steps: {'load {} \': {command: 'true'}}}}}
+"#;

@@ -1,0 +1,26 @@
+//! A pipeline, and the rows that every SQL database must have after it ran.
+
+pub const STEPS: &str = "
+parameters: {rates: [0.5, 0.25], note: \"tab\\tand\\nline\"}
+steps:
+  each:
+    type: map
+    iterate_on: rates
+    iterate_as: rate
+    branch: {steps: {fit: {command: 'export DAGMAR_TRACK_score=$rate'}}}
+  load: {command: 'echo x > out.txt', catalog: {put: [out.txt]}}
+  last: {needs: [each], command: 'exit 3', retry: 2}
+";
+
+/// The questions of docs/configuration.md and their answers, each row with `|` between its values.
+pub const ANSWERS: [(&str, &str); 6] = [
+    ("SELECT run, pipeline, status, ended >= began FROM runs", "r|pipeline.yaml|FAIL|1"),
+    ("SELECT step, attempts FROM steps WHERE status = 'FAIL'", "last|2"),
+    ("SELECT attempt, reason FROM attempts WHERE step = 'last' ORDER BY 1", "1|exit 3\n2|exit 3"),
+    (
+        "SELECT step, value FROM metrics WHERE name = 'score' ORDER BY 2",
+        "each.1.fit|0.25\neach.0.fit|0.5",
+    ),
+    ("SELECT path, bytes FROM files", "out.txt|2"),
+    ("SELECT at_start FROM parameters WHERE name = 'note'", "tab\tand\nline"),
+];

@@ -1,0 +1,45 @@
+//! Clusters whose workers are started and observed one by one.
+
+use serde_json::Value as Json;
+
+use crate::support::cluster::{Cluster, Settings};
+use crate::support::project::{RunningCommand, TestProject, until};
+
+pub fn without_workers(pipeline: &str) -> Cluster {
+    let (project, address) = (TestProject::with(pipeline), "127.0.0.1:0".to_owned());
+    let settings = Settings::default();
+    let mut cluster = Cluster { project, address, coordinator: None, worker: None, settings };
+    cluster.start_coordinator();
+    cluster
+}
+
+/// A worker as `worker ls` has it; null if it is not listed.
+pub fn listed(cluster: &Cluster, name: &str) -> Json {
+    let all = serde_json::from_str(&cluster.dagmar(&["worker", "ls", "-o", "json"]).out);
+    let all: Vec<Json> = all.unwrap_or_default();
+    all.into_iter().find(|worker| worker["name"] == name).unwrap_or_default()
+}
+
+pub fn until_status(cluster: &Cluster, name: &str, status: &str) {
+    until(&format!("{name} is {status}"), || {
+        (listed(cluster, name)["status"] == status).then_some(())
+    });
+}
+
+/// A ready worker whose directory has its name.
+pub fn ready_worker(cluster: &Cluster, name: &str) -> RunningCommand {
+    let worker = cluster.worker(&["--data", name, "--name", name]);
+    until_status(cluster, name, "ready");
+    worker
+}
+
+/// The attempts of the step `a`.
+pub fn attempts(cluster: &Cluster, run: &str) -> Vec<Json> {
+    let log = cluster.dagmar(&["show", run, "-o", "json"]).out;
+    let log: Json = serde_json::from_str(&log).expect("it is JSON");
+    log["steps"]["a"]["attempts"].as_array().expect("it is a list").clone()
+}
+
+pub fn workers_of(cluster: &Cluster, run: &str) -> Vec<Json> {
+    attempts(cluster, run).iter().map(|attempt| attempt["worker"].clone()).collect()
+}

@@ -1,0 +1,40 @@
+//! Secrets in AWS Secrets Manager, as moto implements it.
+
+use crate::support::project::{RunningCommand, TestProject};
+use crate::support::python::python;
+use crate::support::secrets::{check_given, wants};
+use crate::tools::require_python;
+use crate::tools::servers::Server;
+
+#[test]
+fn aws_secrets_manager_has_secrets() {
+    let source = "{type: aws-secrets-manager, prefix: app/, region: eu-west-1}";
+    let project = TestProject::with(&wants(source, "KEY"));
+    require_python("moto, boto3, flask", "moto[server]");
+    let server = Server::start(|port| python(&project, &["-m", "moto.server", "-p", port]));
+    let url = format!("http://{}", server.address);
+    let variables = [
+        ("AWS_ENDPOINT_URL", url.as_str()),
+        ("AWS_ACCESS_KEY_ID", "tester"),
+        ("AWS_SECRET_ACCESS_KEY", "not secret"),
+    ];
+    let create = "import boto3, json, sys\n\
+                  client = boto3.client('secretsmanager', region_name='eu-west-1')\n\
+                  client.create_secret(Name='app/KEY', SecretString='a canary')\n\
+                  all = json.dumps({'KEY': 'a canary'})\n\
+                  client.create_secret(Name='all', SecretString=all)\n";
+    let created = python(&project, &["-c", create]).envs(variables).output().expect("Python runs");
+    assert!(created.status.success(), "{created:?}");
+    check_given(&project, &variables);
+    let one = "{type: aws-secrets-manager, location: all, region: eu-west-1}";
+    check_given(&TestProject::with(&wants(one, "KEY")), &variables);
+    let project = TestProject::with(&wants(source, "GONE"));
+    let mut run = project.command(&["run"]);
+    let run = RunningCommand::start({
+        run.envs(variables);
+        run
+    });
+    let run = run.end();
+    assert_eq!(run.code, Some(1));
+    assert!(run.err.contains("its secret `GONE` is missing: "), "{}", run.err);
+}

@@ -1,0 +1,152 @@
+//! Full disks under a local run, a coordinator and a worker.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+
+use crate::support::cluster::{Cluster, WAITS};
+use crate::support::project::{TestProject, until};
+use crate::support::workers::{listed, ready_worker, without_workers, workers_of};
+use crate::tools::small_disk::SmallDisk;
+
+/// The supervisor knows more of the output than the disk has.
+#[test]
+fn output_that_a_full_disk_has_lost_is_told_and_hides_nothing_else() {
+    let project = TestProject::with(
+        "
+steps:
+  loud: {command: 'yes a loud line | head -c 20000000'}
+  after: {needs: [loud], command: 'echo after'}
+",
+    );
+    let disk = SmallDisk::on(project.path(".dagmar"), 3);
+    project.write(".dagmar/filler", &"x".repeat(1 << 20));
+    let full = project.dagmar(&["run", "--run-id", "r"]);
+    assert!(full.err.contains("No space left"), "{full:?}");
+    project.remove(".dagmar/filler");
+    let resumed = project.dagmar(&["resume", "r"]);
+    assert_eq!(resumed.code, Some(0), "{resumed:?}");
+    assert!(resumed.err.contains("some output of its steps is lost"), "{resumed:?}");
+    let logs = project.dagmar(&["logs", "r"]);
+    assert_eq!((logs.code, logs.err.as_str()), (Some(0), ""));
+    assert!(logs.out.contains("of output dropped\n"), "it is told");
+    assert!(logs.out.ends_with("after | after\n"));
+    drop(disk);
+}
+
+const ECHO: &str = "steps:\n  one: {command: 'echo said'}\n";
+
+/// The results of the second step need some megabytes in the log: longer values would go to the
+/// catalog, and workers keep those while there is no room.
+const LONG_OUTPUTS: &str = r#"
+parameters:
+  items: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,
+    21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40,
+    41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52, 53, 54, 55, 56, 57, 58, 59, 60]
+steps:
+  one: {command: 'touch $room/ran; until [ -e $room/go ]; do sleep 0.01; done'}
+  each:
+    needs: [one]
+    type: map
+    iterate_on: items
+    iterate_as: item
+    branch:
+      steps:
+        write:
+          command: |
+            for name in a b; do
+              echo "$name=$(head -c 11000 /dev/urandom | base64 -w 0)" >> $DAGMAR_OUTPUT
+            done
+"#;
+
+/// Fills a disk to the last byte.
+fn fill(directory: &Path) {
+    let mut filler = File::create(directory.join("filler")).expect("the disk takes a name");
+    for piece in [1 << 20, 1 << 12, 1] {
+        while filler.write_all(&vec![1; piece]).is_ok() {}
+    }
+}
+
+#[test]
+fn a_coordinator_whose_disk_is_full_says_so_and_goes_on_later() {
+    let project = TestProject::with(LONG_OUTPUTS);
+    let disk = SmallDisk::on(project.path("c"), 64);
+    let mut cluster = Cluster::within(project);
+    let place = format!("room={}", cluster.project.path("").display());
+    let ran = cluster.dagmar(&["run", "--run-id", "r", "--detach", "-p", &place]);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    until("the first step runs", || cluster.project.path("ran").exists().then_some(()));
+    fill(&cluster.project.path("c"));
+    cluster.project.write("go", "");
+    let said = cluster.coordinator.take().expect("it runs").end();
+    for part in ["No space left on device", "make room"] {
+        assert!(said.err.contains(part), "no {part:?} in {said:?}");
+    }
+    cluster.project.remove("c/filler");
+    cluster.start_coordinator();
+    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
+    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
+    drop(disk);
+}
+
+#[test]
+fn a_worker_whose_disk_is_full_says_so_and_goes_on_later() {
+    let project = TestProject::with(ECHO);
+    let disk = SmallDisk::on(project.path("w"), 64);
+    let cluster = Cluster::within(project);
+    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+    fill(&cluster.project.path("w"));
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r", "--detach"]).code, Some(0));
+    until("`why` names the full disk", || {
+        let why = cluster.dagmar(&["why", "r"]);
+        why.out.contains("No space left").then_some(())
+    });
+    cluster.project.remove("w/filler");
+    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).out, "one | said\n");
+    drop(disk);
+}
+
+#[test]
+fn a_coordinator_with_a_full_disk_refuses_new_runs_and_takes_results() {
+    let project = TestProject::with(WAITS);
+    let disk = SmallDisk::on(project.path("c"), 64);
+    let cluster = Cluster::within(project);
+    let project = &cluster.project;
+    let place = format!("room={}", project.path("").display());
+    let submit = |run| cluster.dagmar(&["run", "--run-id", run, "--detach", "-p", &place]);
+    assert_eq!(submit("r").code, Some(0));
+    until("the second step runs", || (project.read("ran") == "two\n").then_some(()));
+    std::fs::write(project.path("c/filler"), vec![1; 58 << 20]).expect("there is room");
+    let refused = submit("s");
+    assert!(refused.code != Some(0) && refused.err.contains("disk is nearly full"), "{refused:?}");
+    project.write("go", "");
+    assert_eq!(cluster.dagmar(&["logs", "-f", "r"]).code, Some(0));
+    assert!(cluster.dagmar(&["show", "r"]).out.contains("✓ done"));
+    project.remove("c/filler");
+    assert_eq!(submit("s").code, Some(0));
+    drop(disk);
+}
+
+#[test]
+fn a_worker_with_a_full_disk_evicts_its_cache_and_recovers() {
+    let cluster = without_workers(
+        "steps: {a: {command: head -c 3000000 /dev/zero > big, catalog: {put: [big]}}}",
+    );
+    let project = &cluster.project;
+    let _disk = SmallDisk::on(project.path("w"), 32);
+    let _worker = ready_worker(&cluster, "w");
+    assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
+    assert!(!project.names("w/blobs").is_empty());
+    let fill = |name| fs::write(project.path(name), vec![1; 32 << 20]).expect_err("it is too much");
+    fill("w/filler");
+    until("the cache is evicted", || project.names("w/blobs").is_empty().then_some(()));
+    until("the worker is unhealthy", || {
+        // A workspace or the cache may have been removed since.
+        fill("w/more");
+        (listed(&cluster, "w")["status"] == "unhealthy").then_some(())
+    });
+    assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
+    project.remove("w/filler");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    assert_eq!(workers_of(&cluster, "r"), ["w"]);
+}

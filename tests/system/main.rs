@@ -1,0 +1,30 @@
+//! System tests: those that need root or a tool besides Rust, a C compiler and Python.
+//!
+//! `cargo test --workspace` leaves them out. `.ci/run` installs their tools, and runs
+//! `cargo test --workspace --test system`.
+
+#[path = "../it/support/mod.rs"]
+#[expect(dead_code, reason = "tests/it uses the rest of the harness")]
+mod support;
+mod tools;
+
+mod api_clients;
+mod argo;
+mod aws_secrets;
+mod containers;
+mod docs;
+mod fsync;
+mod full_disks;
+mod mlflow;
+mod out_of_memory;
+mod outages;
+mod postgres;
+mod s3;
+mod s3_uploads;
+mod step_functions;
+mod systemd;
+mod task_user;
+mod tls;
+mod ui;
+mod users;
+mod virtual_environments;

@@ -1,0 +1,59 @@
+//! Unit files, checked by `systemd-analyze`.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::support::project::{RunningCommand, TestProject};
+use crate::support::schedules::{NIGHTLY, dagmar, project};
+use crate::tools::require_program;
+
+/// The program as the unit files name it.
+const PROGRAM: &str = "/usr/bin/dagmar";
+
+/// `systemd-analyze` exits with 0 on unknown keys, so any line that it prints is a fault.
+#[test]
+fn unit_files_have_no_fault() {
+    require_program("systemd-analyze", "systemd");
+    let project = TestProject::new();
+    let units = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/systemd");
+    for name in ["dagmar-coordinator.service", "dagmar-worker.service"] {
+        let text = std::fs::read_to_string(units.join(name)).expect("the unit is there");
+        let start = format!("ExecStart={PROGRAM} ");
+        assert!(text.contains(&start), "{name} starts {PROGRAM}");
+        let here = format!("ExecStart={} ", env!("CARGO_BIN_EXE_test-dagmar"));
+        project.write(name, &text.replace(&start, &here));
+        let mut check = Command::new("systemd-analyze");
+        let said = check.arg("verify").arg(project.path(name)).output().expect("it is installed");
+        let said = [said.stdout, said.stderr].concat();
+        assert_eq!(String::from_utf8_lossy(&said), "", "{name}");
+    }
+}
+
+#[test]
+fn systemd_gets_a_timer_that_it_understands() {
+    let systemctl = ("systemctl", "#!/bin/sh\necho \"$*\" >> \"$HOME/asked\"\n");
+    let project = project(NIGHTLY, &[systemctl]);
+    let said = dagmar(&project, &["schedule", "install", "-p", "city=Oslo"]);
+    assert_eq!(said.code, Some(0), "{}", said.err);
+    let units = project.names(".config/systemd/user");
+    let [service, timer] = &units[..] else { panic!("{units:?}") };
+    let text = project.read(&format!(".config/systemd/user/{timer}"));
+    assert!(text.contains("\nOnCalendar=Mon..Fri *-*-* 06:00:00 Europe/Oslo\n"), "{text}");
+    assert!(project.read("asked").contains(&format!("--user enable {timer}\n")));
+
+    require_program("systemd-analyze", "systemd");
+    let analyze = |arguments: &[&str]| {
+        let mut command = Command::new("systemd-analyze");
+        command.args(arguments).current_dir(project.path(".config/systemd/user"));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let said = RunningCommand::start(command).end();
+        assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
+        assert!(!said.err.contains(timer) && !said.err.contains(service), "{}", said.err);
+    };
+    let calendars = text.lines().filter_map(|line| line.strip_prefix("OnCalendar="));
+    calendars.for_each(|calendar| analyze(&["calendar", calendar]));
+    analyze(&["verify", &format!("./{timer}"), &format!("./{service}")]);
+    assert_eq!(dagmar(&project, &["schedule", "remove", "pipeline.yaml"]).code, Some(0));
+    assert_eq!(project.names(".config/systemd/user"), [""; 0]);
+    assert!(project.read("asked").contains(&format!("--user disable --now {timer}\n")));
+}

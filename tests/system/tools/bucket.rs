@@ -1,0 +1,196 @@
+//! An S3 server behind a proxy that injects faults.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::support::cluster::Settings;
+use crate::support::project::until;
+use crate::tools::servers::Server;
+
+/// Longer than a client waits for a silent store.
+const SILENCE: Duration = Duration::from_secs(12);
+
+/// A fault of the proxy: the next request is not simply passed on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    Busy,
+    /// The answer ends in the middle.
+    Cut,
+    Silent,
+    /// The object is not visible yet.
+    Missing,
+    Denied,
+    /// The credentials were right once.
+    Expired,
+}
+
+/// The answer of Amazon's servers to credentials that have expired.
+const EXPIRED: &str = "<Error><Code>ExpiredToken</Code><Message>The provided token has expired.\
+                       </Message></Error>";
+
+/// The state of the proxy.
+#[derive(Debug, Default)]
+pub struct Proxy {
+    /// The faults of the next requests.
+    pub faults: Mutex<VecDeque<Fault>>,
+    /// Until this is false again, the credentials of all hosts have expired.
+    pub has_expired: AtomicBool,
+    /// The requests that pass before the server gets only half of one blob; 0: all pass.
+    pub halves_after: AtomicU32,
+    /// Blobs that begin with `held` wait for this lock.
+    gate: Mutex<()>,
+    /// The contents of all such blobs so far.
+    held: Mutex<BTreeSet<Vec<u8>>>,
+    passed: AtomicU32,
+    pub expired: AtomicU32,
+}
+
+impl Proxy {
+    pub fn fault(&self) -> Option<Fault> {
+        if self.has_expired.load(Ordering::Relaxed) {
+            return Some(Fault::Expired);
+        }
+        self.faults.lock().expect("no test broke it").pop_front()
+    }
+
+    /// Cuts a blob on its way to the server if the time has come, and returns the head that fits.
+    fn halve(&self, head: String, body: &mut Vec<u8>) -> String {
+        let passed = self.passed.load(Ordering::Relaxed);
+        let take = |after| (1..=passed).contains(&after).then_some(0);
+        let is_due = || self.halves_after.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let whole = format!("content-length: {}", body.len());
+        if head.starts_with("PUT") && head.contains("/blobs/") && is_due().is_ok() {
+            body.truncate(body.len() / 2);
+        }
+        head.replace(&whole, &format!("content-length: {}", body.len()))
+    }
+}
+
+/// A real S3 server, and a proxy with faults in front of it.
+pub struct Bucket {
+    _server: Server,
+    pub address: String,
+    pub proxy: Arc<Proxy>,
+}
+
+impl Bucket {
+    pub fn open() -> Bucket {
+        let server = Server::start(|port| {
+            let program = std::env::var_os("DAGMAR_S3").unwrap_or_else(|| "gofakes3".into());
+            let mut command = Command::new(program);
+            let address = format!("127.0.0.1:{port}");
+            command.args(["-backend", "memory", "-initialbucket", "files", "-host", &address]);
+            command
+        });
+        let behind = server.address.clone();
+        let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has ports");
+        let address = listener.local_addr().expect("it is bound").to_string();
+        let proxy = Arc::<Proxy>::default();
+        let bucket = Bucket { _server: server, address, proxy: proxy.clone() };
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let (proxy, behind) = (proxy.clone(), behind.clone());
+                // A client that has gone needs no answer.
+                std::thread::spawn(move || _ = serve(client, &behind, &proxy));
+            }
+        });
+        bucket
+    }
+
+    /// The variables with which programs find the server, whose bucket is named `files`.
+    pub fn variables(&self) -> [(String, String); 4] {
+        let variables = [
+            ("AWS_ENDPOINT_URL", format!("http://{}", self.address)),
+            ("AWS_ACCESS_KEY_ID", "tester".to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", "not secret".to_owned()),
+            ("AWS_REGION", "us-east-1".to_owned()),
+        ];
+        variables.map(|(name, value)| (name.to_owned(), value))
+    }
+
+    /// Begins an upload, and does work while a new blob that begins with `held` is on its way.
+    pub fn holding<A, B>(&self, begin: impl Fn() -> A, work: impl Fn() -> B) -> (A, B) {
+        let _closed = self.proxy.gate.lock().expect("no test broke it");
+        let held = || self.proxy.held.lock().expect("no test broke it").len();
+        let (before, upload) = (held(), begin());
+        until("the blob is on its way", || (held() > before).then_some(()));
+        (upload, work())
+    }
+
+    pub fn settings(&self) -> Settings {
+        let store = Some("s3://files/team".to_owned());
+        Settings { store, variables: self.variables().into(), ..Settings::default() }
+    }
+
+    pub fn will(&self, faults: &[Fault]) {
+        self.proxy.faults.lock().expect("no test broke it").extend(faults);
+    }
+
+    pub fn passed(&self) -> u32 {
+        self.proxy.passed.load(Ordering::Relaxed)
+    }
+}
+
+/// Serves one request, and closes the connection.
+fn serve(mut client: TcpStream, behind: &str, proxy: &Proxy) -> std::io::Result<()> {
+    let (mut request, mut byte) = (Vec::new(), [0]);
+    while !request.ends_with(b"\r\n\r\n") {
+        if client.read(&mut byte)? == 0 {
+            return Ok(());
+        }
+        request.push(byte[0]);
+    }
+    let head = String::from_utf8_lossy(&request).into_owned();
+    let length = head.lines().find_map(|line| {
+        let (name, value) = line.split_once(':')?;
+        name.eq_ignore_ascii_case("content-length").then(|| value.trim().parse::<usize>().ok())?
+    });
+    let mut body = vec![0; length.unwrap_or(0)];
+    client.read_exact(&mut body)?;
+    let refuse_with = |mut client: TcpStream, status: &str, why: &str| {
+        let length = why.len();
+        write!(
+            client,
+            "HTTP/1.1 {status}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n"
+        )?;
+        client.write_all(why.as_bytes())
+    };
+    let refuse = |client, status| refuse_with(client, status, "");
+    let fault = proxy.fault();
+    match fault {
+        Some(Fault::Expired) => {
+            proxy.expired.fetch_add(1, Ordering::Relaxed);
+            return refuse_with(client, "400 Bad Request", EXPIRED);
+        }
+        Some(Fault::Busy) => return refuse(client, "503 Slow Down"),
+        Some(Fault::Missing) => return refuse(client, "404 Not Found"),
+        Some(Fault::Denied) => return refuse(client, "403 Forbidden"),
+        Some(Fault::Silent) => {
+            std::thread::sleep(SILENCE);
+            return Ok(());
+        }
+        Some(Fault::Cut) | None => {}
+    }
+    if body.starts_with(b"held") {
+        proxy.held.lock().expect("no test broke it").insert(body.clone());
+        drop(proxy.gate.lock());
+    }
+    let head = proxy.halve(head, &mut body);
+    let mut server = TcpStream::connect(behind)?;
+    let (first, rest) = head.split_once("\r\n").unwrap_or((&*head, ""));
+    let rest = rest.lines().filter(|line| !line.to_lowercase().starts_with("connection:"));
+    let rest: Vec<&str> = rest.filter(|line| !line.is_empty()).collect();
+    write!(server, "{first}\r\nConnection: close\r\n{}\r\n\r\n", rest.join("\r\n"))?;
+    server.write_all(&body)?;
+    let mut answer = Vec::new();
+    server.read_to_end(&mut answer)?;
+    proxy.passed.fetch_add(1, Ordering::Relaxed);
+    let sent = if fault.is_some() { answer.len().saturating_sub(3) } else { answer.len() };
+    client.write_all(&answer[..sent])?;
+    client.shutdown(Shutdown::Both)
+}

@@ -1,0 +1,43 @@
+//! The external tools of these tests. A missing tool fails the test with a hint.
+
+pub mod browser;
+pub mod bucket;
+pub mod hosts;
+pub mod servers;
+pub mod small_disk;
+pub mod strace;
+
+use std::ffi::OsString;
+use std::process::Command;
+
+use crate::support::python::interpreter;
+
+#[track_caller]
+pub fn require(is_available: bool, what: &str) {
+    assert!(is_available, "this test needs {what} (see \"System tests\" in CONTRIBUTING.md)");
+}
+
+#[track_caller]
+pub fn require_root() {
+    require(rustix::process::geteuid().is_root(), "root");
+}
+
+#[track_caller]
+pub fn require_program(program: &str, package: &str) {
+    let exists = Command::new(program).arg("--version").output().is_ok();
+    require(exists, &format!("`{program}` from the package {package}"));
+}
+
+#[track_caller]
+pub fn require_python(modules: &str, package: &str) {
+    let import = Command::new(interpreter()).args(["-c", &format!("import {modules}")]).output();
+    let what = format!("{package} in `python3`, or in the interpreter that DAGMAR_PYTHON names");
+    require(import.is_ok_and(|import| import.status.success()), &what);
+}
+
+#[track_caller]
+pub fn require_variable(name: &str, meaning: &str) -> OsString {
+    let value = std::env::var_os(name);
+    require(value.is_some(), &format!("{name}, {meaning}"));
+    value.unwrap_or_default()
+}

@@ -1,0 +1,26 @@
+//! A file system that is small enough to fill.
+
+use std::process::Command;
+
+use crate::tools::require;
+
+/// A small disk on a directory, for as long as this lives.
+pub struct SmallDisk(std::path::PathBuf);
+
+impl SmallDisk {
+    pub fn on(directory: std::path::PathBuf, megabytes: u32) -> SmallDisk {
+        std::fs::create_dir(&directory).expect("the room can be written");
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", &format!("size={megabytes}m"), "tmpfs"]).arg(&directory);
+        let mounted = mount.output().is_ok_and(|done| done.status.success());
+        require(mounted, "root, to mount a tmpfs");
+        SmallDisk(directory)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Lazily, since a coordinator may still run after a failed test.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
