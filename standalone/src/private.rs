@@ -34,7 +34,7 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
         };
         let us = rustix::process::geteuid().as_raw();
         if found.uid() != us && sudo_caller() != Some(found.uid()) {
-            return Err(anothers(directory, found.uid(), us));
+            return Err(foreign_directory(directory, found.uid(), us));
         }
         if found.is_dir() && found.mode() & 0o077 != 0 {
             // Some file systems have no modes, and some are read-only.
@@ -44,7 +44,7 @@ pub fn check_owner(directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn anothers(directory: &Path, owner: u32, us: u32) -> Error {
+fn foreign_directory(directory: &Path, owner: u32, us: u32) -> Error {
     let message = format!("{} belongs to user {owner}, and you are user {us}", directory.display());
     Error::new(Code::Forbidden, message)
         .with_detail("runs of another user are not read, and never continued")
@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn a_directory_of_another_user_is_refused_with_a_way_out() {
         // Every file in /proc/1 is root's, and every user can look at them.
-        let error = anothers(Path::new("/srv/x/.dagmar"), 1_000, 0);
+        let error = foreign_directory(Path::new("/srv/x/.dagmar"), 1_000, 0);
         assert_eq!(error.code, Code::Forbidden);
         assert!(error.help.iter().any(|help| help.contains("DAGMAR_DIR=.dagmar-0")));
     }
