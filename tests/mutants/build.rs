@@ -60,6 +60,7 @@ pub fn build(
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
     // As JSON, since woven code has needless brackets that nobody wants to be warned of.
     cargo.args(["test", "--locked", "--no-run", "--message-format=json"]);
+    cargo.args(["--config", concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/optimized.toml")]);
     // Libraries of others are built already; newer versions of cargo take them from there.
     cargo.env("CARGO_TARGET_DIR", target).env("CARGO_BUILD_BUILD_DIR", shared).current_dir(tree);
     for program in &programs {

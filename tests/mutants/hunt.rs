@@ -15,6 +15,8 @@ use super::table::Mutant;
 const SEEDS: &str = "150";
 /// Lives without a mutant, which only show that the test is sound.
 const SOUND_SEEDS: &str = "2";
+/// Random cases for the tests of the state machine.
+const MODEL_SEEDS: &str = "200";
 
 pub enum Fate {
     /// The test failed with these words.
@@ -82,6 +84,7 @@ impl Test {
         let mut command = Command::new(&self.program);
         command.args(["--exact", &self.name]).current_dir(&self.folder).stdin(Stdio::null());
         command.env("DAGMAR_SEEDS", if mutant.is_some() { SEEDS } else { SOUND_SEEDS });
+        command.env("DAGMAR_TEST_SEEDS", MODEL_SEEDS);
         if let Some(mutant) = mutant {
             command.env("DAGMAR_MUTANT", mutant.number.to_string());
             command.env("DAGMAR_FIRST_SEED", mutant.seed.to_string());

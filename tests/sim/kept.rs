@@ -1,4 +1,4 @@
-//! Seeds that once found a bug; every test run lives them again.
+//! Seeds that once found a bug; CI runs all of them, and `cargo test` the last.
 
 /// Seeds of whole cluster lives, each with the bug that it found. Each bug also has a small test
 /// beside its fix, or an assertion in the simulator, since a seed gives another history after every

@@ -3,6 +3,9 @@
 //! Crates are named by their directory, and `a/*` stands for `a` and every crate below it.
 //! Dev-dependencies are not restricted.
 
+use std::collections::BTreeSet;
+use std::process::Command;
+
 use toml::{Table, Value};
 
 use super::assert_none;
@@ -105,6 +108,23 @@ fn crates_inherit_the_workspace_lints() {
     let missing =
         members.filter(|(_, it)| it.get("lints").and_then(|it| it.get("workspace")).is_none());
     assert_none(missing.map(|(member, _)| format!("{member}: add `[lints] workspace = true`")));
+}
+
+/// Each package of a build, with its features.
+fn resolved(selection: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--prefix=none", "--format={p} {f}"]).args(selection);
+    let output = cargo.current_dir(repository::path("")).output().expect("cargo starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8_lossy(&output.stdout);
+    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// Otherwise `cargo test` would compile dependencies again that `cargo run` has just compiled.
+#[test]
+fn tests_enable_no_other_features_than_the_binary() {
+    let (binary, tests) = (resolved(&["--edges=no-dev"]), resolved(&["--workspace"]));
+    assert_none(binary.difference(&tests).map(|it| format!("tests add features to: {it}")));
 }
 
 #[test]

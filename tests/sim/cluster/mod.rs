@@ -1,7 +1,6 @@
 //! The simulated cluster: one or three replicas on model disks, workers, clients, and a network.
 //!
-//! `DAGMAR_SEEDS=2000 cargo test -p dagmar-sim cluster -- --nocapture` runs more
-//! seeds.
+//! `DAGMAR_SEEDS=2000 .ci/extended simulation` runs more seeds.
 
 mod air;
 mod broken;
@@ -34,7 +33,10 @@ use self::world::World;
 use crate::kept;
 use crate::random::Random;
 
-const SEEDS: u64 = 24;
+/// A life takes about ten times longer without optimisation, so CI asks for more.
+const DEFAULT_SEEDS: u64 = 1;
+/// With so many lives every common event happens.
+const ALL_COMMON_SEEDS: u64 = 24;
 /// With so many lives even the rarest events happen, such as a death at each point.
 const ALL_RARE_SEEDS: u64 = 200;
 
@@ -89,11 +91,11 @@ fn live_all(seeds: Range<u64>) -> Sum {
 
 #[test]
 fn many_lives() {
-    let seeds = number_from("DAGMAR_SEEDS").unwrap_or(SEEDS);
+    let seeds = seeds();
     let first = number_from("DAGMAR_FIRST_SEED").unwrap_or(0);
     let sum = live_all(first..first + seeds);
     sum.tell(seeds);
-    if seeds >= SEEDS {
+    if seeds >= ALL_COMMON_SEEDS {
         sum.saw_everything(seeds);
     }
 }
@@ -232,6 +234,10 @@ impl Sum {
     }
 }
 
+fn seeds() -> u64 {
+    number_from("DAGMAR_SEEDS").unwrap_or(DEFAULT_SEEDS)
+}
+
 fn number_from(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok()
 }
@@ -244,7 +250,7 @@ fn processor_seconds() -> f64 {
 
 #[test]
 fn seeds_that_once_found_a_bug() {
-    for (seed, _) in kept::CLUSTER {
+    for (seed, _) in kept::CLUSTER.into_iter().rev().take(seeds() as usize) {
         told_life(seed).unwrap_or_else(|why| panic::resume_unwind(why));
     }
 }

@@ -21,7 +21,7 @@ use crate::command::Command;
 /// Number of seeds; `DAGMAR_TEST_SEEDS` asks for more.
 #[allow(clippy::disallowed_methods, reason = "a test is a shell: it is told how long to run")]
 pub fn seeds() -> u64 {
-    std::env::var("DAGMAR_TEST_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(150)
+    std::env::var("DAGMAR_TEST_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(15)
 }
 
 pub struct Chance(pub u64);

@@ -1,0 +1,107 @@
+# Shared by .ci/run and .ci/extended: steps, and the installation of tools.
+#
+# Tools from language registries go into a temporary directory. System packages are installed only
+# if CI is set; otherwise the test that needs one names it.
+
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+# Steps that run as another user find their programs here.
+chmod 755 "$scratch"
+# A single build gains nothing from incremental compilation.
+if [ -n "${CI:-}" ]; then export CARGO_INCREMENTAL=0; fi
+
+fail() {
+  printf '\n%s: %s\n' "$0" "$1" >&2
+  exit 1
+}
+
+# step NAME COMMAND…
+step() {
+  local name=$1 started=$SECONDS status
+  shift
+  printf '\n== %s\n' "$name"
+  # In a subshell, so that the first failing command ends the step.
+  set +e
+  (set -e; "$@") </dev/null 2>&1 | tee -a "$scratch/output"
+  status=${PIPESTATUS[0]}
+  set -e
+  [ "$status" = 0 ] || fail "$name failed after $((SECONDS - started)) s: $*"
+  printf -- '-- %s: %d s\n' "$name" $((SECONDS - started)) | tee -a "$scratch/times"
+}
+
+print_summary() {
+  printf '\n== results\n'
+  cat "$scratch/times"
+  grep -E '^(test result:|     Running |   Doc-tests |-- .* seeds |-- SKIPPED|=+ [0-9]+ passed)' \
+    "$scratch/output" || true
+  printf '\nall checks passed in %d s\n' "$SECONDS"
+}
+
+has() { command -v "$1" >/dev/null; }
+
+# apt_install PROGRAM:PACKAGE… installs the packages of missing programs.
+apt_install() {
+  local tool missing=()
+  for tool; do has "${tool%:*}" || missing+=("${tool#*:}"); done
+  if [ ${#missing[@]} != 0 ] && [ -n "${CI:-}" ] && has apt-get; then
+    apt-get update
+    DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "${missing[@]}"
+  fi
+}
+
+install_compilers() {
+  apt_install cc:gcc cc:libc6-dev
+  has cc || fail 'no C compiler; install gcc'
+  has cargo || fail 'no cargo; install Rust from https://rustup.rs'
+  if [ -n "${CI:-}" ]; then
+    # Packages must run on machines without zlib.
+    export LIBZ_SYS_STATIC=1
+  fi
+}
+
+install_linters() {
+  local component
+  for component in fmt:rustfmt clippy:clippy; do
+    cargo "${component%:*}" --version >/dev/null 2>&1 || rustup component add "${component#*:}"
+  done
+  if has buf && has typos && has cargo-deny; then return; fi
+  has micromamba || fail 'install buf, typos and cargo-deny, or micromamba to fetch them'
+  micromamba create --yes --quiet --prefix "$scratch/linters" --channel conda-forge \
+    buf=1.66.0 typos=1.47.0 cargo-deny=0.19.0
+  PATH=$PATH:$scratch/linters/bin
+}
+
+install_s3_server() {
+  if [ -n "${DAGMAR_S3:-}" ] || has gofakes3; then return; fi
+  apt_install go:golang-go
+  GOBIN=$scratch/s3 go install github.com/johannesboyne/gofakes3/cmd/gofakes3@v1.2.0
+  export DAGMAR_S3=$scratch/s3/gofakes3
+}
+
+install_system_test_tools() {
+  apt_install strace:strace dockerd:docker.io ip:iproute2 curl:curl sqlite3:sqlite3 \
+    psql:postgresql chromedriver:chromium chromedriver:chromium-driver systemd-analyze:systemd \
+    go:golang-go npm:npm
+  # Debian ships the venv module separately.
+  python3 -c 'import ensurepip' 2>/dev/null || apt_install ensurepip:python3-venv
+  install_s3_server
+  if [ -z "${DAGMAR_AXE:-}" ]; then
+    (cd "$scratch" && tar -xzf "$(npm pack --silent axe-core@4.14.1)")
+    export DAGMAR_AXE=$scratch/package/axe.min.js
+  fi
+  if [ -z "${DAGMAR_PYTHON:-}" ]; then
+    python3 -m venv "$scratch/python"
+    "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mkdocs mlflow \
+      'moto[server]' ipython matplotlib
+    export DAGMAR_PYTHON=$scratch/python/bin/python
+  fi
+  if [ -z "${DAGMAR_ARGO_VALIDATE:-}" ]; then
+    go -C tests/system/argo/validate build -o "$scratch/argo-validate" .
+    export DAGMAR_ARGO_VALIDATE=$scratch/argo-validate
+  fi
+}
+
+# `--workspace` selects the same features as every other build, so dependencies are reused.
+optimized_test() { cargo test --config .ci/optimized.toml --locked --workspace "$@"; }
