@@ -43,6 +43,8 @@ nav:
       - Architecture: ARCHITECTURE.md
       - Decisions: docs/decisions/index.md
       - Contributing: CONTRIBUTING.md
+      - Security policy: SECURITY.md
+      - Changelog: CHANGELOG.md
   - Examples: examples/index.md
 # A link that leads nowhere, or a page that is not in the list, fails the build.
 validation:

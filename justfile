@@ -1,0 +1,64 @@
+# Common tasks; see CONTRIBUTING.md. Cargo commands use `--workspace`, which selects the same
+# features each time and so avoids rebuilds.
+
+# List the recipes
+default:
+    @just --list
+
+# Run the CLI: just run ls
+[positional-arguments]
+run *args:
+    cargo run --quiet -- "$@"
+
+# Run the fast tests whose names contain the filter
+test *filter:
+    cargo test --workspace {{ filter }}
+
+# Run integration tests only: just it retry::
+it *filter:
+    cargo test --workspace --test it {{ filter }}
+
+# Run the tests that need root or extra tools
+system *filter:
+    cargo test --workspace --test system {{ filter }}
+
+# Run the simulator, optimised
+sim seeds="60":
+    DAGMAR_SEEDS={{ seeds }} .ci/extended simulation
+
+# Lint, type-check and test the Python SDK
+python *args:
+    cargo build
+    sdk/python/check {{ args }}
+
+# Format the Rust code
+fmt:
+    cargo fmt --all
+
+# Run the linters; needs typos, buf and cargo-deny
+lint:
+    cargo fmt --all --check
+    typos
+    buf lint proto
+    cargo deny check --allow duplicate bans licenses sources
+    cargo clippy --workspace --all-targets -- -D warnings
+
+# Regenerate the reference pages
+generate:
+    DAGMAR_WRITE_PAGES=1 cargo test --workspace the_page_of
+
+# Build the documentation site in target/site; needs mkdocs
+docs:
+    docs/site/build target/site
+
+# Build the binary, the Debian package and the wheel in target/packages
+packages:
+    deploy/packages/build
+
+# Run everything that CI runs
+ci:
+    .ci/run
+
+# Run long suites: just extended fuzz mutants
+extended *suites:
+    .ci/extended {{ suites }}
