@@ -1,12 +1,12 @@
 //! Clients in another language: the example, and one that knows nothing but reflection.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
-use serde_json::{Value as Json, json};
+use serde_json::Value as Json;
 
-use crate::integrations::destinations::{assert_refused, call};
-use crate::support::cluster::Cluster;
+use crate::support::assertions::said;
+use crate::support::cluster::{Cluster, join};
 use crate::support::python::python;
 use crate::tools::{require_program, require_python};
 
@@ -17,23 +17,6 @@ steps:
 
 fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)
-}
-
-#[track_caller]
-fn said(ran: &Output) -> String {
-    assert!(ran.status.success(), "{ran:?}");
-    String::from_utf8_lossy(&ran.stdout).into_owned()
-}
-
-/// Joins the cluster over TLS, and returns the certificate's file.
-fn join(cluster: &Cluster, role: &str) -> PathBuf {
-    let made = cluster.dagmar(&["token", "create", role, "--quiet"]);
-    cluster.project.write("join", &made.out);
-    let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
-    let home = cluster.project.path("home");
-    let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
-    said(&joined.expect("the program starts"));
-    home.join(format!("dagmar/contexts/{role}.pem"))
 }
 
 #[test]
@@ -96,44 +79,4 @@ fn a_client_that_knows_only_reflection_finds_and_uses_every_method() {
     let ran = python(project, &[&client, &cluster.address, &certificate]).output();
     let output = said(&ran.expect("python runs"));
     assert!(output.ends_with("all is well\n"), "{output}");
-}
-
-#[test]
-fn an_invalid_run_context_is_refused() {
-    let cluster = Cluster::with(PIPELINE);
-    for (context, why) in [
-        (json!({"pipelineFlie": "a.yaml"}), "pipelineFlie"),
-        (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
-        (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
-        (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
-        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "the limit is 1048576"),
-    ] {
-        assert_refused(&cluster, &context, why);
-    }
-}
-
-#[test]
-fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
-    let cluster = Cluster::with(PIPELINE);
-    let submitter = || {
-        let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
-        serde_json::from_str::<Json>(&log).unwrap()["run_config"]["submitter"].clone()
-    };
-    let request = json!({
-        "requestId": "AAECAwQFBgcICQoLDA0ODw==",
-        "runId": "r",
-        "pipeline": "steps: {a: {command: 'false'}}",
-        "context": {"submitter": {"name": "mallory", "role": "admin"}},
-    });
-    let answer = call(&cluster, "RunService/Submit", &request);
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    cluster.dagmar(&["wait", "r"]);
-    let user = said(&Command::new("id").arg("-un").output().unwrap());
-    assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
-
-    join(&cluster, "operator");
-    let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
-    retry.env("XDG_CONFIG_HOME", cluster.project.path("home")).output().unwrap();
-    assert_eq!(submitter()["role"], "operator");
-    assert!(cluster.dagmar(&["show", "r"]).out.contains(" (operator)\n"));
 }

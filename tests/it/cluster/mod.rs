@@ -8,4 +8,5 @@ pub mod high_availability;
 pub mod quarantine;
 pub mod restore;
 pub mod stalled_clients;
+pub mod submissions;
 pub mod systemd;

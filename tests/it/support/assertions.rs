@@ -1,5 +1,6 @@
 //! Assertions on the result of a command.
 
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use crate::support::project::CommandOutput;
@@ -23,4 +24,10 @@ pub fn told(ask: impl FnOnce() -> CommandOutput, sentence: &str, next: &str) {
 pub fn check(said: CommandOutput, code: i32, words: &[&str]) {
     assert_eq!(said.code, Some(code), "{said:?}");
     assert!(words.iter().all(|word| said.err.contains(word)), "{said:?}");
+}
+
+#[track_caller]
+pub fn said(ran: &Output) -> String {
+    assert!(ran.status.success(), "{ran:?}");
+    String::from_utf8_lossy(&ran.stdout).into_owned()
 }

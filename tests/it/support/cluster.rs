@@ -1,10 +1,12 @@
 //! A cluster of real processes on loopback: one coordinator and one worker.
 
 use std::fs;
+use std::path::PathBuf;
 
 use rustix::process::Signal;
 
 use super::project::{CommandOutput, RunningCommand, TestProject, until};
+use crate::support::assertions::said;
 
 /// The second step reports to the directory `project`, and waits for a file there.
 pub const WAITS: &str = "
@@ -118,4 +120,15 @@ pub fn copy_authority(project: &TestProject, from: &str, to: &str) {
     for name in AUTHORITY {
         fs::copy(project.path(from).join(name), project.path(to).join(name)).expect("it is there");
     }
+}
+
+/// Joins the cluster over TLS, and returns the certificate's file.
+pub fn join(cluster: &Cluster, role: &str) -> PathBuf {
+    let made = cluster.dagmar(&["token", "create", role, "--quiet"]);
+    cluster.project.write("join", &made.out);
+    let add = ["context", "add", role, &cluster.address, "--token-file", "join"];
+    let home = cluster.project.path("home");
+    let joined = cluster.project.command(&add).env("XDG_CONFIG_HOME", &home).output();
+    said(&joined.expect("the program starts"));
+    home.join(format!("dagmar/contexts/{role}.pem"))
 }

@@ -1,0 +1,54 @@
+//! What the coordinator validates and records when a run is submitted.
+
+use std::process::Command;
+
+use serde_json::{Value as Json, json};
+
+use crate::integrations::destinations::{assert_refused, call};
+use crate::support::assertions::said;
+use crate::support::cluster::{Cluster, join};
+
+const PIPELINE: &str = "
+steps:
+  greet: {command: 'echo hello from a client; echo greeting=hi >> $DAGMAR_OUTPUT'}
+";
+
+#[test]
+fn an_invalid_run_context_is_refused() {
+    let cluster = Cluster::with(PIPELINE);
+    for (context, why) in [
+        (json!({"pipelineFlie": "a.yaml"}), "pipelineFlie"),
+        (json!({"codeSnapshot": {"sha256": "AAAA"}}), "a digest must have 32 bytes"),
+        (json!({"notifier": {"failuresOnly": true}}), "`notifier.target` is missing"),
+        (json!({"pipelineName": "x".repeat(5_000)}), "`pipeline_name` is longer"),
+        (json!({"explicitParameters": ["x".repeat(1 << 20)]}), "the limit is 1048576"),
+    ] {
+        assert_refused(&cluster, &context, why);
+    }
+}
+
+#[test]
+fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
+    let cluster = Cluster::with(PIPELINE);
+    let submitter = || {
+        let log = cluster.dagmar(&["show", "r", "-o", "json"]).out;
+        serde_json::from_str::<Json>(&log).unwrap()["run_config"]["submitter"].clone()
+    };
+    let request = json!({
+        "requestId": "AAECAwQFBgcICQoLDA0ODw==",
+        "runId": "r",
+        "pipeline": "steps: {a: {command: 'false'}}",
+        "context": {"submitter": {"name": "mallory", "role": "admin"}},
+    });
+    let answer = call(&cluster, "RunService/Submit", &request);
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    cluster.dagmar(&["wait", "r"]);
+    let user = said(&Command::new("id").arg("-un").output().unwrap());
+    assert_eq!(submitter(), json!({"name": user.trim(), "role": null}));
+
+    join(&cluster, "operator");
+    let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
+    retry.env("XDG_CONFIG_HOME", cluster.project.path("home")).output().unwrap();
+    assert_eq!(submitter()["role"], "operator");
+    assert!(cluster.dagmar(&["show", "r"]).out.contains(" (operator)\n"));
+}
