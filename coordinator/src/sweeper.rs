@@ -23,7 +23,6 @@ use crate::output::WorkerLogs;
 use crate::peers::Roster;
 use crate::recurring;
 use crate::services::Blobs;
-use dagmar_api::RunService;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive::Archive;

@@ -113,8 +113,9 @@ fn latest_whole(session: &Session, file: &Path) -> Result<String, Error> {
     if runs.iter().any(|run| run.counts.all() > 1) {
         runs.retain(|run| run.counts.all() != 1);
     }
-    let latest = session.service.resolve("@latest")?;
-    Ok(latest.to_string())
+    runs.last()
+        .map_or_else(|| session.service.resolve("@latest"), |run| Ok(run.run_id.clone()))
+        .map(|run| run.to_string())
 }
 
 /// Reduces a compiled pipeline to one step. Without `seen` the step finds the files that lie there.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use dagmar_api::RunService;
 pub use dagmar_api::interrupted;
-use dagmar_api::{RunAccess, RunService};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{CodeIdentity, RunRecord, RunSummary};

@@ -1,7 +1,7 @@
 //! `dagmar pause`: lets no other step of a run begin.
 
 use crate::session::{print_line, user_name};
-use dagmar_api::{RunAccess, RunService};
+use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Detail;

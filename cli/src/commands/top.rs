@@ -8,7 +8,6 @@ use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 
-use dagmar_api::RunAccess;
 use dagmar_common::error::Error;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::list::ListQuestion;

@@ -171,6 +171,6 @@ fn lists_show_the_runs_that_were_asked_for() {
     assert_eq!(listed(&["--since", "1h"]), "c b a ");
     assert_eq!(listed(&["--since", "2199-01-01"]), "");
     let none = project.dagmar(&["ls", "--tag", "no"]);
-    assert!(none.err.contains("no run here is like that"), "{none:?}");
+    assert!(none.err.contains("no run matches"), "{none:?}");
     assert_eq!(project.dagmar(&["ls", "--since", "soon"]).code, Some(2));
 }

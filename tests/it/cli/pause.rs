@@ -35,7 +35,7 @@ fn a_paused_run_goes_on_when_it_is_told_to() {
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
     let resumed = project.dagmar(&["resume", "r"]);
-    assert_eq!((resumed.code, &*resumed.out), (Some(0), "r goes on\n"), "{resumed:?}");
+    assert_eq!((resumed.code, &*resumed.out), (Some(0), "r is resumed\n"), "{resumed:?}");
     assert_eq!(run.end().code, Some(0));
     assert_eq!(project.read("ran"), "one\ntwo\n");
     let ended = project.dagmar(&["pause", "r"]);
@@ -103,7 +103,7 @@ fn a_run_on_a_cluster_is_paused_too() {
     let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
     assert_eq!(begun.code, Some(0), "{begun:?}");
     pause(&cluster.project, &|arguments| cluster.dagmar(arguments));
-    assert_eq!(cluster.dagmar(&["resume", "r"]).out, "r goes on\n");
+    assert_eq!(cluster.dagmar(&["resume", "r"]).out, "r is resumed\n");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(cluster.project.read("ran"), "one\ntwo\n");
     let refused = cluster.dagmar(&["resume", "r"]);

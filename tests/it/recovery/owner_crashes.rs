@@ -151,7 +151,7 @@ fn a_run_whose_directory_was_removed_reports_its_record_as_lost() {
     let said = owner.end();
     assert_eq!(said.code, Some(1), "{said:?}");
     assert!(said.err.contains("r SUCCEEDED"), "{said:?}");
-    assert!(said.err.contains("somebody removed that directory while r went on"), "{said:?}");
+    assert!(said.err.contains("somebody removed that directory while r was running"), "{said:?}");
     assert!(!said.err.contains("dagmar resume"), "{said:?}");
 }
 
