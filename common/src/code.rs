@@ -1,12 +1,8 @@
 //! Code identities that a worker finds out while a step runs, such as the digest of an image.
-//!
-//! An identity travels among the outputs of its step, under a name that no parameter can have.
 
 use crate::lease::{OutputValue, OutputWay};
+use crate::output::OutputKind;
 use crate::value::Value;
-
-/// The beginning of the names of identities. Names of parameters have no spaces.
-const MARK: &str = "code ";
 
 /// The kind of an identity that is the digest of a container image, in the words of the ancestors.
 pub const IMAGE: &str = "docker";
@@ -19,11 +15,6 @@ pub const OUT_OF_MEMORY: &str = "out-of-memory";
 
 /// An identity as an output: its kind, and the text that identifies the code.
 pub fn output(kind: &str, identifier: &str) -> OutputValue {
-    let name = format!("{MARK}{kind}").into();
+    let name = OutputKind::CodeIdentity.key(kind);
     OutputValue { name, value: Value::text(identifier), way: OutputWay::File }
-}
-
-/// The kind of the identity that an output is; None for a parameter.
-pub fn kind_of(output: &str) -> Option<&str> {
-    output.strip_prefix(MARK)
 }

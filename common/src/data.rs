@@ -1,36 +1,27 @@
 //! Files that steps hand on: their names among the parameters, and the patterns that choose them.
 //!
 //! A file goes from step to step as parameters do, so the same rules say who sees it. What goes is
-//! its hash, under a name that no parameter can have.
+//! its hash, as an output of the kind [`OutputKind::File`].
 
 use std::path::{Component, Path};
 use std::sync::Arc;
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
-use crate::code;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, RunId};
 use crate::lease::{OutputValue, OutputWay};
 use crate::limits::DATA_PATTERN_BYTES_MAX;
-use crate::metrics;
+use crate::output::OutputKind;
 use crate::value::Value;
 
-/// The beginning of the names of files. Names of parameters have no spaces.
-const MARK: &str = "file ";
 const PROGRAM: &str = "program";
 const NOT_COPIED: &str = "not-copied";
 
-/// The name under which a run log keeps the files that a step wrote and did not hand on.
-pub const LEFT_BEHIND: &str = "left behind";
-
-/// The name under which a run log keeps from where a step with `cache: true` took its result, or
-/// why it ran.
-pub const CACHE: &str = "taken result";
-
-/// The remark of a step whose result is that of a step in another run.
+/// The cache status of a step whose result is that of a step in another run.
 pub fn taken_from(run: &RunId, step: &str) -> (Arc<str>, Value) {
-    (CACHE.into(), Value::from_json(&serde_json::json!({ "from": format!("{run}/{step}") })))
+    let status = serde_json::json!({ "from": format!("{run}/{step}") });
+    (OutputKind::CacheStatus.key(""), Value::from_json(&status))
 }
 
 /// The folder of objects, which Python functions hand on as files: a folder for each parameter, in
@@ -59,44 +50,10 @@ pub struct DataFile {
     pub is_stored: bool,
 }
 
-/// True for the names under which views hold files.
-pub fn is_file(name: &str) -> bool {
-    name.starts_with(MARK)
-}
-
-/// The name under which views hold the file at a path.
-pub fn name_of(path: &str) -> String {
-    format!("{MARK}{path}")
-}
-
-/// The path of the file that views hold under this name; None for a parameter.
-pub fn path_of(name: &str) -> Option<&str> {
-    name.strip_prefix(MARK)
-}
-
-/// The beginning of an output that names a file to hand on, which a step chose while it ran.
-const PUT: &str = "put ";
-
 /// The output with which a step asks for a file to be handed on.
 pub fn to_put(path: &str) -> OutputValue {
-    let name = format!("{PUT}{path}").into();
+    let name = OutputKind::FileRequest.key(path);
     OutputValue { name, value: Value::from_spelled("null"), way: OutputWay::File }
-}
-
-/// The file that such an output names.
-pub fn put_by(output: &str) -> Option<&str> {
-    output.strip_prefix(PUT)
-}
-
-/// True for outputs that only the run log keeps: metrics, code identities, and files that were left
-/// behind.
-pub fn is_for_log(name: &str) -> bool {
-    metrics::name_of(name).is_some() || name == CACHE || is_of_failure_too(name)
-}
-
-/// True for those of them that a failed step has, too.
-pub fn is_of_failure_too(name: &str) -> bool {
-    code::kind_of(name).is_some() || name == LEFT_BEHIND
 }
 
 /// The folder of an object that a function returns as the parameter `name`.
@@ -140,7 +97,7 @@ impl DataFile {
             text.push(' ');
             text.push_str(mark);
         }
-        let name = name_of(&self.path).into();
+        let name = OutputKind::File.key(&self.path);
         OutputValue { name, value: Value::text(&text), way: OutputWay::Variable }
     }
 
@@ -161,7 +118,7 @@ impl DataFile {
 
     /// Reads one entry of a view; None if that is a parameter, or a path that leads elsewhere.
     pub fn read(name: &str, value: &Value) -> Option<DataFile> {
-        let path = name.strip_prefix(MARK).filter(|path| can_be_path(path))?;
+        let path = OutputKind::File.name_in(name).filter(|path| can_be_path(path))?;
         let text = value.as_text()?;
         let mut words = text.split(' ');
         let (blob, size) = (Digest::from_hex(words.next()?)?, words.next()?.parse().ok()?);
@@ -289,7 +246,7 @@ mod tests {
         ];
         for file in files {
             let output = file.to_output();
-            assert!(is_file(&output.name) && !parameter::is_name(&output.name));
+            assert!(OutputKind::File.matches(&output.name) && !parameter::is_name(&output.name));
             assert_eq!(DataFile::read(&output.name, &output.value), Some(file));
         }
         let value = plain.to_output().value;

@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
-use crate::data::{DataFile, is_file};
+use crate::data::DataFile;
 use crate::error::{Code, Error};
 use crate::ids::Digest;
+use crate::output::OutputKind;
 use crate::value::Value;
 use crate::view::Scope;
 
@@ -39,7 +40,7 @@ pub fn texts_in(value: &Value) -> Vec<Digest> {
 
 /// The blobs of an output: the content of a file, or the texts of a value.
 pub fn blobs_of(name: &str, value: &Value) -> Vec<Digest> {
-    match is_file(name) {
+    match OutputKind::File.matches(name) {
         true => {
             let file = DataFile::read(name, value).filter(|file| file.is_stored);
             file.into_iter().map(|file| file.blob).collect()
@@ -52,7 +53,7 @@ pub fn blobs_of(name: &str, value: &Value) -> Vec<Digest> {
 pub fn texts_for(scope: &Scope) -> Vec<Digest> {
     let mut found = Vec::new();
     scope.each(&mut |name, value| {
-        if !is_file(name) {
+        if !OutputKind::File.matches(name) {
             found.extend(texts_in(value));
         }
     });

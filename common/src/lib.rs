@@ -12,6 +12,7 @@ pub mod lease;
 pub mod limits;
 pub mod member;
 pub mod metrics;
+pub mod output;
 pub mod parameter;
 pub mod plugin;
 pub mod record;

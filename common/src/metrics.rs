@@ -1,25 +1,16 @@
 //! Metrics that steps track: figures that the run log keeps, and that no later step reads.
-//!
-//! A metric travels among the outputs of its step, under a name that no parameter can have.
 
 use std::collections::BTreeMap;
 
 use crate::lease::{OutputValue, OutputWay};
+use crate::output::OutputKind;
 use crate::value::Value;
-
-/// The beginning of the names of metrics. Names of parameters have no spaces.
-const MARK: &str = "metric ";
 
 /// Prefixes of environment variables that are metrics.
 const PREFIXES: [&str; 3] = ["MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_"];
 
 /// The part of such a variable between the name of the metric and the number of a step.
 const STEP: &str = "_STEP_";
-
-/// The metric that an output is; None for a parameter.
-pub fn name_of(output: &str) -> Option<&str> {
-    output.strip_prefix(MARK)
-}
 
 /// The values of a metric: with their positions if it is a series, else one.
 pub fn points(value: &Value) -> Vec<(Option<i64>, serde_json::Value)> {
@@ -40,7 +31,7 @@ pub fn is_variable(variable: &str) -> bool {
 
 /// A metric as an output.
 pub fn output(name: &str, value: Value) -> OutputValue {
-    let name = format!("{MARK}{name}").into();
+    let name = OutputKind::Metric.key(name);
     OutputValue { name, value, way: OutputWay::Variable }
 }
 

@@ -7,7 +7,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::data::{self, DataFile};
+use crate::data::DataFile;
+use crate::output::OutputKind;
 use crate::value::Value;
 
 /// A visitor of all values of a scope, with the number of frames around each and its rank.
@@ -234,7 +235,7 @@ impl Scope {
     pub fn flatten(&self) -> BTreeMap<Arc<str>, Value> {
         let mut all = BTreeMap::new();
         self.each(&mut |name, value| {
-            if !data::is_file(name) {
+            if !OutputKind::File.matches(name) {
                 all.insert(name.clone(), value.clone());
             }
         });
@@ -266,7 +267,7 @@ impl Scope {
     /// Calls `visit` with the files whose paths begin with `start`, the innermost first, until it
     /// returns false.
     pub fn files_from(&self, start: &str, visit: &mut dyn FnMut(DataFile) -> bool) {
-        let (start, mut here) = (data::name_of(start), Some(self));
+        let (start, mut here) = (OutputKind::File.key(start), Some(self));
         let mut read =
             |name: &str, value: &Value| DataFile::read(name, value).is_none_or(&mut *visit);
         while let Some(scope) = here.filter(|scope| scope.overlay.each_from(&start, &mut read)) {

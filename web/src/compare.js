@@ -14,16 +14,13 @@ const LETTERS = 80;
 async function read(runId, signal) {
   const { record, nodes } = await readRun(runId, signal);
   const results = ({ outputs = [] }) =>
-    new Map(outputs.filter(isResult).map(valueOf).map(({ name, text }) => [name, text]));
+    new Map(outputs.map(valueOf).filter(({ kind }) => kind).map(({ name, text }) => [name, text]));
   const outputs = new Map(nodes.map((node) => [node.path, results(node)]));
   const timeline = await call("PictureService/GetTimeline", { runId, pageSize: 1000 }, signal);
   const parameters = new Map((record.parametersAtStart ?? []).map((it) => [it.name, it.json]));
   const rows = new Map((timeline.rows ?? []).map((row) => [row.path, row]));
   return { run: timeline.summary, parameters, rows, outputs };
 }
-
-// Other names with a space are remarks for the run log.
-const isResult = ({ name }) => /^(file |metric |\S*$)/.test(name);
 
 export function Compare({ one, other, tell }) {
   const [both, setBoth] = useState(null);

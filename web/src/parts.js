@@ -86,7 +86,7 @@ export function Values({ title, files = "Files", values = [] }) {
   // A function returns a metric as a parameter, too.
   const isMetric = (one) => metrics.some((it) => it.name === one.name && it.text === one.text);
   return html`
-    <${List} title=${title} values=${of("").filter((one) => !isMetric(one))} />
+    <${List} title=${title} values=${of("parameter").filter((one) => !isMetric(one))} />
     <${List} title="Metrics" values=${metrics} />
     <${List} title=${files} values=${of("file")} />`;
 }

@@ -175,7 +175,7 @@ function Whole({ runId, run }) {
   const [before, after] = [record?.parametersAtStart, record?.parametersAtEnd];
   const files = nodes.flatMap(({ path, outputs = [] }) => outputs
     .filter((output) => valueOf(output).kind === "file")
-    .map(({ name, json }) => ({ name: `${name} of ${path}`, json })));
+    .map((output) => ({ ...output, name: `${output.name} of ${path}` })));
   const which = isWhole && files.length <= ROWS ? "Files" : "The first files";
   const hasChanged = !isRunning(run) && JSON.stringify(before) !== JSON.stringify(after);
   return html`

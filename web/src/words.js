@@ -98,11 +98,17 @@ function size(bytes) {
   return `${(bytes / 1024 ** power).toFixed(1)} ${units[power - 1]}`;
 }
 
-// A named value of the API with its kind: the names of files and metrics begin with that word.
-export function valueOf({ name, json = "null" }) {
-  const [, kind = "", rest] = /^(?:(file|metric) )?(.*)$/s.exec(name);
+const KINDS = {
+  OUTPUT_KIND_PARAMETER: "parameter",
+  OUTPUT_KIND_FILE: "file",
+  OUTPUT_KIND_METRIC: "metric",
+};
+
+// A named value of the API. Its kind is undefined if it is a remark for the run log.
+export function valueOf({ kind: outputKind, name = "", json = "null" }) {
+  const kind = KINDS[outputKind];
   const [, hash, bytes] = (kind === "file" && /^"(\w{12})\w* (\d+)/.exec(json)) || [];
-  return { kind, name: rest, text: hash ? `${size(Number(bytes))}, hash ${hash}` : json };
+  return { kind, name, text: hash ? `${size(Number(bytes))}, hash ${hash}` : json };
 }
 
 // The parts of a run by state: `3 done, 1 failed`.

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dagmar_api::Entries;
 use dagmar_common::context::RunContext;
-use dagmar_common::data::{DataFile, is_file};
+use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::graph::{
     self, Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
 };
 use dagmar_common::ids::{NodeNo, SectionNo, TaskNo};
+use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::record::{RunLogEntry, RunRecord, spread, words};
 use dagmar_common::value::Value;
@@ -98,7 +99,8 @@ pub fn seen(
     };
     let written = seen.iter().map(|(name, _)| name.clone()).collect();
     let all = record.parameters_at_start.into_iter().chain(seen);
-    let (files, values): (Values, Values) = all.partition(|(name, _)| is_file(name));
+    let (files, values): (Values, Values) =
+        all.partition(|(name, _)| OutputKind::File.matches(name));
     Ok((Seen { files, written, failures }, values))
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use dagmar_api::RunAccess;
 use dagmar_api::{Entries, RunService};
-use dagmar_common::data::{self, CACHE};
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
 use dagmar_common::large;
 use dagmar_common::lease::{Start, TrialName};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::again::Earlier;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{RunLogEntry, RunSummary, Submission, spread};
@@ -62,7 +62,9 @@ pub fn here(project: &Project, submission: &Submission, graph: &Graph) -> Fates 
         if graph.condition(SectionNo(0), node).is_some() {
             continue;
         }
-        for output in outputs.into_iter().filter(|output| !data::is_for_log(&output.name)) {
+        for output in
+            outputs.into_iter().filter(|output| !OutputKind::of(&output.name).is_log_only())
+        {
             view = view.with(&output.name, root.rank(node), output.value);
         }
         for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
@@ -201,7 +203,10 @@ fn uncached(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, E
             // A step without attempts has its result from `--use-cached`.
             if let RunLogEntry::Node(node) = entry
                 && (node.attempts.is_empty()
-                    || !node.outputs.iter().any(|(name, it)| &**name == CACHE && is_there(it)))
+                    || !node
+                        .outputs
+                        .iter()
+                        .any(|(name, it)| OutputKind::CacheStatus.matches(name) && is_there(it)))
             {
                 found.insert(general(&node.path));
             }

@@ -5,6 +5,7 @@ use std::io::Write;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::metrics;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
@@ -79,7 +80,7 @@ fn measured(session: &Session, run: &str) -> Result<Measured, Error> {
             let keys = node.path.split('.').skip(1).step_by(2);
             let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
             for (name, value) in &node.outputs {
-                let Some(name) = metrics::name_of(name) else { continue };
+                let Some(name) = OutputKind::Metric.name_in(name) else { continue };
                 let points = metrics::points(value).into_iter();
                 let points = points.map(|(at, value)| (at.unwrap_or(item), value));
                 metrics.entry((general(&node.path), name.to_owned())).or_default().extend(points);

@@ -2,8 +2,8 @@
 
 use std::io::Write;
 
-use dagmar_common::data::CACHE;
 use dagmar_common::error::{Code, Error};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{RunLogEntry, spread};
 
 use crate::arguments::{OutputFormat, WhyArguments};
@@ -70,7 +70,9 @@ fn cache(found: &Found) -> Done {
             {
                 is_there = true;
                 let mut outputs = node.outputs.into_iter();
-                told = outputs.find(|(name, _)| &**name == CACHE).map(|(_, told)| told.to_json());
+                told = outputs
+                    .find(|(name, _)| OutputKind::CacheStatus.matches(name))
+                    .map(|(_, told)| told.to_json());
             }
             Ok::<(), Error>(())
         })?;

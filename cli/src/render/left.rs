@@ -1,6 +1,6 @@
 //! Files that steps wrote in their workspaces and did not hand on, named when a run has ended.
 
-use dagmar_common::data::LEFT_BEHIND;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 
 use super::items::Items;
@@ -43,6 +43,6 @@ impl LeftBehind {
 
 /// The files that a step left behind, or nothing.
 pub fn of(node: &NodeRecord) -> String {
-    let files = node.outputs.iter().find(|(name, _)| &**name == LEFT_BEHIND);
+    let files = node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name));
     files.map_or_else(String::new, |(_, files)| escaped(&files.bare()))
 }

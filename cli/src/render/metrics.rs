@@ -1,6 +1,7 @@
 //! Metrics of a run for people: one line for each step that tracked any.
 
 use dagmar_common::metrics;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
 
@@ -48,7 +49,7 @@ fn text_of(node: &NodeRecord) -> Option<String> {
     let metrics = node.outputs.iter().filter_map(|(name, value)| {
         let (last, steps) = last(value);
         let series = if steps > 1 { format!(" (of {steps})") } else { String::new() };
-        let name = escaped(metrics::name_of(name)?);
+        let name = escaped(OutputKind::Metric.name_in(name)?);
         Some(format!("{name}={}{series}", cut(&escaped(&last), VALUE_WIDTH_MAX)))
     });
     let all: Vec<String> = metrics.collect();

@@ -108,9 +108,10 @@ pub enum ExitReason {
     OutOfMemory,
 }
 
-/// One parameter that a trial wrote.
+/// One output of a trial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutputValue {
+    /// The kind and the name, as [`crate::output`] encodes them.
     pub name: Arc<str>,
     pub value: Value,
     pub way: OutputWay,

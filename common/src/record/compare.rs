@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::code;
-use crate::data::{self, DataFile, Pattern};
+use crate::data::{DataFile, Pattern};
 use crate::graph::{Graph, NodeKind};
-use crate::metrics;
+use crate::output::OutputKind;
 use crate::value::Value;
 
 use super::described::{self, KIND, ORDER, Parts};
@@ -163,7 +163,7 @@ fn surroundings(pairs: &[Pair<'_>], first: Option<&str>, found: &mut Vec<Differe
 /// The code that a worker has found out for a step, such as the digest of its image.
 fn identities(node: &NodeRecord) -> Texts {
     let one = |(name, value): &(Arc<str>, Value)| {
-        let kind = match code::kind_of(name)? {
+        let kind = match OutputKind::CodeIdentity.name_in(name)? {
             code::IMAGE => "image",
             code::PACKAGES => "packages",
             other => other,
@@ -243,7 +243,7 @@ fn spelled(values: &[(Arc<str>, Value)], kind: &str) -> Texts {
         Some(file) => (format!("file {}", file.path), format!("{:.12}", file.blob)),
         None => (format!("{kind}{name}"), value.spelled().to_owned()),
     };
-    values.iter().filter(|(name, _)| !data::is_for_log(name)).map(spelled).collect()
+    values.iter().filter(|(name, _)| !OutputKind::of(name).is_log_only()).map(spelled).collect()
 }
 
 fn result(node: Option<&NodeRecord>) -> Texts {
@@ -251,9 +251,9 @@ fn result(node: Option<&NodeRecord>) -> Texts {
     let mut texts = spelled(&node.outputs, "value ");
     for (output, value) in &node.outputs {
         // A returned metric is a value, too.
-        let is_alone = |name| !texts.contains_key(&format!("value {name}"));
-        if metrics::name_of(output).is_some_and(is_alone) {
-            texts.insert(output.to_string(), value.spelled().to_owned());
+        let is_alone = |name: &str| !texts.contains_key(&format!("value {name}"));
+        if let Some(name) = OutputKind::Metric.name_in(output).filter(|name| is_alone(name)) {
+            texts.insert(format!("metric {name}"), value.spelled().to_owned());
         }
     }
     texts.insert("state".to_owned(), words::node_status(node.status).to_owned());

@@ -172,7 +172,7 @@ pub struct NodeRecord {
     pub attempts: Vec<AttemptRecord>,
     /// The log entry that ended the node.
     pub ended: Option<LogIndex>,
-    /// The parameters that the node wrote.
+    /// What the node produced, by the keys of [`crate::output`].
     pub outputs: Vec<(Arc<str>, Value)>,
     /// Outputs that came as exported variables: a map keeps the last item's value of them, and
     /// makes lists of all others.

@@ -6,6 +6,7 @@ use dagmar_common::code;
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Task;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, spread};
 
@@ -58,7 +59,8 @@ pub fn each(entries: Entries, visit: &mut dyn FnMut(&NodeRecord, String)) -> Res
         spread(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry {
                 let mut outputs = node.outputs.iter();
-                let image = outputs.find(|(name, _)| code::kind_of(name) == Some(code::IMAGE));
+                let image = outputs
+                    .find(|(name, _)| OutputKind::CodeIdentity.name_in(name) == Some(code::IMAGE));
                 image.into_iter().for_each(|(_, digest)| visit(&node, digest.bare()));
             }
             Ok::<(), Error>(())

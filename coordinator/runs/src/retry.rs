@@ -7,6 +7,8 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::large;
+use dagmar_common::output::Output;
 use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::compare::general;
@@ -14,7 +16,6 @@ use dagmar_common::record::segment::Unreadable;
 use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_common::{data, large};
 use dagmar_coordinator_core::retry::{
     Changes, ExternalChanges, ListEdit, NoRetry, Plan, Planner, Written,
 };
@@ -219,7 +220,7 @@ fn gone(archive: &Archive, sizes: &Sizes<'_>) -> Result<BTreeMap<String, String>
     }
     let mut gone = BTreeMap::new();
     for (_, path, name) in named.iter().filter(|(blob, ..)| missing.contains(blob)) {
-        let name = data::path_of(name).unwrap_or(name);
+        let name = Output::from_key(name).name;
         gone.insert(general(path), format!("its result {name} is not in the catalog"));
     }
     Ok(gone)
@@ -348,7 +349,7 @@ pub fn refuse_lost(
         return Ok(());
     }
     let described =
-        |(step, name): &(&str, &str)| format!("{} of {step}", data::path_of(name).unwrap_or(name));
+        |(step, name): &(&str, &str)| format!("{} of {step}", Output::from_key(name).name);
     let mut named: Vec<String> = missing.iter().take(NAMED_MAX).map(described).collect();
     if let Some(more) = missing.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
         named.push(format!("{more} more"));

@@ -4,6 +4,7 @@ use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, spread, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
@@ -133,7 +134,8 @@ fn of_parameters(record: &RunRecord, take: Take<'_>) -> Result<(), String> {
     };
     let (start, end) = (&record.parameters_at_start, &record.parameters_at_end);
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
-    for (name, _) in start.iter().chain(new).filter(|(name, _)| !name.contains(' ')) {
+    for (name, _) in start.iter().chain(new).filter(|(name, _)| OutputKind::Parameter.matches(name))
+    {
         let (run, name) = (record.run_id.as_str(), &**name);
         take(vec![text(run), text(name), find(start, name), find(end, name)])?;
     }
@@ -165,7 +167,7 @@ fn of_node(run: &str, node: &NodeRecord, table: &str) -> Vec<Row> {
         }
         "metrics" => {
             let metrics = node.outputs.iter().filter_map(|(name, value)| {
-                let name = metrics::name_of(name)?;
+                let name = OutputKind::Metric.name_in(name)?;
                 let points = metrics::points(value).into_iter();
                 Some(points.map(move |(position, value)| {
                     let number = value.as_f64().map(|number| number.to_string());

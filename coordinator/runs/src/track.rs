@@ -4,7 +4,7 @@
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::metrics;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, RunStatus, spread};
 use dagmar_common::time::WallTime;
 use dagmar_integrations::WebUrl;
@@ -107,7 +107,7 @@ fn collect(node: &NodeRecord, points: &mut Vec<Point>, others: &mut Vec<(String,
     let keys = node.path.split('.').skip(1).step_by(2);
     let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
     for (name, value) in &node.outputs {
-        let Some(name) = metrics::name_of(name) else { continue };
+        let Some(name) = OutputKind::Metric.name_in(name) else { continue };
         let mut add = |step: i64, value: &Json| match value.as_f64() {
             Some(value) => points.push(Point { name: name.to_owned(), value, step, at }),
             None => {

@@ -5,7 +5,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::encode;
 use dagmar_common::ids::Digest;
 use dagmar_compiler::{Diagnostics, Given, Severity, check_conditions, compile, initial_values};
-use dagmar_proto::convert::submitted_context;
+use dagmar_proto::convert::{named_value, submitted_context};
 use dagmar_proto::v1;
 use prost::Message as _;
 
@@ -52,10 +52,8 @@ pub fn compiled(
     }
     request.context = context.to_bytes();
     request.graph = encode(&graph).into();
-    let value = |(name, value): (std::sync::Arc<str>, dagmar_common::value::Value)| {
-        v1::NamedValue { name: name.to_string(), json: value.spelled().to_owned() }
-    };
-    request.parameters = values.into_iter().map(value).collect();
+    request.parameters =
+        values.into_iter().map(|(name, value)| named_value(&name, &value)).collect();
     Ok(request)
 }
 
@@ -102,6 +100,7 @@ mod tests {
         let parameters = parameters.iter().map(|(name, json)| v1::NamedValue {
             name: (*name).to_owned(),
             json: (*json).to_owned(),
+            ..v1::NamedValue::default()
         });
         compiled(
             v1::SubmitRequest {

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use dagmar_common::ids::{Digest, Fence, RequestId};
 use dagmar_common::lease::{ExitReason, LogPlace};
+use dagmar_common::output::{Output, OutputKind};
 use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -58,17 +59,47 @@ pub fn id_bytes(id: RequestId) -> Vec<u8> {
     id.0.to_be_bytes().to_vec()
 }
 
-pub(super) fn values(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
-    let named = |(name, value): &(Arc<str>, Value)| v1::NamedValue {
-        name: name.to_string(),
+fn output_kind(kind: OutputKind) -> v1::OutputKind {
+    match kind {
+        OutputKind::Parameter => v1::OutputKind::Parameter,
+        OutputKind::File => v1::OutputKind::File,
+        OutputKind::Metric => v1::OutputKind::Metric,
+        OutputKind::CodeIdentity => v1::OutputKind::CodeIdentity,
+        OutputKind::FileRequest => v1::OutputKind::FileRequest,
+        OutputKind::UnstoredFiles => v1::OutputKind::UnstoredFiles,
+        OutputKind::CacheStatus => v1::OutputKind::CacheStatus,
+    }
+}
+
+/// The key of the output that a message names.
+pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, Malformed> {
+    if kind == i32::from(v1::OutputKind::Unspecified) {
+        return Ok(OutputKind::Parameter.key(name));
+    }
+    let known = OutputKind::ALL.into_iter().find(|known| i32::from(output_kind(*known)) == kind);
+    Ok(known.ok_or(Malformed("output kind"))?.key(name))
+}
+
+pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
+    let Output { kind, name } = Output::from_key(key);
+    v1::NamedValue {
+        name: name.to_owned(),
         json: value.spelled().to_owned(),
-    };
-    pairs.iter().map(named).collect()
+        kind: output_kind(kind).into(),
+        exported: false,
+    }
+}
+
+pub(super) fn values(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
+    pairs.iter().map(|(key, value)| named_value(key, value)).collect()
 }
 
 /// Normalises the JSON, because clients may write it in any form.
 pub(super) fn values_back(pairs: Vec<v1::NamedValue>) -> Result<Vec<(Arc<str>, Value)>, Malformed> {
-    pairs.into_iter().map(|pair| Ok((pair.name.into(), json(&pair.json)?))).collect()
+    pairs
+        .into_iter()
+        .map(|pair| Ok((output_key(pair.kind, &pair.name)?, json(&pair.json)?)))
+        .collect()
 }
 
 pub(super) fn json(text: &str) -> Result<Value, Malformed> {

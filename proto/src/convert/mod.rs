@@ -15,7 +15,9 @@ mod worker;
 use thiserror::Error;
 
 pub use access::{role, role_number};
-pub use basics::{duration, id_bytes, request_id, span, system_time, timestamp, wall_time};
+pub use basics::{
+    duration, id_bytes, named_value, request_id, span, system_time, timestamp, wall_time,
+};
 pub use blob::{blob_piece, blob_pieces, digest_bytes, digests};
 pub use context::submitted_context;
 pub use error::{from_status, is_broken, to_status};

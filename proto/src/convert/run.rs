@@ -9,9 +9,9 @@ use dagmar_common::record::{
 
 use super::Malformed;
 use super::basics::{
-    attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, needed,
-    node_status, node_status_back, request_id, run_status, run_status_back, span, timestamp,
-    values, values_back, wall_time,
+    attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, named_value,
+    needed, node_status, node_status_back, output_key, request_id, run_status, run_status_back,
+    span, timestamp, values, values_back, wall_time,
 };
 use crate::v1;
 
@@ -247,9 +247,15 @@ impl From<&NodeRecord> for v1::NodeRecord {
             reason: node.reason.to_string(),
             attempts: node.attempts.iter().map(Into::into).collect(),
             end_index: node.ended.map(|index| index.0),
-            outputs: values(&node.outputs),
+            outputs: node
+                .outputs
+                .iter()
+                .map(|(key, value)| v1::NamedValue {
+                    exported: node.exported.contains(key),
+                    ..named_value(key, value)
+                })
+                .collect(),
             frames: node.frames,
-            exported: node.exported.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -265,8 +271,13 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
             reason: message.reason.into(),
             attempts: attempts.collect::<Result<_, _>>()?,
             ended: message.end_index.map(LogIndex),
+            exported: message
+                .outputs
+                .iter()
+                .filter(|output| output.exported)
+                .map(|output| output_key(output.kind, &output.name))
+                .collect::<Result<_, _>>()?,
             outputs: values_back(message.outputs)?,
-            exported: message.exported.into_iter().map(Into::into).collect(),
             frames: message.frames,
         })
     }

@@ -13,7 +13,7 @@ use dagmar_common::view::{Scope, View};
 use prost::Message;
 
 use super::Malformed;
-use super::basics::{digest, needed};
+use super::basics::{digest, named_value, needed, output_key};
 use super::worker::checked_value;
 use crate::v1;
 
@@ -146,7 +146,7 @@ fn entry(entry: v1::start_entry::Entry) -> v1::StartEntry {
 fn values(view: &View) -> Vec<v1::NamedValue> {
     let mut values = Vec::new();
     view.each(&mut |name, _, value| {
-        values.push(v1::NamedValue { name: name.to_string(), json: value.spelled().to_owned() });
+        values.push(named_value(name, value));
     });
     values
 }
@@ -230,7 +230,8 @@ impl StartDecoder {
         };
         let mut overlay = View::default();
         for value in message.values {
-            overlay = overlay.with(&value.name.into(), 0, checked_value(&value.json)?);
+            overlay =
+                overlay.with(&output_key(value.kind, &value.name)?, 0, checked_value(&value.json)?);
         }
         Ok(Scope { overlay, base })
     }

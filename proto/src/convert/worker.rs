@@ -10,7 +10,9 @@ use dagmar_common::lease::{
 use dagmar_common::value::Value;
 
 use super::Malformed;
-use super::basics::{duration, exit, exit_back, needed, span, timestamp, wall_time};
+use super::basics::{
+    duration, exit, exit_back, named_value, needed, output_key, span, timestamp, wall_time,
+};
 use super::starts::{StartDecoder, StartEncoder};
 use crate::v1;
 
@@ -232,14 +234,13 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         Ending::Failed(reason) => (v1::AttemptStatus::Failed, Some(exit(reason))),
         Ending::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
-    let outputs = outcome.outputs.iter().map(|output| v1::TrialOutput {
-        name: output.name.to_string(),
-        json: output.value.spelled().to_owned(),
-        way: match output.way {
+    let outputs = outcome.outputs.iter().map(|output| {
+        let v1::NamedValue { name, json, kind, .. } = named_value(&output.name, &output.value);
+        let way = match output.way {
             OutputWay::File => v1::OutputWay::File,
             OutputWay::Variable => v1::OutputWay::Variable,
-        }
-        .into(),
+        };
+        v1::TrialOutput { name, json, kind, way: way.into() }
     });
     v1::Outcome {
         fence: outcome.fence.0,
@@ -270,7 +271,7 @@ fn outcome_back(message: v1::Outcome) -> Result<Outcome, Malformed> {
             Ok(v1::OutputWay::Unspecified) | Err(_) => return Err(Malformed("output way")),
         };
         outputs.push(OutputValue {
-            name: output.name.into(),
+            name: output_key(output.kind, &output.name)?,
             value: checked_value(&output.json)?,
             way,
         });

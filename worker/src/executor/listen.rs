@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dagmar_common::code;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Begun, Ending, ExitReason, Outcome, OutputValue};
+use dagmar_common::output::OutputKind;
 use dagmar_common::time::{Span, WallTime};
 use dagmar_supervisor::protocol::{
     self, Cause, Event, Exit, Exited, ListedTask, StartStep, Started,
@@ -147,7 +148,9 @@ impl Listener {
                 let mut code = outputs::identities(&running.output);
                 outputs::remove(&running.output, running.given.is_some());
                 let identities = code.len();
-                code.retain(|one| code::kind_of(&one.name) != Some(code::OUT_OF_MEMORY));
+                code.retain(|one| {
+                    OutputKind::CodeIdentity.name_in(&one.name) != Some(code::OUT_OF_MEMORY)
+                });
                 let is_told = code.len() < identities;
                 let is_starved = is_told || was_killed(&ending) && self.shared.kills.explain_one();
                 let starved = Ending::Failed(ExitReason::OutOfMemory);

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::{DataFile, LEFT_BEHIND};
+use dagmar_common::data::DataFile;
 use dagmar_common::lease::{OutputValue, OutputWay};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
 use dagmar_storage::was_found;
@@ -34,7 +35,7 @@ pub fn behind(directory: &Path, put: &[DataFile], kept: &[String]) -> Option<Out
     if left.len() > NAMED_MAX {
         text += &format!(" and {} more", left.len() - NAMED_MAX);
     }
-    let (name, value) = (LEFT_BEHIND.into(), Value::text(&text));
+    let (name, value) = (OutputKind::UnstoredFiles.key(""), Value::text(&text));
     (!left.is_empty()).then_some(OutputValue { name, value, way: OutputWay::Variable })
 }
 

@@ -13,12 +13,13 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use dagmar_common::code;
-use dagmar_common::data::{CACHE, DataFile, is_object};
+use dagmar_common::data::{DataFile, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
+use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use dagmar_storage::{Notes, PACKAGE, PYTHON, SALT};
 use serde::de::DeserializeOwned;
@@ -243,7 +244,10 @@ impl Workspaces {
         });
         // The files as the step leaves them: those that it wrote must be there the next time.
         let base = ended.workspace.as_ref().map_or(&*self.root, Workspace::path);
-        let image = outcome.outputs.iter().find(|it| code::kind_of(&it.name) == Some(code::IMAGE));
+        let image = outcome
+            .outputs
+            .iter()
+            .find(|it| OutputKind::CodeIdentity.name_in(&it.name) == Some(code::IMAGE));
         let image = image.map(|output| output.value.bare());
         let kept = self.recipe(&start, base, image).and_then(|recipe| {
             let (store, put) = (self.store()?, files_in(&outcome.outputs));
@@ -366,5 +370,9 @@ fn add(outputs: &mut Vec<OutputValue>, one: OutputValue) {
 }
 
 fn remark(told: &serde_json::Value) -> OutputValue {
-    OutputValue { name: CACHE.into(), value: Value::from_json(told), way: OutputWay::File }
+    OutputValue {
+        name: OutputKind::CacheStatus.key(""),
+        value: Value::from_json(told),
+        way: OutputWay::File,
+    }
 }

@@ -15,6 +15,7 @@ use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
+use dagmar_common::output::OutputKind;
 use dagmar_storage::{Manifest, Store, mark_got, stays_inside};
 use tracing::warn;
 
@@ -276,7 +277,7 @@ impl Workspaces {
         let mut catalog = ended.task.catalog.clone();
         // Files that the step has named while it ran.
         outcome.outputs.retain(|output| {
-            let path = data::put_by(&output.name);
+            let path = OutputKind::FileRequest.name_in(&output.name);
             catalog.put.extend(path.map(str::to_owned));
             path.is_none()
         });

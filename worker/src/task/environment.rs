@@ -22,6 +22,7 @@ use dagmar_common::ids::{Digest, Fence, RunId, RunNo};
 use dagmar_common::large;
 use dagmar_common::lease::{Before, Start};
 use dagmar_common::limits::ENVIRONMENT_BYTES_MAX;
+use dagmar_common::output::OutputKind;
 use dagmar_common::trace;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
@@ -316,7 +317,7 @@ impl Environments {
             return None;
         }
         let mut added = start.scope.overlay.added_to(&scope.overlay)?;
-        added.retain(|(name, _)| !data::is_file(name));
+        added.retain(|(name, _)| !OutputKind::File.matches(name));
         Some(((latest.number, latest.room), values, added.into_iter().collect()))
     }
 

@@ -16,6 +16,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::metrics::{self, Tracked};
+use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
@@ -168,8 +169,11 @@ pub fn outputs(
                 return Err(bad("is not UTF-8; a parameter is text or JSON"));
             };
             let value = kinds.read_variable(&name, text);
-            let output =
-                OutputValue { name: name.as_str().into(), value, way: OutputWay::Variable };
+            let output = OutputValue {
+                name: OutputKind::Parameter.key(&name),
+                value,
+                way: OutputWay::Variable,
+            };
             changed.insert(name, output);
         }
     }
@@ -180,7 +184,8 @@ pub fn outputs(
             return Err(BadOutput { place: Place::Variable(name.clone()), reason });
         };
         let value = kinds.read(name, text);
-        let output = OutputValue { name: name.as_str().into(), value, way: OutputWay::File };
+        let output =
+            OutputValue { name: OutputKind::Parameter.key(&name), value, way: OutputWay::File };
         changed.insert(name.clone(), output);
     }
     let metrics = metrics_in(&all, returns, &changed);

@@ -16,6 +16,7 @@ use dagmar_common::graph::{ParameterKinds, Return};
 use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::limits::{EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX};
 use dagmar_common::metrics;
+use dagmar_common::output::OutputKind;
 use dagmar_common::parameter;
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
@@ -67,7 +68,8 @@ pub fn collect(
 /// have named files while it ran.
 pub fn need_catalog(outputs: &[OutputValue]) -> bool {
     let bytes: usize = outputs.iter().map(|output| output.value.spelled().len()).sum();
-    bytes > LARGE_VALUE_BYTES || outputs.iter().any(|output| data::put_by(&output.name).is_some())
+    bytes > LARGE_VALUE_BYTES
+        || outputs.iter().any(|output| OutputKind::FileRequest.matches(&output.name))
 }
 
 /// None if there is no such file.
@@ -98,7 +100,7 @@ fn read(path: &Path, place: Place, most: usize) -> Result<Option<Vec<u8>>, BadOu
 
 /// Adds a code identity to the file of a task that has ended.
 pub fn add(path: &Path, identity: &OutputValue) -> io::Result<()> {
-    let kind = code::kind_of(&identity.name).unwrap_or_default();
+    let kind = OutputKind::CodeIdentity.name_in(&identity.name).unwrap_or_default();
     // The task may have left a line without an end.
     let line = format!("\n{CODE}{kind}={}\n", identity.value.spelled());
     // As above: the task may have left a link or a FIFO here.
@@ -217,7 +219,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
 /// All outputs, sorted by name.
 fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<OutputValue> {
     let output = |(name, (strength, value))| OutputValue {
-        name: Arc::from(name),
+        name: OutputKind::Parameter.key(name),
         value,
         way: if strength == Strength::Set { OutputWay::Variable } else { OutputWay::File },
     };

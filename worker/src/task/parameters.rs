@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::data::is_file;
 use dagmar_common::lease::MapNames;
 use dagmar_common::limits::ENVIRONMENT_VALUE_BYTES_MAX;
+use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{PREFIXES, is_hidden};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
@@ -41,7 +41,7 @@ pub fn map_scope<'a>(scope: &'a Scope, maps: &[MapNames]) -> Option<&'a Arc<Scop
 pub fn of_item(scope: &Scope) -> Parameters {
     let mut own = Parameters::new();
     let mut add = |name: &Arc<str>, _, value: &Value| {
-        if !is_file(name) {
+        if !OutputKind::File.matches(name) {
             own.insert(name.clone(), value.clone());
         }
     };

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use dagmar_common::data;
 use dagmar_common::graph::{SecretPlace, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
+use dagmar_common::output::{Output, OutputKind};
 use dagmar_common::value::Value;
 use dagmar_daemon::program::ANSWER_BYTES_MAX;
 use dagmar_integrations::secrets::without_line_end;
@@ -144,11 +145,9 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
     for output in outputs {
         let before = output.clone();
         mask_value(masks, output);
+        let Output { kind, name } = Output::from_key(&before.name);
         // The path of a file that is still to be stored leads to it.
-        if data::put_by(&output.name).is_none() {
-            // The word before a space says what the output is.
-            let start = before.name.find(' ').map_or(0, |space| space + 1);
-            let (kind, name) = before.name.split_at(start);
+        if kind != OutputKind::FileRequest {
             let mut masked = masks.text(name);
             // A secret with `=` that was written as a line is split into a name and a value.
             let line = masks.text(&format!("{name}={}", before.value.bare()));
@@ -156,10 +155,10 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
                 masked = String::from_utf8_lossy(MASK).into_owned();
                 output.value = Value::text(&masked);
             }
-            output.name = format!("{kind}{masked}").into();
+            output.name = kind.key(&masked);
         }
-        if *output != before && !data::is_for_log(&output.name) {
-            let name = &output.name;
+        if *output != before && !kind.is_log_only() {
+            let name = Output::from_key(&output.name).name;
             told += &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
         }
     }

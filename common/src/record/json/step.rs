@@ -5,11 +5,10 @@ use std::sync::Arc;
 
 use super::names::{Names, step_type};
 use super::{JsonWriter, Page, time};
-use crate::code;
-use crate::data::{CACHE, DataFile, LEFT_BEHIND, is_file, is_for_log};
+use crate::data::DataFile;
 use crate::graph::{Function, NodeKind};
 use crate::limits::REPEATED_VALUE_BYTES_MAX;
-use crate::metrics;
+use crate::output::OutputKind;
 use crate::record::{AttemptRecord, AttemptStatus, CodeIdentity, NodeRecord, words};
 use crate::time::WallTime;
 use crate::value::Value;
@@ -41,7 +40,9 @@ pub(super) fn head<W: Write>(
         identity(json, code)?;
     }
     for (name, value) in &node.outputs {
-        if let (Some(kind), Some(identifier)) = (code::kind_of(name), value.as_text()) {
+        if let (Some(kind), Some(identifier)) =
+            (OutputKind::CodeIdentity.name_in(name), value.as_text())
+        {
             identity(json, &CodeIdentity::found(kind, &identifier))?;
         }
     }
@@ -53,7 +54,7 @@ pub(super) fn head<W: Write>(
     json.end_array()?;
     json.object_field("user_defined_metrics")?;
     for (name, value) in &node.outputs {
-        if let Some(metric) = metrics::name_of(name) {
+        if let Some(metric) = OutputKind::Metric.name_in(name) {
             json.field(metric, value.spelled())?;
         }
     }
@@ -71,10 +72,14 @@ pub(super) fn tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io:
         }
     }
     json.end_array()?;
-    if let Some((_, files)) = node.outputs.iter().find(|(name, _)| &**name == LEFT_BEHIND) {
+    if let Some((_, files)) =
+        node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name))
+    {
         json.field("left_behind", files.spelled())?;
     }
-    if let Some((_, told)) = node.outputs.iter().find(|(name, _)| &**name == CACHE) {
+    if let Some((_, told)) =
+        node.outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name))
+    {
         json.field("cache", told.spelled())?;
     }
     values(json, "outputs", &node.outputs)?;
@@ -102,8 +107,7 @@ pub(super) fn values<W: Write>(
     values: &[(Arc<str>, Value)],
 ) -> io::Result<()> {
     json.object_field(name)?;
-    let is_parameter = |name: &str| !is_file(name) && !is_for_log(name);
-    for (name, value) in values.iter().filter(|(name, _)| is_parameter(name)) {
+    for (name, value) in values.iter().filter(|(name, _)| OutputKind::Parameter.matches(name)) {
         json.field(name, value.spelled())?;
     }
     json.end_object()
@@ -174,7 +178,7 @@ fn seen<W: Write>(
     attempt: &AttemptRecord,
     page: Page<'_>,
 ) -> io::Result<()> {
-    let own = attempt.parameters.iter().filter(|(name, _)| !is_file(name));
+    let own = attempt.parameters.iter().filter(|(name, _)| !OutputKind::File.matches(name));
     let (mut own, mut left_out) = (own.peekable(), Vec::new());
     json.object_field("parameters")?;
     for (name, value) in &page.record.parameters_at_start {

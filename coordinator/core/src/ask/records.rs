@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::data::{Pattern, is_file, is_of_failure_too};
+use dagmar_common::data::Pattern;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, SectionNo, WorkerNo};
 use dagmar_common::lease::{LogPlace, OutputWay};
 use dagmar_common::limits::ALIKE_ITEMS_MAX;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{
     Alike, AttemptRecord, AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry,
 };
@@ -355,7 +356,7 @@ impl RunRow {
             // A failed step hands on files alone.
             let counts = |name: &str| {
                 let is_success = facts.status == NodeStatus::Succeeded;
-                is_success || is_file(name) || is_of_failure_too(name)
+                is_success || OutputKind::of(name).survives_failure()
             };
             let written = rest.iter().flat_map(|rest| &rest.outputs);
             let written = written.filter(|one| counts(&one.name));

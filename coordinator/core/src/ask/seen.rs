@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::data::{DataFile, Pattern, is_file};
+use dagmar_common::data::{DataFile, Pattern};
 use dagmar_common::limits::ATTEMPT_SEEN_BYTES_MAX;
+use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, View};
 
@@ -63,7 +64,7 @@ impl Seen {
             return;
         }
         self.tell(left, untold);
-        if !is_file(name) && self.told.insert((name.clone(), rank)) {
+        if !OutputKind::File.matches(name) && self.told.insert((name.clone(), rank)) {
             untold.insert(name.clone(), value.clone());
         }
         self.tell(right, untold);
@@ -73,7 +74,7 @@ impl Seen {
 /// Overlays the parameters of `view` on `all`; false if they exceed the room left.
 fn gather(view: &View, all: &mut BTreeMap<Arc<str>, Value>, room: &mut usize) -> bool {
     let Some((name, _, value, left, right)) = view.parts() else { return true };
-    if !is_file(name) {
+    if !OutputKind::File.matches(name) {
         let Some(rest) = room.checked_sub(name.len() + value.spelled().len() + 1) else {
             return false;
         };

@@ -9,10 +9,11 @@ mod told;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::data::{self, CACHE, DataFile, is_object};
+use dagmar_common::data::{self, DataFile, is_object};
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::large;
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::again::{StepPlan, Taken};
 use dagmar_common::record::compare::general;
@@ -253,7 +254,7 @@ impl Plan {
         }
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
         let is_kept = has_result && !runs_again;
-        let is_taken = node.outputs.iter().any(|(name, _)| &**name == CACHE);
+        let is_taken = node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
         if node.attempts.is_empty() && !(is_kept && (node.status == NodeStatus::Failed || is_taken))
         {
             return Ok(());
@@ -274,7 +275,7 @@ impl Plan {
                 return Ok(());
             }
             node.attempts.clear();
-            node.outputs.retain(|(name, _)| &**name != CACHE);
+            node.outputs.retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
             node.outputs.push(data::taken_from(source, &node.path));
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use dagmar_common::data;
 use dagmar_common::graph::Task;
 use dagmar_common::ids::{Fence, WorkerNo};
 use dagmar_common::lease::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Rank, View};
@@ -440,7 +440,8 @@ impl RunTurn<'_> {
     pub(super) fn own_view(&self, row: u32, outputs: &[OutputValue]) -> View {
         let (section, no) = self.run.place(row);
         let rank = self.run.rank(section, no);
-        let parameters = outputs.iter().filter(|output| !data::is_for_log(&output.name));
+        let parameters =
+            outputs.iter().filter(|output| !OutputKind::of(&output.name).is_log_only());
         parameters.fold(View::default(), |view, output| {
             view.with(&output.name, rank_of(rank, output.way), output.value.clone())
         })
@@ -457,7 +458,7 @@ impl RunTurn<'_> {
     /// Lets the handler of a failed step see the files that the step handed on. Parameters of a
     /// failure count nowhere.
     pub(super) fn hand_on_files(&mut self, row: u32, outputs: &[OutputValue]) {
-        let files = outputs.iter().filter(|output| data::is_file(&output.name));
+        let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.name));
         let own = self.own_view(row, &files.cloned().collect::<Vec<_>>());
         let node = self.run.nodes.get_mut(row);
         node.view = node.view.join(&own);

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use dagmar_common::data::{self, DataFile};
 use dagmar_common::ids::{LogIndex, WorkerNo};
 use dagmar_common::lease::OutputValue;
+use dagmar_common::output::OutputKind;
 
 use super::avoidance::ReadyTrial;
 use crate::ask::scope;
@@ -33,7 +34,9 @@ type Input = (u64, u64);
 impl State {
     /// Notes large files that a worker has made.
     pub(crate) fn note_made(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
-        if !self.tells_near() || !outputs.iter().any(|output| data::is_file(&output.name)) {
+        if !self.tells_near()
+            || !outputs.iter().any(|output| OutputKind::File.matches(&output.name))
+        {
             return;
         }
         let files = outputs.iter().filter_map(|it| large(&DataFile::read(&it.name, &it.value)?));

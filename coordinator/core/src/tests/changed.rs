@@ -1,8 +1,8 @@
 //! Changed pipelines that take results of an earlier run.
 
-use dagmar_common::data::CACHE;
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_common::ids::{RunId, RunNo};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
 
 use super::drawing::{Kind, Step, graph as draw, map, stub, task, try_graph};
@@ -191,7 +191,8 @@ fn a_changed_run_ends_like_a_fresh_one() {
         }
         random::expected(&changed, seed, false, |succeeds, wrote, model| {
             for record in records(&next, run) {
-                let is_taken = record.outputs.iter().any(|(name, _)| &**name == CACHE);
+                let is_taken =
+                    record.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
                 if is_taken && record.status == NodeStatus::Succeeded {
                     let path = &*record.path;
                     let sees = [world.seen.get(path), model.seen.get(path)];

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::data;
 use dagmar_common::graph::{Given, Graph};
 use dagmar_common::ids::{Fence, RunNo, SectionNo};
 use dagmar_common::lease::{Ending, ExitReason};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record;
 use dagmar_common::record::{NodeRecord, RunStatus};
 use dagmar_common::time::Span;
@@ -279,7 +279,7 @@ pub fn check(
     assert_eq!(world.ended[&run], status, "seed {seed}");
     let mut found = BTreeMap::new();
     for record in records(world, run) {
-        let outputs = record.outputs.iter().filter(|(name, _)| !data::is_for_log(name));
+        let outputs = record.outputs.iter().filter(|(name, _)| !OutputKind::of(name).is_log_only());
         let outputs = outputs.map(|(name, value)| (name.to_string(), value.spelled().to_owned()));
         let outputs: BTreeMap<_, _> = outputs.collect();
         found.insert(record.path.to_string(), (record.status, outputs));

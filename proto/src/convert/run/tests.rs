@@ -3,6 +3,7 @@
 use dagmar_common::context::RunContext;
 use dagmar_common::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_common::lease::{ExitReason, LogPlace};
+use dagmar_common::output::OutputKind;
 use dagmar_common::record::follow::{AttemptEnd, Change, StepChange};
 use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
 use dagmar_common::time::{Span, WallTime};
@@ -139,4 +140,17 @@ fn a_submission_comes_back_sorted_and_a_bad_one_is_refused() {
     let mut message = submit_request(submission_of(&["a"]));
     message.parameters[0].json = "{".into();
     assert_eq!(submission(message), Err(Malformed("json")));
+}
+
+#[test]
+fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
+    let file = named_value(&OutputKind::File.key("out.csv"), &Value::text("x"));
+    assert_eq!((file.kind(), file.name.as_str()), (v1::OutputKind::File, "out.csv"));
+    let decoded = |kind: i32, name: &str| {
+        let value = v1::NamedValue { kind, name: name.to_owned(), ..file.clone() };
+        values_back(vec![value]).map(|values| OutputKind::of(&values[0].0)).ok()
+    };
+    assert_eq!(decoded(file.kind, "out.csv"), Some(OutputKind::File));
+    assert_eq!(decoded(0, &OutputKind::File.key("out.csv")), Some(OutputKind::Parameter));
+    assert_eq!(decoded(99, "x"), None);
 }

@@ -1,0 +1,136 @@
+//! The kinds of things that a step produces.
+//!
+//! Outputs of all kinds share one sorted map in views, outcomes and records, so that the same rules
+//! decide who sees them and a join costs one string comparison for each entry. The key of that map
+//! encodes the kind and the name. Only this module knows how: everything else, the API included,
+//! works with an [`Output`]. The key of a parameter with a valid name is that name.
+
+use std::sync::Arc;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum OutputKind {
+    Parameter,
+    /// An artifact in the catalog, named by its path. The value is a [`crate::data::DataFile`].
+    File,
+    Metric,
+    /// The code that ran, such as the digest of an image. The name is one of [`crate::code`].
+    CodeIdentity,
+    /// A path that a running step asks to store. Its worker replaces this by a [`OutputKind::File`].
+    FileRequest,
+    /// The files that a step wrote and did not store. It has no name.
+    UnstoredFiles,
+    /// Where a cached result came from, or why the step ran. It has no name.
+    CacheStatus,
+}
+
+/// What identifies an output within its step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Output<'a> {
+    pub kind: OutputKind,
+    pub name: &'a str,
+}
+
+impl OutputKind {
+    pub const ALL: [OutputKind; 7] = [
+        OutputKind::Parameter,
+        OutputKind::File,
+        OutputKind::Metric,
+        OutputKind::CodeIdentity,
+        OutputKind::FileRequest,
+        OutputKind::UnstoredFiles,
+        OutputKind::CacheStatus,
+    ];
+
+    /// These are stored. Each has a space, which valid names of parameters do not, and none is the
+    /// start of another.
+    #[inline]
+    const fn prefix(self) -> &'static str {
+        match self {
+            OutputKind::Parameter => "parameter ",
+            OutputKind::File => "file ",
+            OutputKind::Metric => "metric ",
+            OutputKind::CodeIdentity => "code ",
+            OutputKind::FileRequest => "put ",
+            OutputKind::UnstoredFiles => "left behind",
+            OutputKind::CacheStatus => "taken result",
+        }
+    }
+
+    #[inline]
+    pub fn of(key: &str) -> OutputKind {
+        Output::from_key(key).kind
+    }
+
+    /// The key of the output of this kind with a name. Whatever the name is, it decodes as this kind.
+    pub fn key(self, name: &str) -> Arc<str> {
+        if self == OutputKind::Parameter && prefixed(name).is_none() {
+            return name.into();
+        }
+        [self.prefix(), name].concat().into()
+    }
+
+    /// The name in a key, if the key is of this kind.
+    #[inline]
+    pub fn name_in(self, key: &str) -> Option<&str> {
+        if self == OutputKind::Parameter {
+            let output = Output::from_key(key);
+            return (output.kind == self).then_some(output.name);
+        }
+        key.strip_prefix(self.prefix())
+    }
+
+    #[inline]
+    pub fn matches(self, key: &str) -> bool {
+        self.name_in(key).is_some()
+    }
+
+    /// Whether only the run log keeps such outputs, and later steps do not see them.
+    pub fn is_log_only(self) -> bool {
+        !matches!(self, OutputKind::Parameter | OutputKind::File | OutputKind::FileRequest)
+    }
+
+    /// Whether the record of a failed step keeps such outputs.
+    pub fn survives_failure(self) -> bool {
+        matches!(self, OutputKind::File | OutputKind::CodeIdentity | OutputKind::UnstoredFiles)
+    }
+}
+
+impl<'a> Output<'a> {
+    #[inline]
+    pub fn from_key(key: &'a str) -> Self {
+        prefixed(key).unwrap_or(Output { kind: OutputKind::Parameter, name: key })
+    }
+}
+
+#[inline]
+fn prefixed(key: &str) -> Option<Output<'_>> {
+    let decode = |kind: OutputKind| Some(Output { kind, name: key.strip_prefix(kind.prefix())? });
+    OutputKind::ALL.into_iter().find_map(decode)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_name_changes_the_kind_of_an_output() {
+        let forged = OutputKind::ALL.map(|kind| format!("{}x", kind.prefix()));
+        let names =
+            forged.iter().map(String::as_str).chain(["", "x", "a b", "file", "left behind"]);
+        for name in names {
+            for kind in OutputKind::ALL {
+                let key = kind.key(name);
+                assert_eq!(Output::from_key(&key), Output { kind, name });
+                for other in OutputKind::ALL {
+                    assert_eq!(other.name_in(&key), (other == kind).then_some(name));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_key_of_a_valid_parameter_is_its_name() {
+        assert_eq!(&*OutputKind::Parameter.key("file_count"), "file_count");
+        assert!(OutputKind::ALL.iter().all(|kind| !crate::parameter::is_name(kind.prefix())));
+    }
+}
