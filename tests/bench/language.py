@@ -53,7 +53,7 @@ def nothing(): pass
 
 def forks():
     # A warm step is a copy of the parent, with the same modules.
-    if "dagmar._parent" not in sys.modules:
+    if "dagmar._forkserver.server" not in sys.modules:
         return False, 0
     begun = time.time()
     for _ in range(1000):

@@ -1,7 +1,7 @@
-//! Python functions as processes: the program that calls them, and the interpreter that runs it.
+//! Command lines for Python steps, and the choice of their interpreter.
 //!
-//! The program and the API for steps are pure Python. The worker carries them along and writes them
-//! to its own directory, so that nothing has to be installed.
+//! The worker embeds the Python SDK and writes it to its own directory, so that users do not have to
+//! install it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,57 +16,54 @@ use dagmar_supervisor::packed::Packed;
 use crate::tenant;
 use crate::virtual_environment::{self, Inspected, VIRTUAL_ENV, VirtualEnvironment};
 
-/// Declares the files of `sdk/python/src/dagmar` with their texts.
+/// Embeds files of `sdk/python/src/dagmar` as pairs of path and content.
 macro_rules! package {
     ($($name:literal,)*) => {
         [$(($name, include_str!(concat!("../../../sdk/python/src/dagmar/", $name))),)*]
     };
 }
 
-const PACKAGE: [(&str, &str); 38] = package![
+const PACKAGE: [(&str, &str); 35] = package![
     "__init__.py",
-    "_ahead.py",
-    "_ancestors.py",
-    "_anew.py",
+    "_aliases.py",
     "_api.py",
-    "_casts.py",
-    "_child.py",
-    "_compiled.py",
-    "_effects.py",
+    "_catalog.py",
+    "_cli.py",
+    "_coercion.py",
+    "_compat.py",
+    "_edges.py",
     "_errors.py",
     "_events.py",
-    "_familiar.py",
-    "_files.py",
-    "_function.py",
-    "_hints.py",
-    "_links.py",
+    "_forkserver/__init__.py",
+    "_forkserver/_warmup_step.py",
+    "_forkserver/child.py",
+    "_forkserver/hazards.py",
+    "_forkserver/import_guard.py",
+    "_forkserver/precompiled.py",
+    "_forkserver/reseed.py",
+    "_forkserver/server.py",
+    "_forkserver/warmup.py",
+    "_locations.py",
     "_main.py",
     "_metrics.py",
     "_notebook.py",
     "_objects.py",
+    "_outputs.py",
     "_parameters.py",
-    "_parent.py",
     "_pipeline.py",
-    "_places.py",
-    "_program.py",
-    "_records.py",
-    "_reduce.py",
-    "_rehearsal.py",
+    "_preload.py",
+    "_runner.py",
     "_runs.py",
-    "_search.py",
-    "_seeds.py",
     "_steps.py",
-    "_task.py",
-    "_thrift.py",
     "_warm.py",
     "_yaml.py",
     "names.py",
     "sdk.py",
 ];
 
-/// The text of modules that have the names of Dagmar's ancestors, which scripts import.
-const STAND_IN: &str = include_str!("../../../sdk/python/src/dagmar/_stand_in.py");
-const STAND_INS: [&str; 2] = ["magnus.py", "runnable.py"];
+/// Installed as each of `ALIASES`, so that scripts can import `magnus` and `runnable`.
+const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/_alias_shim.py");
+const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
 /// The Python side of a worker.
 pub struct Python {
@@ -84,18 +81,19 @@ impl Python {
     /// Writes the package to the worker's directory, unless it is there.
     pub fn install(root: &Path, inherited: &[(OsString, OsString)]) -> io::Result<Python> {
         let texts = PACKAGE.iter().flat_map(|(name, text)| [*name, *text]);
-        let all: Vec<&str> = texts.chain([STAND_IN]).collect();
-        // Steps that outlive a worker go on with the package that they began with.
+        let all: Vec<&str> = texts.chain([ALIAS_SHIM]).collect();
+        // Versioned, because steps can outlive an upgrade of the worker.
         let version = Digest::of(all.join("\0").as_bytes()).to_string();
         let library = root.join("python").join(&version[..16]);
         if !library.exists() {
             let unfinished = root.join("python").join("unfinished");
-            fs::create_dir_all(unfinished.join("dagmar"))?;
             for (name, text) in PACKAGE {
-                fs::write(unfinished.join("dagmar").join(name), text)?;
+                let path = unfinished.join("dagmar").join(name);
+                fs::create_dir_all(path.parent().unwrap_or(&unfinished))?;
+                fs::write(path, text)?;
             }
-            for name in STAND_INS {
-                fs::write(unfinished.join(name), STAND_IN)?;
+            for name in ALIASES {
+                fs::write(unfinished.join(name), ALIAS_SHIM)?;
             }
             fs::rename(&unfinished, &library)?;
         }
@@ -131,11 +129,11 @@ impl Python {
         directory: &Path,
         environment: Option<&VirtualEnvironment>,
     ) -> Option<(Packed, String)> {
-        let program = if function.reduces { "_reduce.py" } else { "_main.py" };
+        let mode = if function.reduces { "reducer" } else { "function" };
         let interpreter =
             self.interpreter(function.interpreter.as_deref(), task, directory, environment);
         let words = [&function.path, &function.import_as.join(",")];
-        self.pack(&interpreter, program, &words, task)
+        self.pack(&interpreter, mode, &words, task)
     }
 
     /// The same for a notebook.
@@ -149,20 +147,21 @@ impl Python {
         let Notebook { path, output_path, output_tag, interpreter, import_as } = notebook;
         let interpreter = self.interpreter(interpreter.as_deref(), task, directory, environment);
         let words = [path, &import_as.join(","), output_path, output_tag];
-        self.pack(&interpreter, "_notebook.py", &words, task)
+        self.pack(&interpreter, "notebook", &words, task)
     }
 
     fn pack(
         &self,
         interpreter: &Path,
-        program: &str,
+        mode: &str,
         own: &[&String],
         task: &Task,
     ) -> Option<(Packed, String)> {
         let mut words = Packed::new();
-        let program = self.library.join("dagmar").join(program);
+        let program = self.library.join("dagmar/_main.py");
         let mut is_whole = words.push(interpreter.as_os_str().as_bytes())
             && words.push(program.as_os_str().as_bytes())
+            && words.push(mode.as_bytes())
             && own.iter().all(|word| words.push(word.as_bytes()));
         for one in &task.returns {
             is_whole &= words.push(format!("{}={}", one.name, one.kind.word()).as_bytes());
@@ -262,14 +261,21 @@ mod tests {
     }
 
     #[test]
-    fn every_file_of_the_package_is_carried() {
+    fn every_module_of_the_sdk_is_embedded() {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../sdk/python/src/dagmar");
-        let mut files: Vec<String> = fs::read_dir(source)
-            .unwrap()
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .filter(|name| name.ends_with(".py") && name != "_stand_in.py")
-            .collect();
-        files.sort();
-        assert_eq!(files, PACKAGE.map(|(name, _)| name));
+        let (mut directories, mut modules) = (vec![source.clone()], Vec::new());
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory).unwrap() {
+                let path = entry.unwrap().path();
+                if path.is_dir() {
+                    directories.push(path);
+                } else if path.extension().is_some_and(|extension| extension == "py") {
+                    modules.push(path.strip_prefix(&source).unwrap().display().to_string());
+                }
+            }
+        }
+        modules.retain(|name| name != "_alias_shim.py");
+        modules.sort();
+        assert_eq!(modules, PACKAGE.map(|(name, _)| name));
     }
 }

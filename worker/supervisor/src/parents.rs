@@ -1,8 +1,9 @@
 //! Parents of forked tasks: interpreters that have already imported what such tasks need.
 //!
-//! A parent is a process like a task, and speaks over a socket as `sdk/python/src/dagmar/_parent.py`
-//! tells. The parent forks a task, but this supervisor lets it begin and looks after it. Only the
-//! exit status comes from the parent, and from the kernel if the parent is gone.
+//! A parent is a process like a task, and speaks the socket protocol that is described in
+//! `sdk/python/src/dagmar/_forkserver/server.py`. The parent forks a task, but this supervisor
+//! starts and monitors it. Only the exit status comes from the parent, or from the kernel if the
+//! parent is gone.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::{CStr, CString};

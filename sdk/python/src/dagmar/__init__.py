@@ -1,7 +1,7 @@
-"""Dagmar in Python: pipelines for programs, and an API for the code of steps.
+"""The Dagmar SDK: an API for code that runs in a step, and classes that define pipelines.
 
-Steps import this package without an installation. They need only the functions, so the classes
-that define pipelines are loaded when they are first used.
+The worker provides this package to every step. Most steps only need the step API, so the pipeline
+classes are imported lazily.
 """
 
 from typing import TYPE_CHECKING
@@ -26,8 +26,8 @@ from dagmar._api import (
 )
 
 if TYPE_CHECKING:
+    from dagmar._compat import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
     from dagmar._errors import Error, PipelineError
-    from dagmar._familiar import AsyncPipeline, NotebookJob, PythonJob, ShellJob, Task
     from dagmar._pipeline import Pipeline
     from dagmar._runs import Run, RunFailed
     from dagmar._steps import (
@@ -49,13 +49,13 @@ if TYPE_CHECKING:
         json,
         metric,
         pickled,
+        task,
     )
-    from dagmar._task import task
 
-#: The names of each module that is loaded when one of them is first used.
-_LATER = {
+#: Lazily imported names, by module.
+_LAZY_EXPORTS = {
     "_errors": ["Error", "PipelineError"],
-    "_familiar": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
+    "_compat": ["AsyncPipeline", "NotebookJob", "PythonJob", "ShellJob", "Task"],
     "_pipeline": ["Pipeline"],
     "_runs": ["Run", "RunFailed"],
     "_steps": [
@@ -77,8 +77,8 @@ _LATER = {
         "json",
         "metric",
         "pickled",
+        "task",
     ],
-    "_task": ["task"],
 }
 
 __all__ = [
@@ -131,7 +131,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    for module, names in _LATER.items():
+    for module, names in _LAZY_EXPORTS.items():
         if name in names:
             from importlib import import_module
 
@@ -141,5 +141,5 @@ def __getattr__(name: str) -> object:
     raise AttributeError(f"module `dagmar` has no attribute `{name}`")
 
 
-def __dir__() -> "list[str]":
+def __dir__() -> list[str]:
     return __all__

@@ -1,48 +1,50 @@
-"""The functions that code in a step can call. All work through files and the environment."""
+"""The step API. It communicates with the worker through files and environment variables."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Mapping
-from typing import Any, ContextManager
+from contextlib import AbstractContextManager
+from typing import Any
 
-from dagmar import _casts, _files, _metrics, _objects, _parameters, _records
+from dagmar import _catalog, _coercion, _metrics, _objects, _outputs, _parameters
+from dagmar._parameters import INPUTS
 
-#: The variables of an interactive session.
-_SESSION = {}
+#: The environment variables that the current interactive session has set.
+_SESSION: dict[str, str] = {}
 
 
 class NotFound(LookupError):
-    """A parameter or a secret that this step does not have."""
+    """The step has no such parameter, secret, file or object."""
 
 
 def get_parameter(key: str | None = None, cast_as: Any = None) -> Any:
     """Returns the parameter `key`, or all parameters by name.
 
-    `cast_as` is a type as in annotations, such as `int`, `list[str]` or a model of
-    pydantic.
+    `cast_as` is a type annotation to convert the value to, such as `int`, `list[str]` or a pydantic
+    model.
     """
+    assigned = _parameters.assigned()
     if key is None:
-        given = _parameters.GIVEN.all()
-        given = {name: _objects.loaded(value) for name, value in given.items()}
-        values = {**given, **_parameters.written_here()}
-        return values if cast_as is None else _casts.cast(values, cast_as)
-    here = _parameters.written_here()
-    if key in here:
-        value, written = here[key], None
-    elif _parameters.GIVEN.has(key):
-        value, written = _parameters.GIVEN.get(key), lambda: _parameters.GIVEN.written(key)
+        values = {name: _objects.load(value) for name, value in INPUTS.all().items()}
+        values.update(assigned)
+        return values if cast_as is None else _coercion.coerce(values, cast_as)
+    if key in assigned:
+        stored, literal = assigned[key], None
+    elif INPUTS.has(key):
+        stored, literal = INPUTS.get(key), lambda: INPUTS.literal(key)
     else:
-        known = ", ".join(sorted({*_parameters.GIVEN.all(), *here})[:20]) or "none"
-        raise NotFound(f"there is no parameter {key!r}; there are: {known}")
-    known, value = value, _objects.loaded(value)
-    if cast_as is None or value is not known:
+        available = ", ".join(sorted({*INPUTS.all(), *assigned})[:20]) or "none"
+        raise NotFound(f"no parameter {key!r}; available parameters: {available}")
+    value = _objects.load(stored)
+    if cast_as is None or value is not stored:
         return value
     try:
-        return _casts.cast(value, cast_as, written)
-    except _casts.Mismatch as mismatch:
-        raise ValueError(f"the parameter {key!r} {mismatch}") from None
+        return _coercion.coerce(value, cast_as, literal)
+    except _coercion.CoercionError as error:
+        raise ValueError(f"the parameter {key!r} {error}") from None
 
 
 def get_parameters(cast_as: Any = None) -> Any:
@@ -51,52 +53,50 @@ def get_parameters(cast_as: Any = None) -> Any:
 
 
 def set_parameter(**values: Any) -> None:
-    """Sets parameters for the steps that follow, once this one has succeeded."""
-    values = {name: _records.jsonable(name, value) for name, value in values.items()}
-    _records.append([_records.record("set", name, value) for name, value in values.items()])
-    _parameters.remember(values)
+    """Sets parameters for later steps. They take effect if this step succeeds."""
+    values = {name: _outputs.to_json(name, value) for name, value in values.items()}
+    _outputs.append([_outputs.record("set", name, value) for name, value in values.items()])
+    _parameters.assign(values)
 
 
 def put_in_catalog(filepath: str) -> None:
-    """Hands on a file to later steps, as `catalog: {put: [filepath]}` does.
+    """Stores a file in the catalog for later steps, like `catalog: {put: [filepath]}`.
 
-    It can also be a folder, or a pattern such as `data/*.csv`.
+    `filepath` can also be a directory or a pattern such as `data/*.csv`.
     """
-    if not _files.put(filepath):
-        raise NotFound(f"{filepath!r} is no file below the directory of this step")
+    if not _catalog.put(filepath):
+        raise NotFound(f"no file {filepath!r} in the working directory of this step")
 
 
 def get_from_catalog(name: str, destination_folder: str = "") -> Any:
-    """Copies a file that this step gets by `catalog: {get: [name]}` to a folder.
+    """Returns the path of a file that this step declares with `catalog: {get: [name]}`.
 
-    Without a folder it only makes sure that the file is there. Returns the path of the file, and
-    for a pattern such as `data/*.csv` a list of paths. Code that was written for Magnus gets files
-    which the step does not name, too.
+    For a pattern such as `data/*.csv` it returns a list of paths. With `destination_folder`, the
+    files are copied there first. Code written for Magnus can also get undeclared files.
     """
-    found = _files.get(name, destination_folder)
-    if not found:
+    paths = _catalog.get(name, destination_folder)
+    if not paths:
         raise NotFound(
-            f"there is no file {name!r}; an earlier step has to put it into the catalog, and this"
-            f" one to get it: `catalog: {{get: [{name!r}]}}`"
+            f"no file {name!r}; an earlier step must put it in the catalog, and this step must"
+            f" declare it: `catalog: {{get: [{name!r}]}}`"
         )
-    return found if _files.is_pattern(name) else _files.place_of(name, destination_folder)
+    return paths if _catalog.is_pattern(name) else _catalog.destination(name, destination_folder)
 
 
 def put_object(data: Any, name: str) -> None:
-    """Hands on an object under a name, also one that JSON cannot hold."""
-    text = _objects.save(name, data)
-    _records.append([_objects.put(text)])
-    set_parameter(**{name: text})
+    """Stores any picklable object under a name for later steps."""
+    reference = _objects.save(name, data)
+    _outputs.append([_objects.put_record(reference)])
+    set_parameter(**{name: reference})
 
 
 def get_object(name: str) -> Any:
-    """Returns an object that this step or an earlier one has handed on."""
+    """Returns an object that this step or an earlier one stored."""
     value = get_parameter(name)
-    given = _parameters.GIVEN
-    if given.has(name) and value is given.get(name) and _objects.is_named(value):
+    if INPUTS.has(name) and value is INPUTS.get(name) and _objects.has_reference(value):
         raise NotFound(
-            f"the object {name!r} is not here: only functions and notebooks get the objects of"
-            " earlier steps; call this code with `command_type: python`, or hand on a file"
+            f"the object {name!r} is not available: only functions and notebooks receive objects"
+            " from earlier steps; run this code with `command_type: python`, or pass a file instead"
         )
     return value
 
@@ -104,59 +104,57 @@ def get_object(name: str) -> Any:
 def start_interactive_session(
     run_id: str = "", config_file: str = "", tag: str = "", parameters_file: str = ""
 ) -> None:
-    """Lets the other functions work in a notebook or a shell. Inside of a run it does nothing."""
+    """Makes the step API work in a notebook or REPL. Does nothing inside a run."""
     if get_run_id():
         return
-    given = {}
+    parameters = {}
     if parameters_file:
         with open(parameters_file, encoding="utf-8") as file:
             text = file.read()
         try:
-            given = json.loads(text)
+            parameters = json.loads(text)
         except ValueError:
             import yaml
 
-            given = yaml.safe_load(text) or {}
+            parameters = yaml.safe_load(text) or {}
     import tempfile
 
-    folder = tempfile.mkdtemp(prefix="dagmar-")
-    with open(os.path.join(folder, "parameters"), "w", encoding="utf-8") as file:
-        json.dump(_records.jsonable("parameters", given), file)
+    directory = tempfile.mkdtemp(prefix="dagmar-")
+    with open(os.path.join(directory, "parameters"), "w", encoding="utf-8") as file:
+        json.dump(_outputs.to_json("parameters", parameters), file)
     _SESSION.update(
         DAGMAR_RUN=run_id or "interactive",
         DAGMAR_TAG=tag,
         DAGMAR_PARAMETERS=file.name,
-        DAGMAR_OUTPUT=os.path.join(folder, "output"),
-        DAGMAR_OBJECTS=os.path.join(folder, "objects"),
+        DAGMAR_OUTPUT=os.path.join(directory, "output"),
+        DAGMAR_OBJECTS=os.path.join(directory, "objects"),
     )
     os.environ.update(_SESSION)
-    _parameters.forget()
+    _parameters.reset()
 
 
 def end_interactive_session() -> None:
-    """Ends what `start_interactive_session` began."""
+    """Ends the session that `start_interactive_session` started."""
     if _SESSION:
         import shutil
 
         shutil.rmtree(os.path.dirname(_SESSION["DAGMAR_OUTPUT"]), ignore_errors=True)
-        _parameters.forget()
+        _parameters.reset()
     for name in _SESSION:
         os.environ.pop(name, None)
     _SESSION.clear()
 
 
 def track_this(step: int = 0, **values: Any) -> None:
-    """Notes metrics of this step for the run log. Values of several `step`s make a series."""
+    """Records metrics in the run log. Values with different `step` numbers form a series."""
     _metrics.track(step, values)
 
 
-def get_experiment_tracker_context() -> ContextManager[Any]:
-    """Returns a context in which the client of MLflow logs to the run of this run.
+def get_experiment_tracker_context() -> AbstractContextManager[Any]:
+    """Returns a context manager in which the MLflow client logs to this run's MLflow run.
 
-    Without an experiment tracker in the configuration it does nothing.
+    It does nothing if no experiment tracker is configured.
     """
-    import contextlib
-
     run = os.environ.get("MLFLOW_DAGMAR_RUN")
     if not run:
         return contextlib.nullcontext()
@@ -165,24 +163,25 @@ def get_experiment_tracker_context() -> ContextManager[Any]:
     active = mlflow.active_run()
     if active is not None and active.info.run_id == run:
         return contextlib.nullcontext(active)
-    return mlflow.start_run(run_id=run)
+    started: AbstractContextManager[Any] = mlflow.start_run(run_id=run)
+    return started
 
 
 def get_secret(secret_name: str) -> str:
     """Returns a secret that the step declares under `secrets`.
 
-    Code that was written for Magnus gets those for which it asks without a declaration.
+    Code written for Magnus can also get undeclared secrets.
     """
     if secret_name not in os.environ:
         raise NotFound(
-            f"there is no secret {secret_name!r}: either its source has none, or the step does not"
-            f" name it: `secrets: [{secret_name}]`"
+            f"no secret {secret_name!r}: either the provider does not have it, or the step does not"
+            f" declare it: `secrets: [{secret_name}]`"
         )
     return os.environ[secret_name]
 
 
 def get_run_id() -> str:
-    """Returns the name of the run, or an empty text outside of runs."""
+    """Returns the run ID, or an empty string outside a run."""
     return os.environ.get("DAGMAR_RUN", "")
 
 
@@ -192,7 +191,7 @@ def get_tag() -> str:
 
 
 def get_run_log() -> Mapping[str, Any]:
-    """Returns what a step knows of its run, in the form of the run log: id, tag and parameters."""
+    """Returns the part of the run log that a step can see: the run ID, tag and parameters."""
     return {
         "run_id": get_run_id(),
         "tag": get_tag(),

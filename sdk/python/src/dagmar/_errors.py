@@ -1,16 +1,16 @@
-"""The errors that programs with pipelines can catch."""
+"""The exceptions that pipeline programs can catch."""
 
 
 class Error(Exception):
-    """A command of Dagmar that was refused."""
+    """Dagmar rejected a request."""
 
     __module__ = "dagmar"
 
 
 class PipelineError(Error, ValueError, TypeError):
-    """Mistakes in a pipeline or in its parameters. Nothing was submitted.
+    """The pipeline or its parameters are invalid. Nothing was submitted.
 
-    Programs can also catch this as a ValueError or as a TypeError.
+    It is also a `ValueError` and a `TypeError`.
     """
 
     __module__ = "dagmar"

@@ -1,73 +1,75 @@
-"""Events that steps send to the program that has started their run, while they run."""
+"""Streams the events that steps emit to the program that started their run."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import closing
 from typing import Any
 
-from dagmar import _program
+from dagmar import _cli
+from dagmar._outputs import RECORD_SEPARATOR
 
-#: Begins an event in the output of a step, as in text sequences of JSON.
-MARK = "\x1e"
-
-#: Lines of output are at most this long.
-_LINE_BYTES_MAX = 1 << 20
+_MAX_LINE_BYTES = 1 << 20
 
 
-class Reader:
-    """Finds events among the lines `STEP | TEXT` that a run prints."""
+class _Parser:
+    """Extracts events from the `STEP | TEXT` lines of a run.
+
+    A long line continues in further lines of the form `STEP + TEXT`.
+    """
 
     def __init__(self) -> None:
-        #: The begin of long events, by the text that stands before their other parts.
-        self._begun: dict[str, str] = {}
+        #: Incomplete events, by the prefix of their continuation lines.
+        self._partial: dict[str, str] = {}
 
-    def read(self, line: str) -> Any:
-        """The event that a line ends, behind the path of its step, or None."""
-        head, mark, text = line.partition(MARK)
-        # The step may have written other text before the event.
-        known = head.partition(" | ")[0] + " + "
-        if not mark:
-            known = next((one for one in self._begun if line.startswith(one)), "")
-            text = self._begun.pop(known, "") + line[len(known) :]
-        if not known:
-            return None
+    def feed(self, line: str) -> tuple[str, Any] | None:
+        """Returns the step path and the event, if the line completes one."""
+        head, separator, text = line.partition(RECORD_SEPARATOR)
+        if separator:
+            # The step may have printed other text before the event.
+            prefix = head.partition(" | ")[0] + " + "
+        else:
+            prefix = next((prefix for prefix in self._partial if line.startswith(prefix)), "")
+            if not prefix:
+                return None
+            text = self._partial.pop(prefix) + line[len(prefix) :]
         if not text.endswith("}\n"):
-            self._begun[known] = text.removesuffix("\n")
+            self._partial[prefix] = text.removesuffix("\n")
             return None
-        return known.removesuffix(" + "), json.loads(text)
+        return prefix.removesuffix(" + "), json.loads(text)
 
 
 async def stream(
-    words: Sequence[str], sent: str, ended: Callable[[int, Any], object], with_source: bool
+    command: Sequence[str],
+    stdin: str,
+    on_exit: Callable[[int, dict[str, Any]], object],
+    with_source: bool,
 ) -> AsyncIterator[Any]:
-    """Runs the program, and yields the events of all steps. `ended` gets its exit code and its
-    answer."""
-    import asyncio
-
-    # A process of asyncio complains if its loop ends first, as it may after `break`.
-    with _program.file_of(sent) as given:
-        environment = _program.environment()
-        child = subprocess.Popen(words, stdin=given, stdout=subprocess.PIPE, env=environment)
-    loop, lines = asyncio.get_running_loop(), asyncio.StreamReader(_LINE_BYTES_MAX)
-    reader, answer = Reader(), ""
+    """Runs a command and yields the events of all steps. `on_exit` gets its code and response."""
+    # Not an asyncio subprocess: that warns if its loop ends first, as it may after `break`.
+    with _cli.temporary_file(stdin) as input_file:
+        env = _cli.environment()
+        process = subprocess.Popen(command, stdin=input_file, stdout=subprocess.PIPE, env=env)
+    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader(_MAX_LINE_BYTES)
+    parser, response = _Parser(), ""
     try:
-        protocol = asyncio.StreamReaderProtocol(lines)
-        pipe, _ = await loop.connect_read_pipe(lambda: protocol, child.stdout)
+        protocol = asyncio.StreamReaderProtocol(reader)
+        pipe, _ = await loop.connect_read_pipe(lambda: protocol, process.stdout)
         with closing(pipe):
-            async for line in lines:
-                text = line.decode("utf-8", "replace")
+            async for data in reader:
+                line = data.decode("utf-8", "replace")
                 # The run log follows the output of the steps.
-                if text == "{\n":
-                    answer = text + (await lines.read()).decode()
-                elif (event := reader.read(text)) is not None:
+                if line == "{\n":
+                    response = line + (await reader.read()).decode()
+                elif (event := parser.feed(line)) is not None:
                     yield event if with_source else event[1]
     except BaseException:
-        # The caller has left before the end, which cancels the run.
-        child.terminate()
+        # The consumer stopped early, which cancels the run.
+        process.terminate()
         raise
     finally:
-        code = await asyncio.shield(loop.run_in_executor(None, child.wait))
-    ended(*_program.read(code, answer))
+        code = await asyncio.shield(loop.run_in_executor(None, process.wait))
+    on_exit(code, _cli.parse_response(code, response))

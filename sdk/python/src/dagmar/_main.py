@@ -1,17 +1,14 @@
-"""The program that a worker starts for a function: `_main.py FUNCTION NAMES RETURN=KIND …`.
-
-`_reduce.py` is the same for the reducer of a map.
-"""
+"""The entry point of a Python step. See `_runner.main` for the command line."""
 
 import os
 import sys
 
 if __name__ == "__main__":
-    # Python has put this file's own folder on the search path, where no module of a user lies.
-    _here = os.path.dirname(os.path.abspath(__file__))
-    sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _here]
-    sys.path.insert(0, os.path.dirname(_here))
+    # Python puts the script's directory on the search path; imports need its parent instead.
+    _package = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [path for path in sys.path if os.path.abspath(path or ".") != _package]
+    sys.path.insert(0, os.path.dirname(_package))
 
-    from dagmar._function import main
+    from dagmar._runner import main
 
     main()

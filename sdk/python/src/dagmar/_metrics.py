@@ -1,57 +1,59 @@
-"""Metrics that a step tracks. They are handed on together when the process ends."""
+"""Collects the metrics of a step, and writes them when the process exits."""
+
+from __future__ import annotations
 
 import atexit
+from typing import Any
 
-from dagmar import _parameters, _records
+from dagmar import _outputs, _parameters
 
 _PREFIXES = ("MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_")
-_ENCODED = tuple(map(str.encode, _PREFIXES))
-_STEP = "_STEP_"
+_ENCODED_PREFIXES = tuple(map(str.encode, _PREFIXES))
+_STEP_SEPARATOR = "_STEP_"
 
-#: Longer series are thinned out: a run log is read by people.
-_POINTS_MAX = 200
-_BYTES_MAX = 24 << 10
+#: Longer series are downsampled to keep the run log readable.
+_MAX_POINTS = 200
+_MAX_BYTES = 24 << 10
 
-_TRACKED = {}
+#: The values of each metric, by step number.
+_TRACKED: dict[str, dict[int, Any]] = {}
 
 
-def track(step, values):
-    """Notes values by name; those under several steps become one series."""
+def track(step: int | str, values: dict[str, Any]) -> None:
     if not _TRACKED:
-        atexit.register(write)
+        atexit.register(_flush)
     for name, value in values.items():
-        value = _records.jsonable(name, value, is_metric=True)
-        _TRACKED.setdefault(name.lower(), {})[int(step)] = value
+        plain = _outputs.to_json(name, value, is_metric=True)
+        _TRACKED.setdefault(name.lower(), {})[int(step)] = plain
 
 
-def track_variables():
-    """Notes the metrics that code has set as environment variables, as in Magnus."""
-    for variable, text in _parameters.variables(_ENCODED, {}).items():
+def track_environment() -> None:
+    """Tracks the metrics that user code has set as environment variables, as Magnus does."""
+    for variable, text in _parameters.variables(_ENCODED_PREFIXES, {}).items():
         for prefix in _PREFIXES:
             if variable.startswith(prefix):
-                name, found, step = variable[len(prefix) :].rpartition(_STEP)
-                if not found or not step.isdigit():
-                    name, step = variable[len(prefix) :], 0
-                track(step, {name: _parameters.from_text(text)})
+                name, separator, step = variable[len(prefix) :].rpartition(_STEP_SEPARATOR)
+                if not separator or not step.isdigit():
+                    name, step = variable[len(prefix) :], "0"
+                track(step, {name: _parameters.parse(text)})
 
 
-def write():
-    """Hands on all that was tracked so far."""
-    points = _POINTS_MAX
+def _flush() -> None:
+    points = _MAX_POINTS
     while True:
-        lines = [_line(name, steps, points) for name, steps in _TRACKED.items()]
-        if sum(map(len, lines)) <= _BYTES_MAX or points <= 1:
+        records = [_record(name, series, points) for name, series in _TRACKED.items()]
+        if sum(map(len, records)) <= _MAX_BYTES or points <= 1:
             break
         points //= 2
-    _records.append(lines)
+    _outputs.append(records)
     _TRACKED.clear()
 
 
-def _line(name, steps, points):
-    if list(steps) == [0]:
-        return _records.record("metric", name, steps[0])
-    numbers = sorted(steps)
-    # Counted from the end, so that the last value stays.
-    every = -(-len(numbers) // points)
-    kept = numbers[::-1][::every][::-1]
-    return _records.record("metric", name, {str(step): steps[step] for step in kept})
+def _record(name: str, series: dict[int, Any], points: int) -> str:
+    if list(series) == [0]:
+        return _outputs.record("metric", name, series[0])
+    steps = sorted(series)
+    stride = -(-len(steps) // points)
+    # Sampled from the end, so that the last value is always kept.
+    sampled = steps[::-1][::stride][::-1]
+    return _outputs.record("metric", name, {str(step): series[step] for step in sampled})

@@ -1,9 +1,12 @@
-"""Objects that functions return and take, as files of the catalog beside their parameters."""
+"""Pickled objects. The pickle is a catalog file, and the parameter holds a reference to it."""
+
+from __future__ import annotations
 
 import os
 import pickle
+from typing import Any
 
-from dagmar import _records
+from dagmar import _outputs
 
 try:
     # `hashlib` loads OpenSSL, which takes longer than a whole warm step.
@@ -11,83 +14,96 @@ try:
 except ImportError:
     from hashlib import blake2b
 
-#: The folder for a program that runs outside of a step.
-_OUTSIDE = os.path.abspath(os.path.join(".dagmar", "objects"))
-_MARK = "object of type "
+#: The prefix of the catalog names of pickles.
+CATALOG_PREFIX = ".dagmar/objects/"
 
-#: The files that this process has written.
-_SAVED = set()
+#: The object directory of a program that runs outside a step.
+_DEFAULT_DIRECTORY = os.path.abspath(CATALOG_PREFIX)
+
+#: A reference reads `object of type TYPE in PARAMETER/HASH`.
+_REFERENCE_PREFIX = "object of type "
+
+#: The pickles that this process has written.
+_SAVED: set[str] = set()
 
 
-def where():
-    """The worker hands on the files in this folder. Each parameter has a folder of its own in it,
-    where files are named by their content: earlier objects live on in lists and under other names.
+def directory() -> str:
+    """The directory whose files the worker stores in the catalog.
+
+    Each parameter has a subdirectory. Files are named by their content hash, because lists and
+    other parameters can still refer to earlier objects.
     """
-    return os.path.normpath(os.environ.get("DAGMAR_OBJECTS", _OUTSIDE))
+    return os.path.normpath(os.environ.get("DAGMAR_OBJECTS", _DEFAULT_DIRECTORY))
 
 
-def save(name, value):
-    """Writes an object to its file, and returns the text that stands for it as a parameter."""
-    kind = type(value)
-    text = _dumped(name, value)
-    folder, path = where(), os.path.join(name, blake2b(text, digest_size=12).hexdigest())
+def save(name: str, value: object) -> str:
+    """Pickles an object and returns a reference to it."""
+    data = _pickle(name, value)
+    root, path = directory(), os.path.join(name, blake2b(data, digest_size=12).hexdigest())
     _SAVED.add(path)
-    os.makedirs(os.path.join(folder, name), exist_ok=True)
-    new = os.path.join(folder, f".new-{os.getpid()}")
-    with open(new, "wb") as file:
-        file.write(text)
-    # A step that runs beside this one never reads half of an object.
-    os.replace(new, os.path.join(folder, path))
-    return f"{_MARK}{kind.__module__}.{kind.__qualname__} in {path}"
+    os.makedirs(os.path.join(root, name), exist_ok=True)
+    # The rename keeps concurrent steps from reading a partial file.
+    temporary = os.path.join(root, f".new-{os.getpid()}")
+    with open(temporary, "wb") as file:
+        file.write(data)
+    os.replace(temporary, os.path.join(root, path))
+    return f"{_REFERENCE_PREFIX}{type(value).__module__}.{type(value).__qualname__} in {path}"
 
 
-def drop_earlier(name):
-    """Removes the objects that this step got as `name`, or the step would hand them on again."""
-    for file in os.listdir(os.path.join(where(), name)):
+def remove_inputs(name: str) -> None:
+    """Removes the objects that this step received as `name`, so that they are not stored again."""
+    for file in os.listdir(os.path.join(directory(), name)):
         if os.path.join(name, file) not in _SAVED:
-            os.remove(os.path.join(where(), name, file))
+            os.remove(os.path.join(directory(), name, file))
 
 
-def put(text):
-    """A record that hands on the object behind a text, which the step does not declare."""
-    return _records.record("put", "file", f".dagmar/objects/{text.partition(' in ')[2]}")
+def catalog_name(reference: str) -> str:
+    return CATALOG_PREFIX + reference.partition(" in ")[2]
 
 
-def _dumped(name, value):
+def put_record(reference: str) -> str:
+    """The output record that stores an object which the step does not declare."""
+    return _outputs.record("put", "file", catalog_name(reference))
+
+
+def _pickle(name: str, value: object) -> bytes:
     try:
         return pickle.dumps(value, protocol=4)
     except Exception as error:
-        # These libraries can write more: functions without a name, classes of a script.
+        # These libraries also handle lambdas and classes defined in a script.
         for library in ("cloudpickle", "dill"):
             try:
-                return __import__(library).dumps(value, protocol=4)
+                data: bytes = __import__(library).dumps(value, protocol=4)
             except Exception:
                 continue
+            return data
         kind = type(value).__name__
         raise ValueError(f"`{name}` of type {kind} cannot be pickled: {error}") from None
 
 
-def loaded(value):
-    """The object that a parameter stands for, or lists of those of all items of maps; any other
-    value as it is."""
+def load(value: Any) -> Any:
+    """Replaces references with their objects, also in the nested lists that maps produce.
+
+    Returns `value` itself if there is nothing to replace.
+    """
     if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)):
-        items = [loaded(one) for one in value]
+        items = [load(item) for item in value]
         return value if all(new is old for new, old in zip(items, value)) else items
-    if not _is_object(value):
+    if not is_reference(value):
         return value
-    folder = where()
-    path = os.path.normpath(os.path.join(folder, value.partition(" in ")[2]))
-    # The text can come from anywhere, and a pickled object can run anything.
-    if not path.startswith(folder + os.sep) or not os.path.isfile(path):
+    root = directory()
+    path = os.path.normpath(os.path.join(root, value.partition(" in ")[2]))
+    # The reference is untrusted, and unpickling can run arbitrary code.
+    if not path.startswith(root + os.sep) or not os.path.isfile(path):
         return value
     with open(path, "rb") as file:
         return pickle.load(file)
 
 
-def is_named(value):
-    """Whether a parameter stands for an object, or for lists with objects."""
-    return any(map(is_named, value)) if isinstance(value, list) else _is_object(value)
+def has_reference(value: object) -> bool:
+    """Whether a value is a reference or a nested list that contains one."""
+    return any(map(has_reference, value)) if isinstance(value, list) else is_reference(value)
 
 
-def _is_object(value):
-    return isinstance(value, str) and value.startswith(_MARK)
+def is_reference(value: object) -> bool:
+    return isinstance(value, str) and value.startswith(_REFERENCE_PREFIX)

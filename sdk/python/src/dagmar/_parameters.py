@@ -1,137 +1,146 @@
-"""The parameters of a step, read from its files when they are first asked for."""
+"""The parameters of a step: those it received, and those it has assigned since."""
+
+from __future__ import annotations
 
 import json
 import os
 import re
 from os import putenv
+from typing import Any, NoReturn
 
-#: From weakest to strongest. Behind the first two, new names count in small letters.
-PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
-_PREFIXES = tuple(map(os.fsencode, PREFIXES))
+#: In increasing order of precedence. With the first two, new names are converted to lower case.
+_PREFIXES = ("MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_")
+_ENCODED_PREFIXES = tuple(map(os.fsencode, _PREFIXES))
 
-#: The dictionary behind `os.environb`, which costs a fork fewer pages than the class around it.
-ENVIRONMENT = getattr(os.environb, "_data", os.environb)
+#: The dictionary behind `os.environb`. Using it directly dirties fewer pages in a fork.
+ENVIRONMENT: dict[bytes, bytes] = getattr(os.environb, "_data", os.environb)  # type: ignore[arg-type]
 
 
-class Parameters:
-    """The values that a step was given."""
+class Inputs:
+    """The parameters that a step received, read lazily from the files that the worker wrote."""
 
-    def __init__(self):
-        self._texts = {}
-        self._parsed = {}
+    def __init__(self) -> None:
+        self._texts: dict[str, str] = {}
+        self._parsed: dict[tuple[str, bool], dict[str, Any]] = {}
 
-    def all(self):
-        """All values by name, with the lists that the maps around this step iterate over."""
-        return {**self._file("DAGMAR_LISTS", False), **self._file("DAGMAR_PARAMETERS", False)}
+    def all(self) -> dict[str, Any]:
+        """All values by name, including the lists that enclosing maps iterate over."""
+        return {**self._read("DAGMAR_LISTS"), **self._read("DAGMAR_PARAMETERS")}
 
-    def has(self, name):
-        return self._holder(name) is not None
+    def has(self, name: str) -> bool:
+        return name in self._read(self._source(name))
 
-    def get(self, name):
-        return self._file(self._holder(name), False)[name]
+    def get(self, name: str) -> Any:
+        return self._read(self._source(name))[name]
 
-    def written(self, name):
-        """The value with each number as the text that stands in the file: `1.10`, not 1.1."""
-        return self._file(self._holder(name), True)[name]
+    def literal(self, name: str) -> Any:
+        """The value with each number as its source text: "1.10", not 1.1."""
+        return self._read(self._source(name), numbers_as_text=True)[name]
 
-    def _holder(self, name):
-        # The lists can be long, so their file is read last.
-        for variable in ("DAGMAR_PARAMETERS", "DAGMAR_LISTS"):
-            if name in self._file(variable, False):
-                return variable
-        return None
+    def clear(self) -> None:
+        self._texts.clear()
+        self._parsed.clear()
 
-    def _file(self, variable, keeps_numbers):
-        key = (variable, keeps_numbers)
+    def _source(self, name: str) -> str:
+        # The lists can be long, so their file is only read if necessary.
+        return "DAGMAR_PARAMETERS" if name in self._read("DAGMAR_PARAMETERS") else "DAGMAR_LISTS"
+
+    def _read(self, variable: str, numbers_as_text: bool = False) -> dict[str, Any]:
+        key = (variable, numbers_as_text)
         if key not in self._parsed:
-            path = os.environ.get(variable)
             if variable not in self._texts:
                 text = "{}"
-                if path:
+                if path := os.environ.get(variable):
                     with open(path, "rb", buffering=0) as file:
                         text = file.read().decode()
                 self._texts[variable] = text
-            how = {"parse_float": str, "parse_int": str} if keeps_numbers else {}
-            self._parsed[key] = json.loads(self._texts[variable], **how)
+            number = str if numbers_as_text else None
+            self._parsed[key] = json.loads(
+                self._texts[variable], parse_float=number, parse_int=number
+            )
         return self._parsed[key]
 
 
-GIVEN = Parameters()
+INPUTS = Inputs()
+
+#: The parameter variables that user code did not set directly.
+_BASELINE = {
+    name: value for name, value in ENVIRONMENT.items() if name.startswith(_ENCODED_PREFIXES)
+}
+
+#: The values passed to `assign`.
+_ASSIGNED: dict[str, Any] = {}
 
 
-def variables(prefixes, known):
-    """The variables with these prefixes, unless they have the known values. The arguments hold
-    bytes: most variables are of no interest, and are not decoded."""
+def variables(prefixes: tuple[bytes, ...], baseline: dict[bytes, bytes]) -> dict[str, str]:
+    """The environment variables with one of `prefixes` that differ from `baseline`.
+
+    The arguments are bytes so that the other variables need not be decoded.
+    """
     found = {}
     for name in ENVIRONMENT:
-        if name.startswith(prefixes) and known.get(name) != ENVIRONMENT[name]:
+        if name.startswith(prefixes) and baseline.get(name) != ENVIRONMENT[name]:
             found[os.fsdecode(name)] = os.fsdecode(ENVIRONMENT[name])
     return found
 
 
-#: The variables that this process was given, or has set through `remember`.
-_KNOWN = {name: value for name, value in ENVIRONMENT.items() if name.startswith(_PREFIXES)}
-_WRITTEN = {}
-
-
-def give(name, value):
-    """Sets a variable as if the process had been started with it. `os.environb` would call four
-    functions in Python for that."""
+def set_variable(name: bytes, value: bytes) -> None:
+    """Sets a variable as if the process had started with it. Cheaper than `os.environb`."""
     putenv(name, value)
     ENVIRONMENT[name] = value
-    if name.startswith(_PREFIXES):
-        _KNOWN[name] = value
+    if name.startswith(_ENCODED_PREFIXES):
+        _BASELINE[name] = value
 
 
-def remember(values):
-    """Notes values that this process has handed on, so that it and its children see them."""
-    _WRITTEN.update(values)
+def assign(values: dict[str, Any]) -> None:
+    """Makes new parameter values visible to this process and its children."""
+    _ASSIGNED.update(values)
     for name, value in values.items():
         text = json.dumps(value, ensure_ascii=False)
-        if GIVEN.has(name) and name in os.environ:
+        if INPUTS.has(name) and name in os.environ:
             os.environ[name] = value if isinstance(value, str) else text
-        for prefix in PREFIXES:
-            give(os.fsencode(prefix + name), os.fsencode(text))
+        for prefix in _PREFIXES:
+            set_variable(os.fsencode(prefix + name), os.fsencode(text))
 
 
-def forget():
-    """Forgets all that this process has read and handed on, as at the end of a step."""
-    GIVEN.__init__()
-    for variable in [prefix + name for name in _WRITTEN for prefix in PREFIXES]:
+def reset() -> None:
+    """Discards everything that this process has read or assigned."""
+    INPUTS.clear()
+    for variable in [prefix + name for name in _ASSIGNED for prefix in _PREFIXES]:
         os.environ.pop(variable, None)
-        _KNOWN.pop(os.fsencode(variable), None)
-    _WRITTEN.clear()
+        _BASELINE.pop(os.fsencode(variable), None)
+    _ASSIGNED.clear()
 
 
-def changed():
-    """The texts of parameters whose variables this process has set; the strongest prefix counts."""
+def set_in_environment() -> dict[str, str]:
+    """The unparsed parameters that user code has set through environment variables."""
     found = {}
-    now = variables(_PREFIXES, _KNOWN)
-    for prefix in PREFIXES:
-        for variable, text in now.items():
+    changed = variables(_ENCODED_PREFIXES, _BASELINE)
+    for prefix in _PREFIXES:
+        for variable, text in changed.items():
             if variable.startswith(prefix):
                 name = variable[len(prefix) :]
-                if prefix != PREFIXES[-1] and not GIVEN.has(name):
+                if prefix != _PREFIXES[-1] and not INPUTS.has(name):
                     name = name.lower()
                 found[name] = text
     return found
 
 
-def written_here():
-    """The values that this process has written so far, by name."""
-    return {**_WRITTEN, **{name: from_text(text) for name, text in changed().items()}}
+def assigned() -> dict[str, Any]:
+    """The parameters that this process has set so far."""
+    return {**_ASSIGNED, **{name: parse(text) for name, text in set_in_environment().items()}}
 
 
-def from_text(text):
-    """Reads a text as the worker does: as JSON, but `1e10` without a sign is a text."""
+def parse(text: str) -> Any:
+    """Parses a value as the worker does: as JSON if possible, except that `1e10` stays a string."""
     try:
-        value = json.loads(text, parse_constant=_refuse)
+        value = json.loads(text, parse_constant=_reject_constant)
     except ValueError:
         return text
     is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
-    is_hash = is_number and re.search("[eE][0-9]", text)
-    return text if is_hash else value
+    looks_like_hash = is_number and re.search("[eE][0-9]", text)
+    return text if looks_like_hash else value
 
 
-def _refuse(text):
+def _reject_constant(text: str) -> NoReturn:
     raise ValueError(text)

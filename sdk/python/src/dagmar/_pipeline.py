@@ -1,4 +1,4 @@
-"""A pipeline as an object, and the document that it becomes: what a pipeline file says."""
+"""The `Pipeline` class, and its translation to a document with the keys of a pipeline file."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import warnings
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast, overload
 
-from dagmar import _links, _places
+from dagmar import _edges, _locations
 from dagmar._errors import PipelineError
+from dagmar._locations import LOCATION_KEY
 from dagmar._steps import Step, as_step
 
 if TYPE_CHECKING:
@@ -23,26 +24,26 @@ if TYPE_CHECKING:
     from dagmar._steps import Body, Duration, Function, Names, Target
 
 
-#: Keys with an effect that a part of another pipeline can have.
-_OF_PARTS = ("fail_fast", "time_limit")
+#: The settings that apply to a pipeline nested in another.
+_NESTED_SETTINGS = ("fail_fast", "time_limit")
 
-#: Arguments of `execute` in Magnus and runnable that have no meaning here.
-_WITHOUT_EFFECT = ("log_level", "output_pipeline_definition")
-
-#: Advice for those who give other keys to a part.
-_ADVICE = {
-    "parameters": "declare them in the whole pipeline, or use `Section(…, parameters={…})`",
-    "schedule": "give it to the whole pipeline",
-    "time_limit": "give each of its steps a `timeout`",
-    "fail_fast": "give it to the whole pipeline",
+#: What to do instead of giving another setting to a nested pipeline.
+_NESTED_ADVICE = {
+    "parameters": "declare them on the top-level pipeline, or use `Section(…, parameters={…})`",
+    "schedule": "set it on the top-level pipeline",
+    "time_limit": "set a `timeout` on each of its steps",
+    "fail_fast": "set it on the top-level pipeline",
 }
 
+#: Arguments of `execute` in Magnus and runnable that have no equivalent.
+_IGNORED_ARGUMENTS = ("log_level", "output_pipeline_definition")
 
-class Pipeline(_places.Placed):
-    """Steps, and the options at the top of a pipeline file.
 
-    Steps run one after another in the order of the list. If any of them says what it runs after,
-    with `>>`, `needs` or `next`, only that counts.
+class Pipeline(_locations.Located):
+    """A list of steps, with the top-level options of a pipeline file.
+
+    Steps run sequentially in list order. If any step declares a dependency with `>>`, `needs` or
+    `next`, only the declared dependencies apply.
     """
 
     def __init__(
@@ -54,25 +55,24 @@ class Pipeline(_places.Placed):
         start_at: Target | None = None,
         parameters: Mapping[str, Any] | None = None,
         time_limit: Duration | None = None,
-        schedule: None | str | Mapping[str, str] = None,
+        schedule: str | Mapping[str, str] | None = None,
         env: Mapping[str, Any] | None = None,
-        working_dir: None | str | PathLike[str] = None,
+        working_dir: str | PathLike[str] | None = None,
         container: str | None = None,
         shell: Names | None = None,
-        python: None | str | PathLike[str] | Mapping[str, Any] = None,
+        python: str | PathLike[str] | Mapping[str, Any] | None = None,
         import_as: Names | None = None,
-        warm: None | bool | Sequence[str] = None,
+        warm: bool | Sequence[str] | None = None,
         secrets: Mapping[str, Any] | None = None,
         fail_fast: bool = False,
         add_terminal_nodes: bool = True,
     ) -> None:
-        self._place = _places.here()
+        self._location = _locations.caller()
         self.steps = [steps] if isinstance(steps, Step) else [as_step(step) for step in steps]
         self.start_at = start_at
         self.name = name
-        self.keys = _given(name=name, description=description)
-        #: Keys with an effect. A part of another pipeline can have few of them.
-        self.top = _given(
+        self._metadata = _without_unset(name=name, description=description)
+        self._settings = _without_unset(
             fail_fast=fail_fast,
             parameters=parameters,
             time_limit=time_limit,
@@ -83,53 +83,55 @@ class Pipeline(_places.Placed):
             shell=shell,
             python=python,
             import_as=import_as,
-            warm=warm,
             secrets=secrets,
         )
+        # `warm=False` differs from the default.
+        if warm is not None:
+            self._settings["warm"] = warm
 
     def document(self) -> dict[str, Any]:
-        """The pipeline as a pipeline file says it, in plain types."""
-        sections = _Sections()
-        # The compiler looks for the line of a mapping in its first entry.
-        top = {"x-written-at": self.line, **_plain({**self.keys, **self.top})}
-        document = {**_places.with_folders(top), **sections.steps(self)}
-        if sections.named:
-            document["sections"] = sections.named
+        """Returns the equivalent pipeline file as plain Python values."""
+        builder = _DocumentBuilder()
+        # The compiler expects the location to be the first entry of a mapping.
+        keys = {LOCATION_KEY: self.line, **_plain({**self._metadata, **self._settings})}
+        document = {**_locations.with_search_path(keys), **builder.steps(self)}
+        if builder.sections:
+            document["sections"] = builder.sections
         return document
 
-    def inside(self, known: Sequence[str] = _OF_PARTS) -> dict[str, Any]:
-        """The keys of this pipeline as a part of another one, which knows only these at its top."""
-        for key in self.top:
-            if key not in known:
-                advice = _ADVICE.get(key, f"give `{key}` to its steps, or to the whole pipeline")
+    def _nested_keys(self, allowed: Sequence[str] = _NESTED_SETTINGS) -> dict[str, Any]:
+        """The keys of this pipeline inside another one, where only `allowed` settings apply."""
+        for key in self._settings:
+            if key not in allowed:
+                advice = _NESTED_ADVICE.get(key, "set it on its steps or on the top-level pipeline")
                 raise PipelineError(
-                    f"the pipeline at {self.line} is a part of another one, where `{key}` has no"
+                    f"the pipeline at {self.line} is nested in another one, where `{key}` has no"
                     f" effect; {advice}"
                 )
-        return dict(_plain({**self.keys, **self.top}))
+        return dict(_plain({**self._metadata, **self._settings}))
 
     def to_yaml(self) -> str:
-        """The text of a pipeline file that says the same."""
+        """Returns the equivalent pipeline file."""
         from dagmar import _runs, _yaml
 
-        return _yaml.write(json.loads(_runs.text_of(self)))
+        return _yaml.dump(json.loads(_runs.serialize(self)))
 
     def compile(self, path: str | PathLike[str]) -> None:
-        """Writes the checked graph to a file, which `dagmar run` runs on any machine."""
-        from dagmar import _program, _runs
+        """Validates the pipeline and writes the compiled graph to a file for `dagmar run`."""
+        from dagmar import _cli, _runs
 
-        _program.ask(["compile", "-", "--output", str(path)], _runs.text_of(self))
+        _cli.query(["compile", "-", "--output", str(path)], _runs.serialize(self))
 
     def run(self, **options: Unpack[RunOptions]) -> Run:
-        """Runs the pipeline, shows its progress, and returns the run when it has succeeded."""
-        _check_is_wanted()
+        """Runs the pipeline and shows its progress. Raises `RunFailed` unless it succeeds."""
+        _stop_if_imported_by_step()
         from dagmar import _runs
 
-        return _runs.start(self, options)
+        return _runs.run(self, options)
 
     def submit(self, **options: Unpack[RunOptions]) -> Run:
-        """Starts a run that goes on without this program, and returns it."""
-        _check_is_wanted()
+        """Starts a run in the background and returns immediately."""
+        _stop_if_imported_by_step()
         from dagmar import _runs
 
         return _runs.submit(self, options)
@@ -145,12 +147,12 @@ class Pipeline(_places.Placed):
     def stream(
         self, *, with_source: bool = False, **options: Unpack[RunOptions]
     ) -> AsyncIterator[Any]:
-        """Runs the pipeline. `async for` gets the events of its steps while they run.
+        """Runs the pipeline and yields the events of its steps as they occur, for `async for`.
 
-        `with_source=True` gives pairs of a step and its event. The step is a path, such as
+        With `with_source=True` it yields `(step, event)` pairs, where `step` is a path such as
         `each[0].answer`.
         """
-        _check_is_wanted()
+        _stop_if_imported_by_step()
         from dagmar import _runs
 
         return _runs.stream(self, options, with_source)
@@ -163,16 +165,18 @@ class Pipeline(_places.Placed):
         parameters_file: str = "",
         **options: Any,
     ) -> Run:
-        """The same as `run`, also with the arguments of Magnus and runnable. If the variable
-        `RUNNABLE_RETRY_RUN_ID` names a run, its failed steps run again instead."""
-        _check_is_wanted()
-        from dagmar import _program, _runs
+        """Like `run`, but also accepts the arguments of Magnus and runnable.
 
-        if earlier := os.environ.get(_program.RETRIED):
+        If `RUNNABLE_RETRY_RUN_ID` is set, it retries that run instead.
+        """
+        _stop_if_imported_by_step()
+        from dagmar import _cli, _runs
+
+        if retried := os.environ.get(_cli.RETRY_VARIABLE):
             if parameters_file or options.get("parameters"):
-                warnings.warn(f"{earlier} runs again with the parameters that it had", stacklevel=2)
-            return _runs.Run(earlier, on=options.get("on", "")).retry()
-        return self.run(**_known(configuration_file, run_id, tag, parameters_file, options))
+                warnings.warn(f"{retried} is retried with its original parameters", stacklevel=2)
+            return _runs.Run(retried, on=options.get("on", "")).retry()
+        return self.run(**_run_options(configuration_file, run_id, tag, parameters_file, options))
 
     def execute_streaming(
         self,
@@ -182,79 +186,85 @@ class Pipeline(_places.Placed):
         parameters_file: str = "",
         **options: Any,
     ) -> AsyncIterator[dict[str, Any]]:
-        """The same as `stream`, with the arguments of runnable."""
-        return self.stream(**_known(configuration_file, run_id, tag, parameters_file, options))
+        """Like `stream`, but accepts the arguments of runnable."""
+        return self.stream(
+            **_run_options(configuration_file, run_id, tag, parameters_file, options)
+        )
 
 
-def _check_is_wanted() -> None:
-    """Ends the import of a module by a step: it has defined what the step needs. Comes before
-    the import of `_runs`, whose libraries would make every fork dearer."""
-    functions = sys.modules.get("dagmar._function")
-    if functions is not None and functions.IMPORTING:
-        raise functions.Defined(sys.modules[functions.IMPORTING[-1]])
+def _stop_if_imported_by_step() -> None:
+    """Keeps a step that imports the program from starting another run.
+
+    This must precede the import of `_runs`, whose dependencies would slow down every fork.
+    """
+    runner = sys.modules.get("dagmar._runner")
+    if runner is not None and runner.IMPORTING:
+        raise runner.StopImport(sys.modules[runner.IMPORTING[-1]])
 
 
-def _known(config: str, run_id: str, tag: str, file: str, others: dict[str, Any]) -> RunOptions:
-    """The options of a run for the arguments of Magnus and runnable."""
-    options: Any = {"config": config, "run_id": run_id, "tag": tag, "parameters_file": file}
-    options.update((name, one) for name, one in others.items() if name not in _WITHOUT_EFFECT)
+def _run_options(
+    config: str, run_id: str, tag: str, parameters_file: str, others: dict[str, Any]
+) -> RunOptions:
+    """Translates the arguments of Magnus and runnable."""
+    options = {"config": config, "run_id": run_id, "tag": tag, "parameters_file": parameters_file}
+    options.update(item for item in others.items() if item[0] not in _IGNORED_ARGUMENTS)
     return cast("RunOptions", options)
 
 
-class _Sections:
-    """The groups of steps in a document. Those of `Section` stand at its top, under names."""
-
+class _DocumentBuilder:
     def __init__(self) -> None:
-        self.named: dict[str, Any] = {}
-        self._names: dict[int, str] = {}
+        #: The top-level `sections` of the document.
+        self.sections: dict[str, Any] = {}
+        #: The section name of each pipeline, by object ID.
+        self._section_names: dict[int, str] = {}
 
-    def read(self, body: Body) -> dict[str, Any]:
-        """A group of steps: a pipeline, a step, or a list of steps."""
-        if not isinstance(body, Pipeline):
-            body = Pipeline(body if isinstance(body, Sequence) else [body])
-        return {"x-written-at": body.line, **body.inside(), **self.steps(body)}
+    def steps(self, pipeline: Pipeline) -> dict[str, Any]:
+        """The keys `steps` and `start_at` of a pipeline."""
+        graph = _edges.resolve(pipeline)
+        steps = {step.name: self._step(step, edges) for step, edges in graph.steps}
+        return {"start_at": graph.start, "steps": steps} if graph.start else {"steps": steps}
 
-    def steps(self, body: Pipeline) -> dict[str, Any]:
-        """The steps of a pipeline, and where it starts."""
-        group = _links.connect(body)
-        steps = {step.name: self._step(step, links) for step, links in group.steps}
-        return {**({"start_at": group.start} if group.start else {}), "steps": steps}
-
-    def _step(self, step: Step, links: dict[str, Any]) -> dict[str, Any]:
-        written = {"x-written-at": step.line}
+    def _step(self, step: Step, edges: dict[str, Any]) -> dict[str, Any]:
         is_task = step.kind in ("python", "shell", "notebook")
-        kind = {} if is_task else {"type": step.kind}
-        keys = _plain(step._given())
+        step_type = {} if is_task else {"type": step.kind}
+        keys = _plain(step._all_keys())
         if step.kind == "python" and "working_dir" in keys:
-            keys = _places.with_folders(keys)
-        return {**written, **kind, **keys, **links, **self._bodies(step)}
+            keys = _locations.with_search_path(keys)
+        return {LOCATION_KEY: step.line, **step_type, **keys, **edges, **self._bodies(step)}
 
     def _bodies(self, step: Any) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        """The keys of a composite step that contain other steps."""
+        keys: dict[str, Any] = {}
         if step.kind in ("parallel", "conditional"):
-            found["branches"] = {name: self.read(body) for name, body in step.branches.items()}
+            keys["branches"] = {name: self._body(body) for name, body in step.branches.items()}
         if getattr(step, "default", None) is not None:
-            found["default"] = self.read(step.default)
+            keys["default"] = self._body(step.default)
         if step.kind in ("map", "loop"):
-            found["branch"] = self.read(step.branch)
+            keys["branch"] = self._body(step.branch)
         if step.kind == "section" and step.pipeline is not None:
-            found["use"] = self._use(step)
-        return found
+            keys["use"] = self._section(step)
+        return keys
 
-    def _use(self, step: Any) -> str:
-        """Adds the pipeline of a section, once for all steps that use it."""
+    def _body(self, body: Body) -> dict[str, Any]:
+        if not isinstance(body, Pipeline):
+            body = Pipeline(body if isinstance(body, Sequence) else [body])
+        return {LOCATION_KEY: body.line, **body._nested_keys(), **self.steps(body)}
+
+    def _section(self, step: Any) -> str:
+        """Adds the pipeline of a `Section` step unless it is already there. Returns its name."""
         key = id(step.pipeline)
-        if key not in self._names:
+        if key not in self._section_names:
             name = getattr(step.pipeline, "name", "") or step.name
-            while name in self.named:
+            while name in self.sections:
                 name += "'"
-            self._names[key] = name
-            self.named[name] = {}
-            self.named[name] = self.read(step.pipeline)
-        return self._names[key]
+            self._section_names[key] = name
+            # Reserves the name against sections nested in this one.
+            self.sections[name] = {}
+            self.sections[name] = self._body(step.pipeline)
+        return self._section_names[key]
 
 
-def _given(**keys: Any) -> dict[str, Any]:
+def _without_unset(**keys: Any) -> dict[str, Any]:
     return {
         key: value
         for key, value in keys.items()
@@ -263,11 +273,11 @@ def _given(**keys: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """A value in the types of JSON."""
+    """Converts mappings, tuples, paths and durations to JSON types."""
     if isinstance(value, Mapping):
-        return {str(key): _plain(one) for key, one in value.items()}
+        return {str(key): _plain(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_plain(one) for one in value]
+        return [_plain(item) for item in value]
     if hasattr(value, "__fspath__"):
         return value.__fspath__()
     if hasattr(value, "total_seconds"):

@@ -1,34 +1,38 @@
-"""The steps of a pipeline as classes. Their options are the keys of a pipeline file."""
+"""The step classes. Their options are the keys of a pipeline file."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Callable, TypedDict, Union
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, update_wrapper
+from typing import TYPE_CHECKING, Any, TypedDict, Union, overload
 
-from dagmar import _places
+from dagmar import _locations
 from dagmar._errors import PipelineError
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from os import PathLike
+    from typing import Generic, TypeVar
 
-    from typing_extensions import Unpack
+    from typing_extensions import ParamSpec, Unpack
 
     from dagmar._pipeline import Pipeline
 
     Function = Callable[..., Any]
     #: A step, or its name.
     Target = Union["Step", Function, str]
-    #: What a composite step runs.
+    #: The content of a composite step.
     Body = Union["Pipeline", "Step", Function, Sequence[Union["Step", Function]]]
     Duration = Union[int, float, str, timedelta]
     Return = Union[str, Mapping[str, str]]
     Names = Union[str, Sequence[str]]
 
+    P = ParamSpec("P")
+    R = TypeVar("R")
+
 
 class StepOptions(TypedDict, total=False):
-    """Options of every step."""
+    """Options that every step accepts."""
 
     needs: Target | Sequence[Target]
     next: Target
@@ -37,13 +41,13 @@ class StepOptions(TypedDict, total=False):
     enabled: bool
     overrides: Mapping[str, Any]
     terminate_with_success: bool
-    "The pipeline ends after this step."
+    "End the pipeline successfully after this step."
     terminate_with_failure: bool
-    "The pipeline fails after this step."
+    "Fail the pipeline after this step."
 
 
 class TaskOptions(StepOptions, total=False):
-    """Options of steps that run something."""
+    """Options for steps that run code."""
 
     returns: Return | Sequence[Return]
     catalog: Catalog | Mapping[str, Any]
@@ -68,7 +72,7 @@ class TaskOptions(StepOptions, total=False):
 
 
 class PythonOptions(TaskOptions, total=False):
-    """Options of steps that run Python."""
+    """Options for Python steps."""
 
     python: str | PathLike[str] | Mapping[str, Any]
     import_as: Names
@@ -76,13 +80,13 @@ class PythonOptions(TaskOptions, total=False):
 
 
 class ShellOptions(TaskOptions, total=False):
-    """Options of steps that run a command."""
+    """Options for shell steps."""
 
     shell: Names
 
 
 class NotebookOptions(PythonOptions, total=False):
-    """Options of notebooks."""
+    """Options for notebook steps."""
 
     notebook_output_path: str
     output_cell_tag: str
@@ -90,13 +94,13 @@ class NotebookOptions(PythonOptions, total=False):
 
 
 class CompositeOptions(StepOptions, total=False):
-    """Options of steps that hold other steps."""
+    """Options for steps that contain other steps."""
 
     fail_fast: bool
 
 
-class Catalog(dict):  # type: ignore[type-arg]
-    """The files that a step gets from earlier steps, and those that it hands on."""
+class Catalog(dict[str, Any]):
+    """The artifacts that a step gets from the catalog, and those that it puts there."""
 
     def __init__(
         self,
@@ -108,34 +112,39 @@ class Catalog(dict):  # type: ignore[type-arg]
         compute_data_folder: str = "",
     ) -> None:
         super().__init__()
-        self.update({"get": _listed(get)} if get else {})
-        self.update({"put": _listed(put)} if put else {})
-        self.update({"store_copy": False} if not store_copy else {})
-        self.update({"optional": True} if optional else {})
-        self.update({"compute_data_folder": compute_data_folder} if compute_data_folder else {})
+        if get:
+            self["get"] = _as_names(get)
+        if put:
+            self["put"] = _as_names(put)
+        if not store_copy:
+            self["store_copy"] = False
+        if optional:
+            self["optional"] = True
+        if compute_data_folder:
+            self["compute_data_folder"] = compute_data_folder
 
 
-def _listed(names: Names) -> list[str]:
+def _as_names(names: Names) -> list[str]:
     return [names] if isinstance(names, str) else list(names)
 
 
 def json(name: str, type: str = "") -> Mapping[str, str]:
-    """A returned value that JSON can hold, as every name in `returns` is."""
+    """Declares a JSON return value. This is the default for a plain name in `returns`."""
     return {"name": name, "kind": "json", **({"type": type} if type else {})}
 
 
 def metric(name: str) -> Mapping[str, str]:
-    """A returned value that is also a metric of the run."""
+    """Declares a return value that is also recorded as a metric."""
     return {"name": name, "kind": "metric"}
 
 
 def pickled(name: str) -> Mapping[str, str]:
-    """A returned object that only Python can read, such as a data frame."""
+    """Declares a return value that is pickled, such as a data frame or a model."""
     return {"name": name, "kind": "object"}
 
 
-class _Link:
-    """The attribute `needs` or `next`, which keeps `named_by` of the steps in it right."""
+class _Edge:
+    """The descriptor for `needs` and `next`. It keeps `_referrers` of the targets up to date."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = f"_{name}"
@@ -143,87 +152,86 @@ class _Link:
     def __get__(self, step: Step | None, owner: type | None = None) -> Any:
         return getattr(step, self._name, None)
 
-    def __set__(self, step: Step, value: None | Target | Sequence[Target]) -> None:
-        for other in each(self.__get__(step)):
-            if step in getattr(other, "named_by", []):
-                other.named_by.remove(step)
-        for other in each(value):
+    def __set__(self, step: Step, value: Target | Sequence[Target] | None) -> None:
+        for other in as_list(self.__get__(step)):
+            if step in getattr(other, "_referrers", []):
+                other._referrers.remove(step)
+        for other in as_list(value):
             if isinstance(other, Step):
-                other.named_by.append(step)
+                other._referrers.append(step)
         setattr(step, self._name, value)
 
 
-class Step(_places.Placed):
+class Step(_locations.Located):
     """One step of a pipeline. `a >> b` runs `b` after `a`."""
 
-    #: The type in a pipeline file.
+    #: The step type in a pipeline file.
     kind = ""
-    #: The class that lists the options.
+    #: The `TypedDict` that lists the valid options.
     options: type = StepOptions
-    #: Whether other options are allowed.
-    is_free = False
+    _accepts_any_option = False
 
-    next = _Link()
-    needs = _Link()
-    on_failure: None | Target | Pipeline = None
+    next = _Edge()
+    needs = _Edge()
+    on_failure: Target | Pipeline | None = None
     terminate_with_success: bool = False
     terminate_with_failure: bool = False
 
     def __init__(self, name: str, **options: Any) -> None:
-        # Each step that imports the program runs these lines for all steps: keep them cheap.
-        self._place = _places.here()
+        # Keep this cheap: every step that imports the program constructs all of its steps.
+        self._location = _locations.caller()
         self.name = name
-        #: The steps before this one, as `>>` says.
+        #: The steps that precede this one through `>>`.
         self.after: list[Step] = []
-        #: The steps that name this one, so that a pipeline which lists this one has them, too.
-        self.named_by: list[Step] = []
-        #: The keys of a pipeline file, but not those that link steps.
+        #: The steps that refer to this one. A pipeline that lists this step includes them too.
+        self._referrers: list[Step] = []
+        #: The keys for the pipeline file, except for the edges.
         self.keys: dict[str, Any] = {}
-        if options and not self.is_free:
+        if options and not self._accepts_any_option:
             check_options(type(self).__name__, options, self.options)
         for option, value in options.items():
-            if option in _LINKS:
+            if option in _EDGE_OPTIONS:
                 setattr(self, option, value)
             elif value is not None:
                 self.keys[option] = value
 
     def __rshift__(self, other: Any) -> Any:
-        """`self >> other`: a step, a decorated function, or a list of steps after this one."""
-        steps = [as_step(one).depends_on(self) for one in each(other)]
-        return steps if each(other) is other else steps[0]
+        """`self >> other` runs a step, a function or a list of steps after this one."""
+        steps = [as_step(step).depends_on(self) for step in as_list(other)]
+        return steps if as_list(other) is other else steps[0]
 
     def __lshift__(self, other: Any) -> Any:
-        """`self << other`: the reverse."""
-        steps = [as_step(one) for one in each(other)]
+        """`self << other` runs this step after `other`."""
+        steps = [as_step(step) for step in as_list(other)]
         self.depends_on(*steps)
-        return steps if each(other) is other else steps[0]
+        return steps if as_list(other) is other else steps[0]
 
     def __rrshift__(self, others: Function | Sequence[Step | Function]) -> Step:
         """`[a, b] >> self`"""
-        return self.depends_on(*each(others))
+        return self.depends_on(*as_list(others))
 
     def __rlshift__(self, others: Function | Sequence[Step | Function]) -> Step:
         """`[a, b] << self`"""
-        self >> others
+        self.__rshift__(others)
         return self
 
     def depends_on(self, *others: Step | Function) -> Step:
-        """Runs this step after the others."""
+        """Runs this step after `others`."""
         for other in map(as_step, others):
             self.after.append(other)
-            other.named_by.append(self)
+            other._referrers.append(self)
         return self
 
-    def _given(self) -> dict[str, Any]:
-        """The keys, with the options that were assigned as attributes."""
-        later = vars(self).keys() & _annotations(self.options)
-        keys = {**self.keys, **{name: vars(self)[name] for name in sorted(later - {*_LINKS})}}
+    def _all_keys(self) -> dict[str, Any]:
+        """`keys`, plus the options that were assigned as attributes."""
+        assigned = (vars(self).keys() & option_names(self.options)) - {*_EDGE_OPTIONS}
+        keys = {**self.keys, **{name: vars(self)[name] for name in sorted(assigned)}}
         if isinstance(keys.get("returns"), (str, Mapping)):
             keys["returns"] = [keys["returns"]]
         return keys
 
     def as_pipeline(self) -> Pipeline:
-        """A pipeline of this step, and of those that are connected with it."""
+        """Returns a pipeline of this step and all steps connected to it."""
         from dagmar._pipeline import Pipeline
 
         return Pipeline([self], name=self.name)
@@ -234,91 +242,121 @@ class Step(_places.Placed):
         return f"<{type(self).__name__} {self.name!r} at {self.line}>"
 
 
-def each(steps: Any) -> Sequence[Any]:
-    """Some steps, which can be given as one or as a list."""
+def as_list(steps: Any) -> Sequence[Any]:
+    """Wraps a single step in a list, and returns a list or tuple unchanged."""
     return steps if isinstance(steps, (list, tuple)) else [steps]
 
 
-_LINKS = ("needs", "next", "on_failure", "terminate_with_success", "terminate_with_failure")
+_EDGE_OPTIONS = ("needs", "next", "on_failure", "terminate_with_success", "terminate_with_failure")
 
 
-@lru_cache(maxsize=None)
-def _annotations(options: type) -> list[str]:
+@cache
+def option_names(options: type) -> list[str]:
     return [
-        name for one in reversed(options.__mro__) for name in vars(one).get("__annotations__", {})
+        name for cls in reversed(options.__mro__) for name in vars(cls).get("__annotations__", {})
     ]
 
 
 def check_options(owner: str, given: Mapping[str, Any], options: type) -> None:
-    """Refuses options that a class does not list."""
-    known = _annotations(options)
+    """Raises `PipelineError` for an option that the `TypedDict` does not list."""
+    known = option_names(options)
     for option in given:
         if option not in known:
             import difflib
 
-            near = difflib.get_close_matches(option, known, 1)
-            meant = f"; did you mean `{near[0]}`?" if near else ""
-            raise PipelineError(f"{owner} has no option `{option}`{meant}")
+            matches = difflib.get_close_matches(option, known, 1)
+            suggestion = f"; did you mean `{matches[0]}`?" if matches else ""
+            raise PipelineError(f"{owner} has no option `{option}`{suggestion}")
 
 
 def as_step(step: Any) -> Step:
-    """A step, also for a plain function."""
+    """Wraps a plain function in a `PythonTask`, and returns a step unchanged."""
     if isinstance(step, Step):
         return step
     if callable(step):
         return PythonTask(function=step)
-    raise PipelineError(f"{step!r} is no step; a pipeline consists of tasks and functions")
+    raise PipelineError(f"{step!r} is not a step or a function")
 
 
 class PythonTask(Step):
-    """Calls a function. Its arguments are parameters, and what it returns are parameters, too."""
+    """Calls a function. Parameters become its arguments, and its results become parameters."""
 
     kind = "python"
     options = PythonOptions
-    dagmar_function: None | str | Function = None
+    dagmar_function: str | Function | None = None
 
     def __init__(
         self,
         name: str = "",
-        function: None | str | Function = None,
+        function: str | Function | None = None,
         **options: Unpack[PythonOptions],
     ) -> None:
         if function is None:
-            raise PipelineError("PythonTask wants a `function`")
+            raise PipelineError("PythonTask requires a `function`")
         if not name:
             path = function if isinstance(function, str) else getattr(function, "__qualname__", "")
             name = path.replace(":", ".").rpartition(".")[2]
         super().__init__(name, **options)
-        command = _places.of_function(function)
+        command = _locations.import_path(function)
         self.keys = {"command_type": "python", "command": command, **self.keys}
-        #: Steps that import a decorated function find this one.
+        #: A step that imports a decorated function finds this object, and unwraps it.
         self.dagmar_function = function
 
-    def __call__(self, *arguments: Any, **named: Any) -> Any:
-        """Calls the function here, as if it was no step."""
-        return self.dagmar_function(*arguments, **named)  # type: ignore[operator, misc]
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Calls the function directly, in this process."""
+        return self.dagmar_function(*args, **kwargs)  # type: ignore[operator, misc]
+
+
+if TYPE_CHECKING:
+
+    class DecoratedTask(PythonTask, Generic[P, R]):
+        """A step that keeps the signature of its function."""
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+
+@overload
+def task(
+    function: Callable[P, R], /, *, name: str = "", **options: Unpack[PythonOptions]
+) -> DecoratedTask[P, R]: ...
+
+
+@overload
+def task(
+    *, name: str = "", **options: Unpack[PythonOptions]
+) -> Callable[[Callable[P, R]], DecoratedTask[P, R]]: ...
+
+
+def task(function: Any = None, /, *, name: str = "", **options: Unpack[PythonOptions]) -> Any:
+    """Turns a function into a step: `@task` or `@task(returns=["rows"])`. It stays callable."""
+    if function is None:
+        return lambda function: task(function, name=name, **options)
+    return update_wrapper(PythonTask(name, function, **options), function)
 
 
 class AsyncPythonTask(PythonTask):
-    """The same for an asynchronous function. `PythonTask` takes these, too.
+    """Calls an asynchronous function. `PythonTask` accepts these too.
 
-    The event of the type `stream_end_type` holds the returned values.
+    The event of type `stream_end_type` carries the return values.
     """
 
     def __init__(
         self,
         name: str = "",
-        function: None | str | Function = None,
+        function: str | Function | None = None,
         stream_end_type: str = "done",
         **options: Unpack[PythonOptions],
     ) -> None:
         if stream_end_type != "done":
-            options["env"] = {**options.get("env", {}), _places.END_TYPE: stream_end_type}
+            options["env"] = {
+                **options.get("env", {}),
+                _locations.END_TYPE_VARIABLE: stream_end_type,
+            }
         super().__init__(name, function, **options)
 
 
 class ShellTask(Step):
-    """Runs a command: a script for a shell, or a list with a program and its arguments."""
+    """Runs a shell script, or a program given as a list of arguments."""
 
     kind = "shell"
     options = ShellOptions
@@ -329,7 +367,7 @@ class ShellTask(Step):
 
 
 class NotebookTask(Step):
-    """Executes a notebook. Parameters are its variables."""
+    """Executes a notebook. Parameters are injected as variables."""
 
     kind = "notebook"
     options = NotebookOptions
@@ -342,14 +380,14 @@ class NotebookTask(Step):
 
 
 class Stub(Step):
-    """Does nothing, and succeeds. Any option is allowed."""
+    """A placeholder that succeeds without doing anything. It accepts any option."""
 
     kind = "stub"
-    is_free = True
+    _accepts_any_option = True
 
 
 class Approval(Step):
-    """Waits until somebody approves it: `dagmar approve RUN/STEP`."""
+    """Waits for a manual approval: `dagmar approve RUN/STEP`."""
 
     kind = "approval"
 
@@ -359,7 +397,7 @@ class Approval(Step):
 
 
 class Success(Step):
-    """An end of the pipeline."""
+    """Ends the pipeline successfully."""
 
     kind = "success"
 
@@ -368,7 +406,7 @@ class Success(Step):
 
 
 class Fail(Step):
-    """An end of the pipeline that lets it fail."""
+    """Ends the pipeline with a failure."""
 
     kind = "fail"
 
@@ -377,7 +415,7 @@ class Fail(Step):
 
 
 class Parallel(Step):
-    """Runs branches at the same time."""
+    """Runs branches concurrently."""
 
     kind = "parallel"
     options = CompositeOptions
@@ -391,9 +429,10 @@ class Parallel(Step):
         **options: Unpack[CompositeOptions],
     ) -> None:
         super().__init__(name, **options)
-        self.keys.update({"max_parallel": max_parallel} if max_parallel else {})
+        if max_parallel:
+            self.keys["max_parallel"] = max_parallel
         if not isinstance(branches, Mapping):
-            raise PipelineError('Parallel wants branches with names: `{"a": a, "b": b}`')
+            raise PipelineError('Parallel requires named branches: `{"a": a, "b": b}`')
         self.branches = dict(branches)
 
 
@@ -410,14 +449,14 @@ class Map(Step):
         iterate_on: str,
         iterate_as: str,
         *,
-        reducer: None | str | Function = None,
+        reducer: str | Function | None = None,
         index_as: str | None = None,
         max_parallel: int | None = None,
         **options: Unpack[CompositeOptions],
     ) -> None:
         super().__init__(name, **options)
         if reducer is not None and not isinstance(reducer, str):
-            reducer = _places.of_function(reducer).replace("builtins:", "")
+            reducer = _locations.import_path(reducer).replace("builtins:", "")
         own = {"reducer": reducer, "index_as": index_as, "max_parallel": max_parallel}
         self.keys.update(iterate_on=iterate_on, iterate_as=iterate_as)
         self.keys.update({key: value for key, value in own.items() if value is not None})
@@ -425,7 +464,7 @@ class Map(Step):
 
 
 class Conditional(Step):
-    """Runs the branch that is named like the value of a parameter."""
+    """Runs the branch whose name equals the value of a parameter."""
 
     kind = "conditional"
     options = CompositeOptions
@@ -446,7 +485,7 @@ class Conditional(Step):
 
 
 class Loop(Step):
-    """Runs a branch again and again until a parameter is true."""
+    """Repeats a branch until a parameter is true."""
 
     kind = "loop"
     options = CompositeOptions
@@ -468,8 +507,11 @@ class Loop(Step):
 
 
 class Section(Step):
-    """Runs another pipeline as one step: one from this program, from a file, or from a parameter
-    that an earlier step has written."""
+    """Runs another pipeline as one step.
+
+    The pipeline comes from this program (`pipeline`), from a file (`file`), or from a parameter
+    that an earlier step generated (`written`).
+    """
 
     kind = "section"
     options = CompositeOptions
@@ -479,17 +521,19 @@ class Section(Step):
         name: str,
         pipeline: Body | None = None,
         *,
-        file: None | str | PathLike[str] = None,
+        file: str | PathLike[str] | None = None,
         written: str | None = None,
         parameters: Mapping[str, Any] | None = None,
         **options: Unpack[CompositeOptions],
     ) -> None:
         if [pipeline, file, written].count(None) != 2:
-            raise PipelineError("Section wants one of `pipeline`, `file` and `written`")
+            raise PipelineError("Section requires exactly one of `pipeline`, `file` and `written`")
         super().__init__(name, **options)
         if file is not None:
             self.kind = "dag"
             self.keys["dag_definition"] = str(file)
-        self.keys.update({"from": written} if written else {})
-        self.keys.update({"with": dict(parameters)} if parameters else {})
+        if written:
+            self.keys["from"] = written
+        if parameters:
+            self.keys["with"] = dict(parameters)
         self.pipeline = pipeline

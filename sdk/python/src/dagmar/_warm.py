@@ -1,20 +1,20 @@
-"""The program from which steps are forked: `_warm.py FILE MODULE …`, with a socket as file 3."""
+"""The entry point of the fork server: `_warm.py PRELOAD_FILE PROJECT [MODULE ...]`."""
 
 import os
 import sys
 
 if __name__ == "__main__":
-    # The directory of a short step is soon renamed or removed, and `getcwd` then fails.
+    # The workspace of a short step is soon renamed or removed, which makes `getcwd` fail.
     _directory = os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
-    _here = os.path.dirname(os.path.abspath(__file__))
-    sys.path[:] = [path for path in sys.path if path != _here]
-    sys.path.insert(0, os.path.dirname(_here))
+    _package = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [path for path in sys.path if path != _package]
+    sys.path.insert(0, os.path.dirname(_package))
 
-    from dagmar import _function  # noqa: F401
+    from dagmar import _runner  # noqa: F401
 
-    # So much is loaded also in a step that starts cold, before the folder of the project counts.
-    _first = set(sys.modules)
+    # A cold start also loads these before the project is on the search path.
+    _baseline = set(sys.modules)
 
-    from dagmar._parent import main
+    from dagmar._forkserver.server import main
 
-    main(_first, _directory)
+    main(_baseline, _directory)

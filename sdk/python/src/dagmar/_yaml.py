@@ -1,4 +1,4 @@
-"""Pipeline files from documents: YAML as people write it, without another library."""
+"""Writes a pipeline document as readable YAML, without a YAML library."""
 
 from __future__ import annotations
 
@@ -7,73 +7,66 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-#: Text that YAML reads as itself, wherever it stands.
+from dagmar._locations import LOCATION_KEY
+
+#: Strings that need no quotes in any YAML context, unless they are keywords.
 _PLAIN = re.compile(r"(?!\.\d)[A-Za-z_./$][\w./$@%+=-]*(?:[: ][\w./$@%+=-]+)*|\d+(?:ms|[smhd])")
-_WORDS = ("true", "false", "null", "yes", "no", "on", "off", "nan", "inf")
+_KEYWORDS = ("true", "false", "null", "yes", "no", "on", "off", "nan", "inf")
 
-#: Lists and mappings of plain values up to this length stand on one line.
-_WIDTH = 80
-
-
-def write(document: Mapping[str, Any]) -> str:
-    """The text of a pipeline file. Keys for programs alone are left out."""
-    return "\n".join(_block(_for_people(document), "")) + "\n"
+#: Flat lists and mappings up to this length are written on one line.
+_MAX_FLOW_WIDTH = 80
 
 
-def _for_people(value: Any) -> Any:
+def dump(document: Mapping[str, Any]) -> str:
+    return "\n".join(_block(_without_locations(document), "")) + "\n"
+
+
+def _without_locations(value: Any) -> Any:
     if isinstance(value, Mapping):
-        kept = {key: one for key, one in value.items() if key != "x-written-at"}
-        return {key: _for_people(one) for key, one in kept.items()}
-    return [_for_people(one) for one in value] if isinstance(value, list) else value
+        return {key: _without_locations(item) for key, item in value.items() if key != LOCATION_KEY}
+    return [_without_locations(item) for item in value] if isinstance(value, list) else value
 
 
-def _block(value: Mapping[str, Any], indent: str) -> Iterator[str]:
-    for key, one in value.items():
-        begin = f"{indent}{_scalar(str(key))}:"
-        if isinstance(one, str) and "\n" in one and _fits_block(one):
-            # Without a last line break in the text, `-` keeps it away.
-            yield begin + (" |" if one.endswith("\n") else " |-")
-            yield from (
-                f"{indent}  {line}" if line else "" for line in one.removesuffix("\n").split("\n")
-            )
-        elif isinstance(one, Mapping) and one and not _is_short(one):
-            yield begin
-            yield from _block(one, indent + "  ")
-        elif isinstance(one, list) and one and not _is_short(one):
-            yield begin
-            yield from (f"{indent}  - {_flow(item)}" for item in one)
+def _block(mapping: Mapping[str, Any], indent: str) -> Iterator[str]:
+    for key, value in mapping.items():
+        prefix = f"{indent}{_scalar(str(key))}:"
+        if isinstance(value, str) and "\n" in value and _fits_literal_block(value):
+            yield prefix + (" |" if value.endswith("\n") else " |-")
+            for line in value.removesuffix("\n").split("\n"):
+                yield f"{indent}  {line}" if line else ""
+        elif isinstance(value, Mapping) and value and not _fits_one_line(value):
+            yield prefix
+            yield from _block(value, indent + "  ")
+        elif isinstance(value, list) and value and not _fits_one_line(value):
+            yield prefix
+            yield from (f"{indent}  - {_flow(item)}" for item in value)
         else:
-            yield f"{begin} {_flow(one)}"
+            yield f"{prefix} {_flow(value)}"
 
 
-def _fits_block(text: str) -> bool:
-    """Whether the lines of a text can stand as they are."""
+def _fits_literal_block(text: str) -> bool:
     lines = text.removesuffix("\n").split("\n")
-    is_plain = all(line.replace("\t", " ").isprintable() for line in lines)
-    return is_plain and lines[-1] != "" and not text[0].isspace()
+    is_printable = all(line.replace("\t", " ").isprintable() for line in lines)
+    return is_printable and lines[-1] != "" and not text[0].isspace()
 
 
-def _is_short(value: Any) -> bool:
-    inner = value.values() if isinstance(value, Mapping) else value
-    is_flat = not any(isinstance(one, (Mapping, list)) for one in inner)
-    return is_flat and len(_flow(value)) <= _WIDTH
+def _fits_one_line(value: Any) -> bool:
+    items = value.values() if isinstance(value, Mapping) else value
+    is_flat = not any(isinstance(item, (Mapping, list)) for item in items)
+    return is_flat and len(_flow(value)) <= _MAX_FLOW_WIDTH
 
 
 def _flow(value: Any) -> str:
     if isinstance(value, Mapping):
-        return (
-            "{"
-            + ", ".join(f"{_scalar(str(key))}: {_flow(one)}" for key, one in value.items())
-            + "}"
-        )
+        entries = (f"{_scalar(str(key))}: {_flow(item)}" for key, item in value.items())
+        return "{" + ", ".join(entries) + "}"
     if isinstance(value, list):
         return "[" + ", ".join(map(_flow, value)) + "]"
     return _scalar(value) if isinstance(value, str) else json.dumps(value)
 
 
 def _scalar(text: str) -> str:
-    is_plain = _PLAIN.fullmatch(text) and text.lower().lstrip(".") not in _WORDS
-    if is_plain:
+    if _PLAIN.fullmatch(text) and text.lower().lstrip(".") not in _KEYWORDS:
         return text
     quoted = json.dumps(text, ensure_ascii=False)
-    return "".join(one if one.isprintable() else f"\\U{ord(one):08x}" for one in quoted)
+    return "".join(char if char.isprintable() else f"\\U{ord(char):08x}" for char in quoted)

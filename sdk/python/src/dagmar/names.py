@@ -1,10 +1,8 @@
-"""Names for runs, which programs for runnable make by themselves."""
-
-from __future__ import annotations
+"""The equivalent of `runnable.names`."""
 
 import secrets
 
 
 def get_random_name() -> str:
-    """A name that no other run has."""
+    """Returns a random run ID."""
     return f"run-{secrets.token_hex(4)}"

@@ -1,4 +1,4 @@
-"""All names of the package, where programs for runnable look for them: `dagmar.sdk`."""
+"""The equivalent of `runnable.sdk`: it re-exports the whole package."""
 
 from typing import TYPE_CHECKING
 

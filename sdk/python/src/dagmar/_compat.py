@@ -1,4 +1,4 @@
-"""The names under which users of Magnus and runnable know the classes for pipelines."""
+"""The pipeline classes that programs written for Magnus and runnable use."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ if TYPE_CHECKING:
 
 
 class Task(Step):
-    """A step of Magnus: `command_type` says what its `command` is, a function by default."""
+    """A Magnus task. `command_type` is `python` (the default), `shell` or `notebook`."""
 
     def __new__(cls, name: str, command: Any, command_type: str = "python", **options: Any) -> Any:
         kinds = {"python": PythonTask, "shell": ShellTask, "notebook": NotebookTask}
         if command_type not in kinds:
             raise PipelineError(
-                f"Task knows no `command_type` {command_type!r}; there are {[*kinds]}"
+                f"unknown `command_type` {command_type!r}; expected one of {[*kinds]}"
             )
         if command_type != "shell":
-            # The code gets the files and secrets for which it asks, as it did there.
+            # As in Magnus, the code can get files and secrets without declaring them.
             options.setdefault("import_as", ["magnus"])
         return kinds[command_type](name, command, **options)
 
 
 class AsyncPipeline(Pipeline):
-    """A pipeline whose events an asynchronous program reads with `execute_streaming`."""
+    """A pipeline whose events an asynchronous program consumes with `execute_streaming`."""
 
 
 class _Job:
-    """A single step with a run of its own."""
+    """Runs a single step as a pipeline."""
 
     def __init__(self, step: Step) -> None:
         self.step = step
 
     def execute(self, configuration_file: str = "", job_id: str = "", **options: Any) -> Run:
-        """Runs the step to its end."""
+        """Runs the step and waits for it."""
         return self.step.as_pipeline().execute(configuration_file, job_id, **options)
 
 
 class PythonJob(_Job):
-    """A function with a run of its own."""
+    """Runs a single function."""
 
     def __init__(
         self, function: Function, name: str = "", **options: Unpack[PythonOptions]
@@ -55,7 +55,7 @@ class PythonJob(_Job):
 
 
 class NotebookJob(_Job):
-    """A notebook with a run of its own."""
+    """Runs a single notebook."""
 
     def __init__(
         self, notebook: str, name: str = "notebook", **options: Unpack[NotebookOptions]
@@ -64,7 +64,7 @@ class NotebookJob(_Job):
 
 
 class ShellJob(_Job):
-    """A command with a run of its own."""
+    """Runs a single command."""
 
     def __init__(
         self, command: Names, name: str = "command", **options: Unpack[ShellOptions]
