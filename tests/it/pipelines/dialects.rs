@@ -1,6 +1,5 @@
 //! Pipelines as users of Magnus and runnable have written them.
 
-use crate::sdk::functions::check;
 use crate::support::project::TestProject;
 
 /// Magnus 0.4: `retry` is a number, branches have a `max_time`, functions return a dictionary.
@@ -47,8 +46,8 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     );
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&project.dagmar(&["logs", "r/both.one.count"]), "8");
-    check(&project.dagmar(&["logs", "r/tell"]), "4 8");
+    assert_eq!(project.dagmar(&["logs", "r/both.one.count"]).out.trim_end(), "8");
+    assert_eq!(project.dagmar(&["logs", "r/tell"]).out.trim_end(), "4 8");
     // The converted file does the same.
     let convert = || project.dagmar(&["convert", "pipeline.yaml", "steps.py", "-o", "new"]);
     let converted = convert();
@@ -59,7 +58,7 @@ fn a_pipeline_of_magnus_0_4_runs_as_it_is() {
     assert!(convert().err.contains("is there already"));
     let run = project.dagmar(&["run", "new/pipeline.yaml", "--run-id", "s"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&project.dagmar(&["logs", "s/tell"]), "4 8");
+    assert_eq!(project.dagmar(&["logs", "s/tell"]).out.trim_end(), "4 8");
 }
 
 #[test]
@@ -158,32 +157,4 @@ fn the_time_limit_of_a_branch_ends_its_steps() {
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(1), "{}", run.err);
     assert!(run.err.contains("time limit"), "{}", run.err);
-}
-
-#[test]
-fn scripts_of_steps_import_the_names_of_the_ancestors() {
-    let project = TestProject::with(
-        "
-parameters: {x: 4}
-steps:
-  ours: {command: python3 script.py}
-  theirs: {command: python3 script.py, env: {PYTHONPATH: installed}, needs: [ours]}
-  after: {command: 'echo $x $y', needs: [ours]}
-",
-    );
-    project.write(
-        "script.py",
-        "from magnus import get_parameter, set_parameter\nimport runnable\n\
-         print(get_parameter('x'), runnable.get_run_id())\nset_parameter(y=5)\n",
-    );
-    std::fs::create_dir(project.path("installed")).expect("there is no such folder yet");
-    project.write(
-        "installed/magnus.py",
-        "def get_parameter(name): return 'theirs'\ndef set_parameter(**values): pass\n",
-    );
-    let run = project.dagmar(&["run", "--run-id", "r"]);
-    assert_eq!(run.code, Some(0), "{}", run.err);
-    check(&project.dagmar(&["logs", "r/ours"]), "4 r");
-    check(&project.dagmar(&["logs", "r/theirs"]), "theirs r");
-    check(&project.dagmar(&["logs", "r/after"]), "4 5");
 }

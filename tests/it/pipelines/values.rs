@@ -125,3 +125,24 @@ steps:
     let expected = "`size` is longer than 16 KiB, too long for the name of a branch";
     assert!(run.err.contains(expected), "{run:?}");
 }
+
+#[test]
+fn a_script_returns_the_variables_that_it_declares() {
+    let project = TestProject::with(
+        r#"
+parameters: {kept: same}
+steps:
+  a:
+    returns: [rows, name, kept, gone]
+    command: |
+      rows=42
+      export name='{"x": 1.50}' other=5
+  b: {needs: [a], command: 'echo $rows $name $kept ${gone-none} ${other-none}'}
+"#,
+    );
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{}", run.err);
+    assert_eq!(project.dagmar(&["logs", "r/b"]).out, "42 {\"x\": 1.50} same none none\n");
+    let record = project.record("r").expect("the run is there");
+    assert_eq!(record["parameters"]["rows"], 42, "{}", record["parameters"]);
+}

@@ -11,9 +11,9 @@ const WHOLE_PAGES: [(&str, &str, &str); 6] = [
     ("docs/argo-tutorial.md", "console", "tests/system/argo.rs"),
     ("docs/argo-tutorial.md", "python", "tests/system/argo.rs"),
     ("docs/commands.md", "", "cli/src/arguments/page.rs"),
-    ("docs/python-reference.md", "python", "tests/it/sdk/docs.rs"),
+    ("docs/python-reference.md", "python", "sdk/python/tests/test_docs.py"),
     ("docs/rust.md", "rust,no_run", "sdk/rust/src/lib.rs"),
-    ("docs/sdk.md", "python", "tests/it/sdk/docs.rs"),
+    ("docs/sdk.md", "python", "sdk/python/tests/test_docs.py"),
 ];
 
 /// Blocks that cannot run here as they are meant, and the words in which the page says why.

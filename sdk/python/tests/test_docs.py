@@ -1,0 +1,50 @@
+"""The documentation and the examples match the package."""
+
+import re
+
+import pytest
+
+from harness import REPOSITORY, SDK, Project
+
+GUIDE = (REPOSITORY / "docs/sdk.md").read_text("utf-8")
+
+
+def programs(markdown: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", markdown, re.DOTALL)
+
+
+def test_reference_is_up_to_date(project: Project, request: pytest.FixtureRequest) -> None:
+    page = REPOSITORY / "docs/python-reference.md"
+    generated = project.python(REPOSITORY / "docs/site/python-reference").stdout
+    if request.config.getoption("--update-docs"):
+        page.write_text(generated, "utf-8")
+    assert page.read_text("utf-8") == generated, "run `sdk/python/check --update-docs`"
+
+
+def test_programs_in_the_guide_run(project: Project) -> None:
+    outputs = []
+    for number, program in enumerate(programs(GUIDE)):
+        project.write(f"program{number}.py", program)
+        outputs.append(project.python(f"program{number}.py").stdout)
+    report, _, events = outputs
+    assert report == "6\n"
+    assert events.startswith("{'type': 'word', 'text': 'It'}\n")
+
+
+def test_program_in_the_readme_runs(project: Project) -> None:
+    [program] = programs((SDK / "README.md").read_text("utf-8"))
+    project.write("program.py", program)
+    assert project.python("program.py").stdout == "3\n"
+
+
+@pytest.mark.parametrize(
+    ("example", "expected"),
+    [("report.py", "Bergen\n"), ("streaming.py", "You\nasked:\nWhat\nis\na\ngraph?\n(end)\n")],
+)
+def test_examples_run(project: Project, example: str, expected: str) -> None:
+    assert project.python(REPOSITORY / "examples/python" / example).stdout == expected
+
+
+def test_package_has_the_version_of_the_binary(project: Project) -> None:
+    version = project.dagmar("version").stdout.split()[1]
+    assert f'\nversion = "{version}"\n' in (SDK / "pyproject.toml").read_text("utf-8")

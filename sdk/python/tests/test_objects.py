@@ -1,0 +1,117 @@
+"""Pickled objects that pass between steps and out of maps."""
+
+import pytest
+
+from harness import Project
+
+
+@pytest.fixture(autouse=True)
+def _steps(project: Project) -> None:
+    project.copy_fixture("objects")
+
+
+def test_only_functions_receive_objects(project: Project) -> None:
+    project.run("""
+        steps:
+          make:
+            command_type: python
+            command: models.make_with_size
+            returns: [{name: model, kind: object}, size]
+          use: {command_type: python, command: models.use_with_size, needs: [make]}
+          shell: {command: 'echo ${model%/*}', needs: [use]}
+          script: {command: 'python3 script.py', needs: [make]}
+    """)
+    assert project.logs("use") == "Model 3 4\n"
+    assert project.logs("script") == "the object 'model' is not available\n"
+    assert project.logs("shell") == "object of type models.Model in model\n"
+
+
+def test_step_api_passes_objects_and_files(project: Project) -> None:
+    project.run("""
+        steps:
+          put: {command_type: python, command: models.put}
+          get: {needs: [put], command_type: python, command: models.get, catalog: {get: [x.txt]}}
+    """)
+    assert project.logs("get") == "hi {1, 2}\n"
+
+
+def test_map_items_see_only_their_own_objects(project: Project) -> None:
+    project.run("""
+        parameters: {items: [1, 2, 3, 4]}
+        steps:
+          each:
+            type: map
+            iterate_on: items
+            iterate_as: i
+            branch:
+              steps:
+                a:
+                  command_type: python
+                  command: models.make
+                  returns: [{name: own, kind: object}]
+                b: {needs: [a], command_type: python, command: models.number, returns: [all]}
+          after: {needs: [each], command: 'echo $all'}
+    """)
+    assert project.logs("after") == "[10, 20, 30, 40]\n"
+
+
+def test_map_collects_the_objects_of_all_items(project: Project) -> None:
+    pipeline = """
+        parameters: {items: [1, 2, 3]}
+        x-make: &make
+          type: map
+          iterate_on: items
+          iterate_as: i
+          branch:
+            steps:
+              a:
+                command_type: python
+                command: models.make
+                returns: [{name: model, kind: object}]
+        steps:
+          each: *make
+          all: {needs: [each], command_type: python, command: models.show_all}
+          one:
+            needs: [all]
+            type: map
+            iterate_on: model
+            iterate_as: model
+            branch: {steps: {show: {command_type: python, command: models.show}}}
+          best: {<<: *make, reducer: models.best, needs: [one]}
+          show: {needs: [best], command_type: python, command: models.show}
+          count: {<<: *make, reducer: len, needs: [show]}
+          after: {needs: [count], command: 'echo $model'}
+    """
+    project.run(pipeline, "--isolated")
+    assert project.logs("all") == "[10, 20, 30] [10, 20, 30]\n"
+    assert project.logs("one.1.show") == "Model 20\n"
+    assert project.logs("show") == "Model 30\n"
+    assert project.logs("after") == "3\n"
+
+
+def test_object_lives_as_long_as_a_parameter_refers_to_it(project: Project) -> None:
+    project.run("""
+        parameters: {l: [1, 2]}
+        x-make: &make
+          {command_type: python, command: models.step_name, returns: [{name: df, kind: object}]}
+        x-count: &count {command_type: python, command: models.count_pickles}
+        steps:
+          a: {<<: *make, next: b}
+          b: {<<: *make, next: s}
+          s: {type: section, use: s, with: {old: $df}}
+          o:
+            type: map
+            iterate_on: l
+            iterate_as: x
+            branch:
+              steps:
+                i: {type: map, iterate_on: l, iterate_as: y, branch: {steps: {m: *make}}}
+          all: {<<: *count, needs: [o]}
+        sections:
+          s: {steps: {c: *make, count: {<<: *count, needs: [c]}}}
+    """)
+    assert project.logs("s.dag.count") == "{'b'} {'s.dag.c'} 2\n"
+    nested = [[{"o.0.i.0.m"}, {"o.0.i.1.m"}], [{"o.1.i.0.m"}, {"o.1.i.1.m"}]]
+    assert project.logs("all") == f"None {nested} 4\n"
+    stages = [entry["stage"] for entry in project.run_log()["steps"]["b"]["data_catalog"]]
+    assert stages.count("put") == 1

@@ -1,0 +1,51 @@
+//! End-to-end checks of Python steps and programs. The SDK's own tests are in `sdk/python/tests`.
+
+use std::process::{Command, Stdio};
+
+use crate::support::project::{RunningCommand, TestProject};
+use crate::support::repository;
+
+fn project() -> TestProject {
+    let project = TestProject::with(include_str!("fixtures/pipeline.yaml"));
+    project.write("steps.py", include_str!("fixtures/steps.py"));
+    project.write("program.py", include_str!("fixtures/program.py"));
+    project
+}
+
+#[test]
+fn cold_and_warm_functions_pass_values_and_objects() {
+    let project = project();
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(run.code, Some(0), "{run:?}");
+    assert_eq!(project.dagmar(&["logs", "r/report"]).out, "Model(weight=14) r True\n");
+    let log = project.record("r").expect("the run exists");
+    assert_eq!(log["steps"]["train"]["user_defined_metrics"]["loss"], 0.5);
+    project.until_nothing_runs();
+}
+
+#[test]
+fn an_exception_fails_the_step_with_a_traceback() {
+    let project = project();
+    let run = project.dagmar(&["run", "--run-id", "r", "steps:validate"]);
+    assert_eq!(run.code, Some(1), "{run:?}");
+    let output = project.dagmar(&["logs", "r/validate"]).out;
+    assert!(output.starts_with("Traceback"), "{output}");
+    assert!(output.ends_with("ValueError: bad input\n"), "{output}");
+}
+
+#[test]
+fn a_program_runs_its_pipeline_and_reads_the_results() {
+    let project = project();
+    let mut command = Command::new("python3");
+    command
+        .arg("program.py")
+        .current_dir(project.path(""))
+        .env("DAGMAR_BIN", project.command(&[]).get_program())
+        .env("PYTHONPATH", repository::path("sdk/python/src"))
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let result = RunningCommand::start(command).end();
+    assert_eq!(result.out, "SUCCESS 49 49\n", "{result:?}");
+}
