@@ -29,7 +29,7 @@ pub fn read(path: &Path) -> Option<Result<GraphFile, Diagnostics>> {
     let mut file = File::open(path).ok()?;
     let mut bytes = vec![0; envelope::MAGIC.len()];
     file.read_exact(&mut bytes).ok()?;
-    if bytes != envelope::MAGIC {
+    if bytes != envelope::MAGIC && bytes != envelope::PRERELEASE_MAGIC {
         return None;
     }
     let read = file.read_to_end(&mut bytes).map_err(|error| error.to_string());

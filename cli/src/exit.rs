@@ -87,6 +87,7 @@ impl Exit {
             | Code::Damaged
             | Code::Storage
             | Code::Newer
+            | Code::Older
             | Code::Internal => Exit::Failed,
         }
     }

@@ -6,7 +6,10 @@ use thiserror::Error;
 pub const HEAD_BYTES: usize = 16;
 
 /// The first bytes of every envelope.
-pub const MAGIC: [u8; 4] = *b"DGM1";
+pub const MAGIC: [u8; 4] = *b"DAGM";
+
+/// The magic of pre-release builds. Their version numbers meant other formats.
+pub const PRERELEASE_MAGIC: [u8; 4] = *b"DGM1";
 
 /// The type of what an envelope holds. Numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +87,8 @@ pub enum EnvelopeError {
     OtherKind { expected: u16, found: u16 },
     #[error("is version {found} of kind {kind}; this program knows up to {known}")]
     Newer { kind: u16, found: u16, known: u16 },
+    #[error("was written by a pre-release build of Dagmar, whose formats are not supported")]
+    Prerelease,
 }
 
 /// Appends `body` in an envelope to `out`.
@@ -117,6 +122,9 @@ pub fn open_first(
     bytes: &[u8],
 ) -> Result<(u16, &[u8], &[u8]), EnvelopeError> {
     let magic = &bytes[..bytes.len().min(4)];
+    if magic == PRERELEASE_MAGIC {
+        return Err(EnvelopeError::Prerelease);
+    }
     if !MAGIC.starts_with(magic) {
         return Err(EnvelopeError::Foreign);
     }
@@ -197,7 +205,7 @@ mod tests {
     #[test]
     fn a_damaged_length_is_not_mistaken_for_an_unfinished_write() {
         let mut row = Vec::new();
-        let bodies: [&[u8]; 4] = [b"one", b"", b"a third, with DGM1 in it", b"four"];
+        let bodies: [&[u8]; 4] = [b"one", b"", b"a third, with DAGM in it", b"four"];
         bodies.iter().for_each(|body| seal_into(Kind::LogChunk, 1, body, &mut row));
         let read = |mut bytes: &[u8]| -> Result<usize, EnvelopeError> {
             let mut count = 0;
@@ -231,14 +239,16 @@ mod tests {
     #[test]
     fn bytes_behind_a_single_envelope_are_refused() {
         let sealed = seal(Kind::Manifest, 1, b"one");
-        for rest in [&b"x"[..], b"DGM1", &sealed] {
+        for rest in [&b"x"[..], &MAGIC, &sealed] {
             let found = open(Kind::Manifest, 1, &[&sealed, rest].concat()).err();
             assert_eq!(found, Some(EnvelopeError::Foreign), "{} bytes more", rest.len());
         }
     }
 
     #[test]
-    fn another_kind_or_a_newer_version_is_named() {
+    fn another_kind_and_other_versions_are_named() {
+        let prerelease = [&PRERELEASE_MAGIC, &seal(Kind::Segment, 1, b"")[4..]].concat();
+        assert_eq!(open(Kind::Segment, 1, &prerelease), Err(EnvelopeError::Prerelease));
         let sealed = seal(Kind::Segment, 2, b"");
         assert!(matches!(open(Kind::Manifest, 2, &sealed), Err(EnvelopeError::OtherKind { .. })));
         assert!(matches!(open(Kind::Segment, 1, &sealed), Err(EnvelopeError::Newer { .. })));

@@ -62,12 +62,14 @@ pub enum Code {
     Storage = 902,
     /// The data or the request comes from a newer version of the program.
     Newer = 903,
+    /// The data or the request comes from an older build that is no longer supported.
+    Older = 904,
     /// A bug of this program.
     Internal = 999,
 }
 
 impl Code {
-    pub const ALL: [Code; 23] = [
+    pub const ALL: [Code; 24] = [
         Code::NoPipelineFile,
         Code::Usage,
         Code::BadPipeline,
@@ -90,6 +92,7 @@ impl Code {
         Code::Damaged,
         Code::Storage,
         Code::Newer,
+        Code::Older,
         Code::Internal,
     ];
 
@@ -126,6 +129,7 @@ impl Code {
             Code::Damaged => "DAMAGED",
             Code::Storage => "STORAGE",
             Code::Newer => "NEWER",
+            Code::Older => "OLDER",
             Code::Internal => "INTERNAL",
         }
     }

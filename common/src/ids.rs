@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
+
 use crate::error::{Code, Error, shown};
 use crate::limits::RUN_ID_BYTES_MAX;
 
@@ -10,7 +12,7 @@ use crate::limits::RUN_ID_BYTES_MAX;
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
         pub struct $name(pub $inner);
 
         impl fmt::Display for $name {
@@ -85,11 +87,11 @@ impl Fence {
 }
 
 /// The durable id of a worker, created with its state directory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct WorkerId(pub u128);
 
 /// The id of a cluster, created with its first log; a restored cluster gets a new one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ClusterId(pub u128);
 
 /// The id of one copy of a log. A replica that returns with another one has lost its votes.
@@ -97,11 +99,11 @@ pub struct ClusterId(pub u128);
 pub struct StorageId(pub u128);
 
 /// A client's id for one request that changes something, the same in all its retries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RequestId(pub u128);
 
 /// One lifetime of a worker daemon, made durable before its first hello.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Incarnation {
     pub number: u64,
     /// Tells two copies of a worker apart. The upper half names the row of lifetimes whose records
@@ -118,7 +120,7 @@ impl Incarnation {
 }
 
 /// The name of a run that people read and type, such as `greedy-yonath-1608`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct RunId(pub Arc<str>);
 
 impl RunId {
@@ -157,7 +159,7 @@ pub fn check_run_id(text: &str) -> Result<RunId, Error> {
 }
 
 /// The SHA-256 of canonical bytes: of a graph, a staged blob, a segment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {

@@ -3,12 +3,14 @@
 pub mod code;
 pub mod context;
 pub mod data;
+pub mod encoding;
 pub mod envelope;
 pub mod error;
 pub mod graph;
 pub mod ids;
 pub mod large;
 pub mod lease;
+pub mod level;
 pub mod limits;
 pub mod member;
 pub mod metrics;

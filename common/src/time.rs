@@ -1,11 +1,13 @@
 //! A type for every clock: log time for decisions, wall time for people, boot time for waits.
 
+use bincode::{Decode, Encode};
+
 /// Log time: microseconds under any leader since the log began. Never goes back.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LogTime(pub u64);
 
 /// Wall time: microseconds since 1970 by some machine's clock. For people, never for decisions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct WallTime(pub i64);
 
 /// Microseconds of one machine's CLOCK_BOOTTIME, for waits on that machine only.
@@ -20,7 +22,7 @@ pub struct Now {
 }
 
 /// A duration in microseconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Span(pub u64);
 
 impl Span {

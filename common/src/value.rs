@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
+
 /// Whitespace as JSON allows it around values.
 const SPACES: [char; 4] = [' ', '\t', '\n', '\r'];
 
@@ -10,7 +12,7 @@ const SPACES: [char; 4] = [' ', '\t', '\n', '\r'];
 /// digits, so that `1.10` is still `1.10` when a shell sees it.
 ///
 /// The state machine passes values on without parsing them.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Value(Arc<str>);
 
 impl Value {

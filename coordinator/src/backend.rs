@@ -265,7 +265,7 @@ impl Backend for ClusterBackend {
             Started { kept: plan.kept(), steps: plan.told(), ..Started::detached(run.clone()) };
         if !earlier.only_plan {
             let generation = if earlier.goes_on { record.generation + 1 } else { 0 };
-            let steps = retry::steps(&plan, self.live.level()?)?;
+            let steps = plan.steps();
             planned.run = self.live.import(&submission, generation, &steps)?;
             planned.warnings = self.live.misfits(&planned.run).unwrap_or_default();
         }
@@ -309,7 +309,7 @@ impl Backend for ClusterBackend {
             submission.context.code_identities = code.identities;
         }
         snapshots::note(&mut submission, &archive.manifest.record);
-        let steps = retry::steps(&plan, self.live.level()?)?;
+        let steps = plan.steps();
         let _turn = self.admit(&submission)?;
         match self.live.import(&submission, generation, &steps) {
             // A later generation of the run goes on.

@@ -11,7 +11,7 @@ use dagmar_common::ids::{ClusterId, LogIndex};
 use dagmar_common::time::WallTime;
 use dagmar_replica::SnapshotMeta;
 use dagmar_replica::durable::BOOTSTRAP;
-use dagmar_storage::SharedStore;
+use dagmar_storage::{SharedStore, prerelease};
 use tokio::runtime::Handle as Runtime;
 
 use crate::driver::snapshotting;
@@ -122,11 +122,21 @@ fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
 pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
     let newest = store.names_after(BACKUPS, "").await?.pop();
     Ok(newest.map(|name| {
-        // Older versions have written no time of its own.
-        let time = name.split('-').nth(2).or(name.split('-').next());
+        let time = name.split('-').nth(2);
         let time = time.and_then(|time| time.parse().ok()).unwrap_or_default();
         (format!("{BACKUPS}/{name}"), WallTime(time))
     }))
+}
+
+/// Refuses the store of a pre-release cluster, whose backups and files a new one would replace.
+pub async fn check_format(store: &SharedStore) -> Result<(), Error> {
+    let Some((name, _)) = newest(store).await? else { return Ok(()) };
+    // The leader of a running cluster may have deleted this backup since.
+    if store.get_bytes(&name).await.is_ok_and(|bytes| prerelease::matches(&bytes)) {
+        let error = prerelease::error(&format!("the store {}", store.url()));
+        return Err(error.at(name).with_help("--store with an empty place    for a new cluster"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

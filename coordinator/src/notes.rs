@@ -2,9 +2,6 @@
 //!
 //! The replicated state keeps notes as texts beside the schedules. A note is no part of the text of
 //! its schedule, because the scheduler would then undo a change that a user makes meanwhile.
-//!
-//! Notes and schedules share a command of level 5. A leader refuses that command while a member has
-//! a lower level, so no program of such a level meets a note.
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunNo;

@@ -12,6 +12,7 @@ use dagmar_coordinator_core::command::{Batch, Command, Position, WorkerHello};
 use dagmar_coordinator_core::effect::Applied;
 use dagmar_replica::durable::BOOTSTRAP;
 use dagmar_replica::{HardState, Membership, Persist, SnapshotMeta, Token};
+use dagmar_storage::prerelease;
 
 use crate::driver::snapshotting;
 use crate::opening::{look, random};
@@ -44,6 +45,9 @@ pub struct Restored {
 
 /// Makes the log of a new cluster in `log` from a backup.
 pub fn from_backup(file: &Path, log: &Path, finished: &Finished) -> Result<Restored, Error> {
+    if prerelease::wrote(file) {
+        return Err(prerelease::error(&format!("the backup {}", file.display())));
+    }
     let state = replay::restore_file(file).map_err(|error| {
         Error::new(Code::Damaged, "the backup cannot be read")
             .at(file.display().to_string())

@@ -465,7 +465,6 @@ fn parse_owner(dir: &Path, owner: &[u8]) -> Result<Owner, Error> {
     let pid = json["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok());
     match (pid, text("socket"), text("started"), text("version")) {
         (Some(pid), Some(socket), Some(started), Some(version)) => {
-            // An absolute path replaces the directory: older versions had their sockets elsewhere.
             Ok(Owner { pid, socket: dir.join(socket), started, version })
         }
         _ => Err(Error::new(

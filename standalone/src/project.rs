@@ -5,11 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::error::{Code, Error, shown};
+use dagmar_coordinator::store::LocalStore;
 use dagmar_runs::History;
-use dagmar_storage::files;
+use dagmar_runs::archive::MANIFEST;
+use dagmar_storage::{files, prerelease};
 use dagmar_worker::path_locks::LockDirectories;
 
-use crate::{private, state_directory};
+use crate::{live, private, state_directory};
 
 /// Name of the catalog in the state directory.
 pub(crate) const CATALOG: &str = "catalog";
@@ -93,10 +95,23 @@ impl Project {
         if self.checked.get().is_none() {
             // The check of the owner changes permissions, so it comes last.
             state_directory::check(self)?;
+            prerelease::check_directory(&self.dagmar, self.sample_files())?;
             private::check_owner(&self.dagmar)?;
             let _ = self.checked.set(());
         }
         Ok(())
+    }
+
+    /// A file of each live run and of one archive. One is enough, since this build never adds to a
+    /// directory that it refuses.
+    fn sample_files(&self) -> impl Iterator<Item = PathBuf> {
+        let entries = |directory: PathBuf| {
+            std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+        };
+        let logs = entries(self.live()).map(|run| LocalStore::watermark(&run.join(live::LOG)));
+        let generations = entries(self.history().runs()).flat_map(entries);
+        let manifest = generations.map(|it| it.join(MANIFEST)).find(|file| file.is_file());
+        logs.chain(manifest)
     }
 
     /// Under `sudo`, lets what is written here belong to the caller, if the directory does.

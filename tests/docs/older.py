@@ -4,8 +4,8 @@ import asyncio
 import ctypes
 import re
 
-# The fields 9 and 10 of the message `Hello`.
-VERSIONS = re.compile(rb"\x4a\x05\d\.\d\.\d\x50.")
+# The fields 9 and 13 of the message `Hello`.
+VERSIONS = re.compile(rb"\x4a\x05\d\.\d\.\d\x68.")
 
 
 async def main():
@@ -23,7 +23,7 @@ async def connect(from_worker, to_worker):
 
 async def copy(reader, writer):
     while piece := await reader.read(1 << 16):
-        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x50\x00", piece))
+        writer.write(VERSIONS.sub(b"\x4a\x050.0.9\x68\x00", piece))
     writer.close()
 
 

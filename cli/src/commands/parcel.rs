@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, shell_word};
@@ -89,7 +89,6 @@ fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> 
             let (from, to) = (home.join(&generation).join(&name), place.join(&name));
             if name == MANIFEST {
                 let manifest = seal_manifest(&archive.manifest);
-                let manifest = manifest.map_err(|error| fault(io::Error::other(error)))?;
                 let mut header = Header::new_gnu();
                 header.set_size(manifest.len() as u64);
                 header.set_mode(0o600);

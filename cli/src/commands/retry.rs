@@ -11,9 +11,8 @@ use dagmar_common::ids::{Digest, RunId, SectionNo};
 use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
 use dagmar_coordinator_core::retry::{NoRetry, Plan};
-use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::retry::{check_files, plan, refusal, steps};
+use dagmar_runs::retry::{check_files, plan, refusal};
 use dagmar_runs::snapshots;
 use dagmar_storage::Store;
 
@@ -85,7 +84,7 @@ pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
     if verbosity != Verbosity::Quiet {
         causes::tell_changed(session, archive.run_log()?, code)?;
     }
-    let first = First::Import { submission, generation, steps: steps(&plan, LEVEL)? };
+    let first = First::Import { submission, generation, steps: plan.steps() };
     own::run_to_end(session, live, first, View { answer: arguments.output, ..View::of(verbosity) })
 }
 

@@ -9,10 +9,9 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::again::{Earlier, StepPlan};
 use dagmar_common::record::{Submission, words};
 use dagmar_coordinator_core::retry::Plan;
-use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::blobs;
-use dagmar_runs::retry::{Differing, Projects, check_files, plan_changed, steps};
+use dagmar_runs::retry::{Differing, Projects, check_files, plan_changed};
 use dagmar_storage::{Comparison, HandedOn, Sources, Store};
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
@@ -144,7 +143,7 @@ pub fn begin(
     plan: &Plan,
 ) -> Result<First, Error> {
     restore(session, &submission, plan)?;
-    Ok(First::Import { submission, generation, steps: steps(plan, LEVEL)? })
+    Ok(First::Import { submission, generation, steps: plan.steps() })
 }
 
 /// Puts the files of kept steps where these have left them, as a fresh run would.

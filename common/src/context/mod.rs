@@ -7,6 +7,9 @@ mod scalars;
 
 use std::fmt;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -22,6 +25,22 @@ mod generated {
 }
 
 impl Eq for RunContext {}
+
+/// Archives hold the protobuf bytes, so a new field of the context needs no new stored version.
+impl bincode::Encode for RunContext {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        bincode::Encode::encode(&self.encode_to_vec(), encoder)
+    }
+}
+
+impl<C> bincode::Decode<C> for RunContext {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let bytes: Vec<u8> = bincode::Decode::decode(decoder)?;
+        RunContext::from_bytes(&bytes).map_err(|error| DecodeError::OtherString(error.to_string()))
+    }
+}
+
+bincode::impl_borrow_decode!(RunContext);
 
 /// The reason why a context is refused.
 #[derive(Debug, thiserror::Error)]

@@ -40,13 +40,12 @@ impl Graph {
     }
 
     /// Returns the graph of a run in which a step wrote a section: the composite at `node` can run
-    /// it when it sees the value `source`. `level`: that of the rules of the log.
+    /// it when it sees the value `source`.
     pub fn grown(
         &self,
         (above, node): (SectionNo, NodeNo),
         source: Digest,
         section: Graph,
-        level: u32,
     ) -> Result<Graph, String> {
         let deepest = (0..).map(SectionNo).take(section.sections.len());
         let deepest = deepest.map(|number| section.depth(number)).max().unwrap_or_default();
@@ -67,7 +66,7 @@ impl Graph {
             }
             _ => return Err(format!("a step runs at most {WRITTEN_SECTIONS_MAX} sections")),
         }
-        share(&mut graph.tasks, level);
+        share(&mut graph.tasks);
         Ok(graph.finish())
     }
 

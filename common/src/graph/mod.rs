@@ -28,6 +28,7 @@ pub use codec::{
 };
 pub use composite::{Branch, Composite, CompositeMode, Given, WrittenSection};
 pub use condition::{Closing, Condition};
+pub use newer::TEST_LEVEL_MUTEX;
 pub use node::{
     Backoff, Care, Catalog, Environment, Function, NodeKind, Notebook, PythonEnvironment,
     PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,

@@ -8,7 +8,7 @@ use sha2::Digest as _;
 use super::codec::{self, DecodeError, malformed, wire};
 use super::condition::condition_from_wire;
 use super::modes::composite_from_wire;
-use super::newer::{self, Newest};
+use super::newer::Newest;
 use super::{EdgeKind, Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::SECTION_NODES_MAX;
@@ -138,7 +138,7 @@ impl Reader {
             4 => self.graph.parameters.push(codec::parameter_from_wire(message(body)?)?),
             5 => {
                 let task = codec::task_from_wire(message(body)?)?;
-                self.newest = self.newest.max(newer::of_task(&task));
+                self.newest = self.newest.max(Newest::of_task(&task));
                 self.graph.tasks.push(task);
             }
             9 if body.is_empty() => return Err(DecodeError::NotCanonical),
@@ -150,12 +150,10 @@ impl Reader {
             }
             10 => {
                 let condition = condition_from_wire(message(body)?)?;
-                self.newest = self.newest.max(newer::of_condition(&condition));
                 self.graph.conditions.push(condition);
             }
             _ => {
                 let composite = composite_from_wire(message(body)?)?;
-                self.newest = self.newest.max(newer::of_composite(&composite));
                 self.graph.composites.push(composite);
             }
         }

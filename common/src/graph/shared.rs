@@ -7,9 +7,8 @@ use super::{Function, SecretSource, Task, TaskCommand};
 use crate::data;
 
 /// Lets each task mask the secrets of all others, and get their objects if it is a function.
-/// `level`: that of the rules of the log.
-pub fn share(tasks: &mut [Task], level: u32) {
-    mask_everywhere(tasks, level >= 5);
+pub fn share(tasks: &mut [Task]) {
+    mask_everywhere(tasks);
     hand_on_objects(tasks);
 }
 
@@ -24,13 +23,11 @@ fn hand_on_objects(tasks: &mut [Task]) {
     }
 }
 
-/// Secrets of others may stand in a task's environment or in files. Before level 5 (not
-/// `by_source`) those of other sources were looked up in that of the task.
-fn mask_everywhere(tasks: &mut [Task], by_source: bool) {
-    let is_same = |one: &SecretSource, other: &SecretSource| !by_source || one == other;
+/// Secrets of others may stand in a task's environment or in files.
+fn mask_everywhere(tasks: &mut [Task]) {
     let mut all: Vec<(SecretSource, BTreeSet<String>)> = Vec::new();
     for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
-        match all.iter_mut().find(|(known, _)| is_same(known, source)) {
+        match all.iter_mut().find(|(known, _)| known == source) {
             Some((_, known)) => known.extend(names.into_iter().cloned()),
             None => all.push((source.clone(), names.into_iter().cloned().collect())),
         }
@@ -42,7 +39,7 @@ fn mask_everywhere(tasks: &mut [Task], by_source: bool) {
         }
         (secrets.masked, secrets.others) = (Vec::new(), Vec::new());
         for (source, names) in &all {
-            if is_same(source, &secrets.source) {
+            if *source == secrets.source {
                 let others = names.iter().filter(|name| secrets.given().all(|own| own != *name));
                 secrets.masked = others.cloned().collect();
             } else {

@@ -290,7 +290,7 @@ const DESCRIBING: [&str; 7] = [
 ];
 
 /// The folders in which Python functions find modules, behind the directory of their step.
-pub(super) const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
+const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 
 /// True if `env` may set this variable. Parameters and the description of an attempt have other
 /// sources.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
+
 use super::Outcome;
 use crate::graph::{ParameterKinds, Task};
 use crate::ids::{Digest, Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, WorkerId};
@@ -112,13 +114,13 @@ pub struct Hello {
     pub held: Vec<HeldFence>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HeldFence {
     pub fence: Fence,
     pub state: HeldAs,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum HeldAs {
     Queued,
     Running,
@@ -163,7 +165,7 @@ pub struct Begun {
     pub at: crate::time::WallTime,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Returned {
     pub fence: Fence,
     /// The process may have started, and may have done part of its work.

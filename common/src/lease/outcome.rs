@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
+
 use crate::ids::Fence;
 use crate::time::{Span, WallTime};
 use crate::value::Value;
 
 /// The end of one trial, as its worker reports it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Outcome {
     pub fence: Fence,
     pub ending: Ending,
@@ -85,7 +87,7 @@ impl Mix {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Ending {
     Succeeded,
     Failed(ExitReason),
@@ -94,7 +96,7 @@ pub enum Ending {
 }
 
 /// Why a trial failed, for programs; [`Outcome::last_lines`] is for people.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum ExitReason {
     Code(u8),
     Signal(u8),
@@ -109,7 +111,7 @@ pub enum ExitReason {
 }
 
 /// One output of a trial.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct OutputValue {
     /// The kind and the name, as [`crate::output`] encodes them.
     pub name: Arc<str>,
@@ -118,7 +120,7 @@ pub struct OutputValue {
 }
 
 /// The way in which an output was written, which decides how the items of a map merge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum OutputWay {
     /// A line in the file `$DAGMAR_OUTPUT`: the items of a map make a list.
     File,
@@ -127,7 +129,7 @@ pub enum OutputWay {
 }
 
 /// A range in a worker's log segments.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogPlace {
     /// The trial whose chunks these are; chunks of concurrent trials lie between them.
     pub fence: Fence,

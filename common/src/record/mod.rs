@@ -21,6 +21,8 @@ use std::sync::Arc;
 pub use run_log::{Alike, Folder, FrameRecord, RunLogEntry, RunSummary, spread};
 pub use submission::Submission;
 
+use bincode::{Decode, Encode};
+
 use crate::context::RunContext;
 use crate::ids::{Digest, LogIndex, RunId};
 use crate::lease::{ExitReason, LogPlace, OutputWay};
@@ -28,7 +30,7 @@ use crate::time::{Span, WallTime};
 use crate::value::Value;
 
 /// Everything known about a run except its nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RunRecord {
     pub run_id: RunId,
     pub tag: String,
@@ -50,7 +52,7 @@ pub struct RunRecord {
 
 /// The code in the run's directory when steps began to run; there is one for each process that has
 /// owned the run. This is the message `dagmar.v1.CodeIdentity`.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, Encode, Decode)]
 pub struct CodeIdentity {
     /// Steps that started at this time or later ran this code.
     #[prost(message, required, tag = "1")]
@@ -79,7 +81,7 @@ impl CodeIdentity {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum RunStatus {
     #[default]
     Running,
@@ -89,7 +91,7 @@ pub enum RunStatus {
 }
 
 /// The number of nodes by status, without terminals, in all frames of a run or composite.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Counts {
     pub waiting: u64,
     /// Ready or leased.
@@ -142,7 +144,7 @@ by_field!(AddAssign, add_assign, +=);
 by_field!(SubAssign, sub_assign, -=);
 
 /// The status of a node.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NodeStatus {
     #[default]
     Waiting,
@@ -162,7 +164,7 @@ impl NodeStatus {
 }
 
 /// A node in one frame, as the run log shows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NodeRecord {
     /// The dot path: `step` or `map.3.step`.
     pub path: Arc<str>,
@@ -208,7 +210,7 @@ impl NodeRecord {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AttemptRecord {
     /// Counts from 1; a lost attempt and its repetition have the same number.
     pub number: u32,
@@ -227,7 +229,7 @@ pub struct AttemptRecord {
     pub recorded: LogIndex,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum AttemptStatus {
     Running,
     Succeeded,

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
+
 use super::{Counts, NodeRecord, NodeStatus, RunRecord, RunStatus};
 use crate::ids::{Digest, RunId};
 use crate::limits::ALIKE_ITEMS_MAX;
@@ -59,7 +61,7 @@ impl RunSummary {
 ///
 /// The order is depth first: a composite's node, then each of its frames followed by the nodes in
 /// it. Readers need to remember only the path to the current entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum RunLogEntry {
     Node(NodeRecord),
     Frame(FrameRecord),
@@ -68,7 +70,7 @@ pub enum RunLogEntry {
 }
 
 /// An instance of a section: an item of a map, a branch, an iteration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FrameRecord {
     /// The path of the composite and the key of the frame: `map.3`.
     pub path: Arc<str>,
@@ -77,7 +79,7 @@ pub struct FrameRecord {
     pub status: NodeStatus,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Alike {
     /// The path of the composite.
     pub composite: Arc<str>,

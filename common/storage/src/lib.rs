@@ -14,6 +14,7 @@ mod manifest;
 mod named;
 mod notes;
 mod outside;
+pub mod prerelease;
 pub mod regular;
 pub mod segments;
 mod shared;

@@ -1,8 +1,8 @@
 //! The files of a project that tasks read, as far as their commands name them.
 //!
 //! The stored form has a line for each file: `HASH SIZE CHANGED PATH`. In place of the hash, `-`
-//! stands for a large file, and `?` for one that changed while its run went on. Since version 2 the
-//! size of a file that can be executed ends with `x`.
+//! stands for a large file, and `?` for one that changed while its run went on. The size
+//! of a file that can be executed ends with `x`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -20,7 +20,7 @@ use crate::named::{Given, Named};
 use crate::spelled::{leads_out, resolved};
 use crate::store::hash;
 
-const VERSION: u16 = 2;
+const VERSION: u16 = 1;
 /// Larger files are known by their size and the time of their last change.
 const HASHED_BYTES_MAX: u64 = 4 << 20;
 /// Links that lead to links are followed so far.
@@ -36,8 +36,7 @@ pub const SECRET: &str = "secret ";
 pub const PACKAGE: &str = "package ";
 /// Before the name of an interpreter.
 pub const PYTHON: &str = "version of ";
-/// Version 1 knew all packages of a folder as one.
-const FACTS: &[&str] = &[VARIABLE, SECRET, PACKAGE, PYTHON, "packages of "];
+const FACTS: &[&str] = &[VARIABLE, SECRET, PACKAGE, PYTHON];
 const UNHASHED: &str = "-";
 const UNSTABLE: &str = "?";
 const PROGRAM: &str = "x";
@@ -56,7 +55,7 @@ pub struct Source {
     pub(crate) size: u64,
     /// The time of the last change, in nanoseconds.
     pub(crate) changed: i64,
-    /// Whether the file can be executed; None where no one has noted it.
+    /// Whether the file can be executed; None for a fact.
     pub(crate) is_program: Option<bool>,
 }
 
@@ -229,7 +228,7 @@ impl Sources {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Sources, EnvelopeError> {
-        let (version, lines) = envelope::open(Kind::Sources, VERSION, bytes)?;
+        let (_, lines) = envelope::open(Kind::Sources, VERSION, bytes)?;
         let file = |line: &str| {
             let mut parts = line.splitn(4, ' ');
             let hash = parts.next()?;
@@ -241,7 +240,7 @@ impl Sources {
             };
             let (hash, size) = (Digest::from_hex(hash), size.parse().ok()?);
             let path = parts.next()?.to_owned();
-            let is_program = (version > 1 && fact_of(&path).is_none()).then_some(is_program);
+            let is_program = fact_of(&path).is_none().then_some(is_program);
             let source = Source { hash, size, changed, is_program };
             Some((path, is_stable.then_some(source)))
         };

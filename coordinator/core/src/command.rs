@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use bincode::{Decode, Encode};
 use dagmar_common::ids::{
     ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
     WorkerId,
 };
 use dagmar_common::lease::{HeldFence, Outcome, Returned};
+use dagmar_common::level::TEST_LEVEL;
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use crate::ruleset::Ruleset;
 
 /// One entry of the log: all commands that arrived while the previous entry was being written.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Batch {
     /// The term of the leader that proposed the batch; an entry of another term drops it whole.
     pub term: Term,
@@ -29,7 +31,8 @@ pub struct Position {
     pub term: Term,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Variants are stored by their position, so new ones go at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
     /// The first command of every leader; each worker is suspended until it is ready under this
     /// leader.
@@ -126,10 +129,12 @@ pub enum Command {
         member: String,
         until: WallTime,
     },
+    /// The command that [`TEST_LEVEL`] adds. It does nothing.
+    TestOnly,
 }
 
 /// The answer of the leader to the question of a node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Verdict {
     True,
     /// A person approves the node; the text says who.
@@ -144,7 +149,7 @@ pub enum Verdict {
     List(Payload),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Submit {
     pub request: RequestId,
     pub run: RunId,
@@ -160,7 +165,7 @@ pub struct Submit {
 
 /// A run that takes over steps of an archived one: the next generation of a failed run, or a new
 /// run that reuses results.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Import {
     pub submit: Submit,
     /// 0 for a new run; otherwise the archived run of the same id is continued.
@@ -171,7 +176,7 @@ pub struct Import {
 }
 
 /// A failed step or an item of a run that goes on runs again, with all that follows from it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryStep {
     pub request: RequestId,
     pub run: RunId,
@@ -180,7 +185,7 @@ pub struct RetryStep {
 }
 
 /// The parts of a submission that can be staged ahead of it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum StagedPart {
     Graph,
     Parameters,
@@ -190,13 +195,13 @@ pub enum StagedPart {
 }
 
 /// Bytes carried inside the command, or staged before it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Payload {
     Inline(Vec<u8>),
     Staged(Digest),
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WorkerHello {
     pub worker: WorkerId,
     pub incarnation: Incarnation,
@@ -229,11 +234,11 @@ impl Command {
         Command::LeaderUp(Box::new(Ruleset::current()))
     }
 
-    /// The first level of rules whose programs know this command.
+    /// The rule level that introduced this command.
     pub fn level(&self) -> u32 {
         match self {
             Command::LeaderUp(ruleset) => ruleset.level,
-            Command::Pause { .. } | Command::RetryStep(_) | Command::Recur { .. } => 5,
+            Command::TestOnly => TEST_LEVEL,
             _ => 1,
         }
     }
@@ -248,6 +253,7 @@ impl Command {
                 // A few bytes for each constant.
                 Command::LeaderUp(_) => FIXED,
                 Command::Continue
+                | Command::TestOnly
                 | Command::WorkerSuspended { .. }
                 | Command::Archived { .. }
                 | Command::Drain { .. }

@@ -5,19 +5,9 @@
 //! would run again. So every leader writes its rule set into the log with `LeaderUp`, and replay
 //! uses the one that it finds there.
 
+use dagmar_common::level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::limits;
 use dagmar_common::time::Span;
-
-/// The level of this build; the version of the entries that it writes is the same number.
-///
-/// A change of what `apply` does with commands that existed before needs a new level, a branch
-/// that keeps the old behaviour for logs of lower levels, and a recorded log of the level that
-/// ends (`stored/levels.rs`). A constant may change without all that: its value stands in the log.
-pub const LEVEL: u32 = 6;
-
-/// The lowest level with which this build can lead: that of the version before. So the coordinators
-/// of a cluster get a new version one after the other. No version had level 5.
-pub const LEVEL_BEFORE: u32 = 4;
 
 /// A type of constant, and the range in which sums and products with it cannot overflow. Zero is
 /// never valid: some constants are divisors.
@@ -61,7 +51,7 @@ fn checked<T: Constant>(number: u64) -> Option<T> {
 macro_rules! constants {
     ($(
         $(#[$doc:meta])*
-        $place:literal $name:ident: $kind:ty = $now:expr, unnamed $unnamed:expr;
+        $place:literal $name:ident: $kind:ty = $now:expr, baseline $baseline:expr;
     )*) => {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Ruleset {
@@ -75,15 +65,15 @@ macro_rules! constants {
                 Ruleset { level: LEVEL, $( $name: $now, )* }
             }
 
-            /// The rule set of logs of level 1, which name none.
-            pub fn first() -> Self {
-                Ruleset { level: 1, $( $name: $unnamed, )* }
+            /// The rule set before the first leader, which is the same in every build.
+            pub fn baseline() -> Self {
+                Ruleset { level: 1, $( $name: $baseline, )* }
             }
 
             /// The constants that a log has to name, by their numbers.
             pub(crate) fn named(&self) -> Vec<(u8, u64)> {
-                let (first, mut named) = (Ruleset::first(), Vec::new());
-                $( if self.$name != first.$name {
+                let (baseline, mut named) = (Ruleset::baseline(), Vec::new());
+                $( if self.$name != baseline.$name {
                     named.push(($place, self.$name.number()));
                 } )*
                 named
@@ -102,44 +92,44 @@ macro_rules! constants {
 }
 
 constants! {
-    0 entry_units: u32 = limits::ENTRY_UNITS_MAX, unnamed 4_096;
-    1 edges_per_unit: u32 = limits::EDGES_PER_UNIT, unnamed 64;
+    0 entry_units: u32 = limits::ENTRY_UNITS_MAX, baseline 4_096;
+    1 edges_per_unit: u32 = limits::EDGES_PER_UNIT, baseline 64;
     /// Results of map items that are merged for one unit.
-    2 merged_per_unit: u32 = 8, unnamed 8;
+    2 merged_per_unit: u32 = 8, baseline 8;
     /// Units of one run's turn on the agenda while other runs wait for theirs.
-    3 turn_units: u32 = 64, unnamed 64;
+    3 turn_units: u32 = 64, baseline 64;
     /// While runs have an agenda, verifying staged graphs gets one part in so many of it.
-    4 staged_share: u32 = 4, unnamed 4;
-    5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, unnamed 512 << 10;
-    6 request_memory: Span = limits::REQUEST_MEMORY, unnamed Span::from_secs(24 * 3_600);
-    7 run_id_bytes: u32 = limits::RUN_ID_BYTES_MAX as u32, unnamed 128;
-    8 run_id_suffixes: u32 = limits::RUN_ID_SUFFIXES_MAX as u32, unnamed 64;
-    9 map_frames_open: u32 = limits::MAP_FRAMES_OPEN_MIN, unnamed 1_024;
-    10 schedule_pairs: u32 = limits::SCHEDULE_PAIRS_MAX, unnamed 256;
-    11 worker_leases: u32 = limits::WORKER_LEASES_MAX, unnamed 4_096;
-    12 grants: u32 = limits::GRANTS_MAX, unnamed 4_096;
-    13 ahead: u32 = limits::AHEAD_MAX, unnamed 2_048;
-    14 ahead_span: Span = limits::AHEAD_SPAN, unnamed Span::from_millis(100);
-    15 ahead_trial: Span = limits::AHEAD_TRIAL_MAX, unnamed Span::from_secs(1);
+    4 staged_share: u32 = 4, baseline 4;
+    5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, baseline 512 << 10;
+    6 request_memory: Span = limits::REQUEST_MEMORY, baseline Span::from_secs(24 * 3_600);
+    7 run_id_bytes: u32 = limits::RUN_ID_BYTES_MAX as u32, baseline 128;
+    8 run_id_suffixes: u32 = limits::RUN_ID_SUFFIXES_MAX as u32, baseline 64;
+    9 map_frames_open: u32 = limits::MAP_FRAMES_OPEN_MIN, baseline 1_024;
+    10 schedule_pairs: u32 = limits::SCHEDULE_PAIRS_MAX, baseline 256;
+    11 worker_leases: u32 = limits::WORKER_LEASES_MAX, baseline 4_096;
+    12 grants: u32 = limits::GRANTS_MAX, baseline 4_096;
+    13 ahead: u32 = limits::AHEAD_MAX, baseline 2_048;
+    14 ahead_span: Span = limits::AHEAD_SPAN, baseline Span::from_millis(100);
+    15 ahead_trial: Span = limits::AHEAD_TRIAL_MAX, baseline Span::from_secs(1);
     /// A new sample weighs one part in so many of a class's mean time.
-    16 mean_weight: u32 = 8, unnamed 8;
-    17 reserve_after: Span = limits::RESERVE_AFTER, unnamed Span::from_secs(60);
-    18 lost_after: Span = limits::LOST_AFTER, unnamed Span::from_secs(300);
-    19 lost_after_min: Span = limits::LOST_AFTER_MIN, unnamed Span::from_secs(60);
-    20 crash_limit: u32 = limits::CRASH_LIMIT as u32, unnamed 5;
-    21 lost_attempts: u32 = limits::LOST_ATTEMPTS_MAX, unnamed 32;
-    22 not_started_waits: Span = limits::NOT_STARTED_WAITS, unnamed Span::from_secs(1);
-    /// Level 1 never ran a trial alone.
-    23 alone_after: u32 = limits::ALONE_AFTER as u32, unnamed u32::MAX;
-    30 closing_time: Span = limits::CLOSING_TIME, unnamed Span::from_secs(300);
-    31 staging_failures: u32 = limits::STAGING_FAILURES_MAX, unnamed 5;
-    32 other_worker_waits: Span = limits::OTHER_WORKER_WAITS, unnamed Span::from_secs(15);
+    16 mean_weight: u32 = 8, baseline 8;
+    17 reserve_after: Span = limits::RESERVE_AFTER, baseline Span::from_secs(60);
+    18 lost_after: Span = limits::LOST_AFTER, baseline Span::from_secs(300);
+    19 lost_after_min: Span = limits::LOST_AFTER_MIN, baseline Span::from_secs(60);
+    20 crash_limit: u32 = limits::CRASH_LIMIT as u32, baseline 5;
+    21 lost_attempts: u32 = limits::LOST_ATTEMPTS_MAX, baseline 32;
+    22 not_started_waits: Span = limits::NOT_STARTED_WAITS, baseline Span::from_secs(1);
+    23 alone_after: u32 = limits::ALONE_AFTER as u32, baseline 3;
+    24 closing_time: Span = limits::CLOSING_TIME, baseline Span::from_secs(300);
+    25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
+    26 other_worker_waits: Span = limits::OTHER_WORKER_WAITS, baseline Span::from_secs(15);
 }
 
 impl Ruleset {
-    /// The rule set with which this build leads others of a lower level.
+    /// The rule set with which this build leads a cluster whose members all support `level`.
     pub fn at(level: u32) -> Self {
-        Ruleset { level: level.clamp(LEVEL_BEFORE, LEVEL), ..Ruleset::current() }
+        let level = if level == TEST_LEVEL { level } else { level.clamp(LEVEL_MIN, LEVEL) };
+        Ruleset { level, ..Ruleset::current() }
     }
 
     /// The `lost_after` of a worker with this setting.
@@ -149,8 +139,8 @@ impl Ruleset {
 
     /// The rule set that a log names; None if this build does not know it.
     pub(crate) fn from_named(level: u32, named: &[(u8, u64)]) -> Option<Self> {
-        let mut ruleset = Ruleset { level, ..Ruleset::first() };
+        let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
         named.iter().try_for_each(|(place, number)| ruleset.set(*place, *number))?;
-        (1..=LEVEL).contains(&level).then_some(ruleset)
+        level::is_supported(level).then_some(ruleset)
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use dagmar_common::ids::{LogIndex, ReplicaId, RunId, StreamNo};
+use dagmar_common::level::LEVEL;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::RunningTrials;
 use dagmar_coordinator_core::command::{Command, Position, WorkerHello};
 use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
 use dagmar_coordinator_core::leader::Leader;
-use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_coordinator_core::stored::Frozen;
 use dagmar_replica::durable::Incoherent;
 use dagmar_replica::gate::Gate;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dagmar_common::ids::{Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
+use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{BootTime, LogTime, Now, Span, WallTime};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{Batch, Command, Position, StagedPart};
 use dagmar_coordinator_core::effect::{Applied, Refusal, Reply};
-use dagmar_coordinator_core::ruleset::{LEVEL, LEVEL_BEFORE};
 use dagmar_coordinator_core::stored;
 use dagmar_replica::{
     ELECT_AFTER, EntryKind, HardState, LogEntry, MembershipChange, Outgoing, Recovered,
@@ -406,38 +406,37 @@ fn members_compare_what_they_made_of_the_same_entries() {
 #[test]
 fn a_leader_speaks_the_rules_of_the_oldest_program_until_it_is_gone() {
     let mut house = House::new(&[A, B, C]);
-    let schedule = || Command::Recur { name: "nightly".to_owned(), kept: Some(vec![1]) };
     // A new log has no rules yet, so B is a program of the version before from the beginning.
     let ids = [A, B, C];
     house.members = ids.map(|id| (id, member(id, Recovered::bootstrap(&ids)))).into();
-    let own = |id| if id == B { LEVEL_BEFORE } else { LEVEL };
+    let own = |id| if id == B { LEVEL } else { TEST_LEVEL };
     for id in ids {
-        house.of(id).knows(Levels { own: own(id), common: LEVEL_BEFORE });
+        house.of(id).knows(Levels { own: own(id), common: LEVEL });
     }
     house.of(A).campaign();
     house.flow();
-    house.of(A).propose(schedule(), Some(1));
+    house.of(A).propose(Command::TestOnly, Some(1));
     house.of(A).propose(cancel(1), Some(2));
     house.flow();
     assert_eq!(house.replies[&1], Reply::Refused(Refusal::OldReplicas));
     assert!(matches!(house.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
-    assert_eq!(house.of(B).state().level(), LEVEL_BEFORE);
+    assert_eq!(house.of(B).state().level(), LEVEL);
     for id in ids {
-        house.of(id).knows(Levels::default());
+        house.of(id).knows(Levels { own: TEST_LEVEL, common: TEST_LEVEL });
     }
     house.of(A).transfer(C);
     house.ticks(3);
-    house.of(C).propose(schedule(), Some(3));
+    house.of(C).propose(Command::TestOnly, Some(3));
     house.ticks(3);
     assert_eq!(house.replies[&3], Reply::Done);
-    assert_eq!(house.of(B).state().level(), LEVEL);
+    assert_eq!(house.of(B).state().level(), TEST_LEVEL);
     house.agrees();
 }
 
 #[test]
 fn a_program_halts_at_rules_that_it_does_not_know() {
     let mut member = member(A, Recovered::bootstrap(&[A]));
-    member.knows(Levels { own: LEVEL_BEFORE, common: LEVEL });
+    member.knows(Levels { own: LEVEL, common: TEST_LEVEL });
     member.campaign();
     let halted = loop {
         match member.next_output(at(1)) {

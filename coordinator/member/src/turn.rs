@@ -5,7 +5,7 @@ use dagmar_common::time::Now;
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_coordinator_core::effect::{Refusal, Reply};
 use dagmar_coordinator_core::leader::LeaderOutput;
-use dagmar_coordinator_core::ruleset::{LEVEL, Ruleset};
+use dagmar_coordinator_core::ruleset::Ruleset;
 use dagmar_coordinator_core::stored;
 use dagmar_replica::gate::Disk;
 use dagmar_replica::{Persist, ProposeError, Role, SnapshotMeta, Standing};
@@ -224,7 +224,7 @@ impl<T, L> Member<T, L> {
     /// Refuses the waiting commands that a member of a lower level does not know.
     fn refuse_newer(&mut self) {
         let leading = self.leading.as_ref().filter(|leading| leading.has_begun());
-        if let Some(level) = leading.map(Leading::level).filter(|level| *level < LEVEL) {
+        if let Some(level) = leading.map(Leading::level).filter(|level| *level < self.levels.own) {
             let refused = self.intake.take_newer(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
                 let reply = Reply::Refused(Refusal::OldReplicas);

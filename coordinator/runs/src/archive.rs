@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use dagmar_storage::prerelease;
 
 use dagmar_common::envelope::{self, Kind};
 use dagmar_common::error::{Code, Error};
@@ -29,6 +30,8 @@ const LOGS: &str = "logs";
 const SOURCES: &str = "sources";
 
 const GRAPH_VERSION: u16 = 1;
+/// The name of the manifest in the directory of a generation.
+pub const MANIFEST: &str = "manifest";
 
 /// Data in an archive besides the run's story.
 #[derive(Debug)]
@@ -83,11 +86,11 @@ pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<M
         logs,
         program: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let sealed = seal_manifest(&manifest).map_err(|error| damaged(&aside, &error))?;
-    files::write_new(&aside.join("manifest"), &sealed)?;
+    let sealed = seal_manifest(&manifest);
+    files::write_new(&aside.join(MANIFEST), &sealed)?;
     let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
     let mut written: Vec<PathBuf> = names.collect();
-    written.extend([aside.join("graph"), aside.join("manifest"), segments, aside.clone()]);
+    written.extend([aside.join("graph"), aside.join(MANIFEST), segments, aside.clone()]);
     written.extend(sources.map(|_| aside.join(SOURCES)));
     files::sync_all(&written)?;
 
@@ -129,12 +132,12 @@ fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Erro
     for entry in entries {
         folder.push(entry?, &mut folded);
         for entry in folded.drain(..) {
-            put(writer.push(&entry).map_err(|error| damaged(dir, &error))?)?;
+            put(writer.push(&entry))?;
         }
     }
     folder.finish(&mut folded);
     for entry in folded {
-        put(writer.push(&entry).map_err(|error| damaged(dir, &error))?)?;
+        put(writer.push(&entry))?;
     }
     put(writer.finish())?;
     Ok(names)
@@ -245,7 +248,7 @@ impl Archive {
     }
 
     fn open_at(dir: PathBuf) -> Result<Archive, Error> {
-        let path = dir.join("manifest");
+        let path = dir.join(MANIFEST);
         let bytes = fs::read(&path).map_err(|error| Error::storage("read", &path, &error))?;
         let manifest = open_manifest(&bytes).map_err(|error| damaged(&path, &error))?;
         Ok(Archive { dir, manifest, draft: None })
@@ -356,6 +359,9 @@ impl Archive {
 fn damaged(path: &Path, error: &Unreadable) -> Error {
     let code = match error {
         Unreadable::Envelope(envelope::EnvelopeError::Newer { .. }) => Code::Newer,
+        Unreadable::Envelope(envelope::EnvelopeError::Prerelease) => {
+            return prerelease::error("the archived run").at(path.display().to_string());
+        }
         _ => Code::Damaged,
     };
     let error = Error::new(code, format!("{} {error}", path.display()));

@@ -18,8 +18,7 @@ pub fn submit(backend: &impl Backend, request: SubmitRequest) -> Result<Started,
     let import = match reuse {
         None => None,
         Some(Reuse::Taken(Taken { generation, steps })) => {
-            let steps = gathered(steps.into_iter())
-                .map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+            let steps = gathered(steps.into_iter());
             Some(ImportedSteps { generation, steps })
         }
         Some(Reuse::Earlier(earlier)) => {

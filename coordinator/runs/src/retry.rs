@@ -295,11 +295,6 @@ fn written(archive: &Archive) -> Written {
     written
 }
 
-/// The import of the next generation, for rules of this level.
-pub fn steps(plan: &Plan, level: u32) -> Result<Vec<u8>, Error> {
-    plan.steps(level).map_err(internal)
-}
-
 /// The results for a cluster elsewhere.
 pub fn taken(plan: &Plan, generation: u32) -> Result<Taken, Error> {
     plan.taken(generation).map_err(internal)

@@ -51,6 +51,7 @@ pub fn restore(from: &str, data: &Path) -> Result<(), Error> {
             let runtime = Runtime::new().map_err(|error| no_thread(&error))?;
             let store = SharedStore::open(from)?;
             let made = runtime.block_on(async {
+                backup::check_format(&store).await?;
                 let (name, made) = backup::newest(&store).await?.ok_or_else(|| no_backup(from))?;
                 store.get_file(&name, &file).await.map(|()| made)
             })?;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use dagmar_client::connection::{Address, PORT};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::lease::parse_lost_after;
+use dagmar_common::level::LEVEL;
 use dagmar_common::time::Span;
-use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_daemon::log::LogArguments;
 use dagmar_replica::ELECT_AFTER_WITHIN;
 
@@ -61,7 +61,7 @@ pub struct CoordinatorArguments {
     /// unless given. A worker's own --lost-after overrides it
     #[arg(long, value_name = "TIME", value_parser = parse_lost_after, global = true)]
     pub lost_after: Option<Span>,
-    /// The highest level of rules to know, to try an upgrade of a cluster out with one program
+    /// The highest rule level to support; tests of upgrades raise it to the test level
     #[arg(long, hide = true, env = "DAGMAR_LEVEL", default_value_t = LEVEL)]
     pub level: u32,
     #[command(flatten)]

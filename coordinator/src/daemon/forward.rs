@@ -157,8 +157,7 @@ async fn forward(State(forward): State<Forward>, request: Request, next: Next) -
 
 fn hops(headers: &HeaderMap) -> usize {
     let counted = headers.get(HOPS).and_then(|hops| hops.to_str().ok()?.parse().ok());
-    // An older coordinator does not count.
-    counted.unwrap_or(if headers.contains_key(CALLER) { HOPS_MAX } else { 0 })
+    counted.unwrap_or(0)
 }
 
 impl Origin {

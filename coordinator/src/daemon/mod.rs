@@ -29,7 +29,7 @@ use dagmar_client::connection::{Address, PORT, choose_cryptography};
 use dagmar_common::error::{Code, Error, describe_io_error};
 use dagmar_daemon::manager;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_storage::{SharedStore, leave_out};
+use dagmar_storage::{SharedStore, leave_out, prerelease};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -48,6 +48,7 @@ use crate::services::{
     self, Blobs, ClusterStatus, Revocations, RunGrpc, Schedules, WorkerList, Workers,
     worker_streams,
 };
+use crate::store::LocalStore;
 use crate::sweeper::{Kept, Sweeper};
 use crate::{Coordinator, CoordinatorConfig, web};
 use dagmar_api::RunService;
@@ -84,6 +85,8 @@ pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
     dagmar_daemon::open_more_files();
     choose_cryptography();
     let arguments = &members::with_list(arguments)?;
+    let watermark = LocalStore::watermark(&arguments.data.join("log"));
+    prerelease::check_directory(&arguments.data, [watermark])?;
     let owner = ownership::Owner::find(arguments);
     let data = prepare(arguments)?;
     let done = perform(arguments, &data);
@@ -278,6 +281,7 @@ async fn open_store(
     let probed = store.probe(known.is_none().then_some(cluster)).await;
     let name = match (probed, known) {
         (Ok(name), None) => {
+            crate::backup::check_format(&store).await?;
             dagmar_storage::files::replace(&note, format!("{url}\n{name}").as_bytes())?;
             name
         }

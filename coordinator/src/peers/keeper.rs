@@ -9,7 +9,6 @@ use std::time::Duration;
 use crossbeam_channel::bounded;
 use dagmar_client::connection::Address;
 use dagmar_common::ids::ReplicaId;
-use dagmar_coordinator_core::ruleset::LEVEL;
 use dagmar_replica::{ChangeError, MembershipChange};
 use dagmar_storage::SharedStore;
 
@@ -66,8 +65,9 @@ pub async fn keep(roster: Arc<Roster>, driver: Handle, log: PathBuf) {
             let _ = driver.send(DriverInput::Peer(PeerInput::Transfer(next.replica)));
             continue;
         }
-        is_current = is_current || is_at(LEVEL, &driver).await;
-        if !is_current && roster.levels().common == LEVEL {
+        let levels = roster.levels();
+        is_current = is_current || is_at(levels.own, &driver).await;
+        if !is_current && levels.common == levels.own {
             let next = members.iter().find(|it| !it.is_leader && it.is_voter && it.is_reachable);
             if let Some(next) = next {
                 tracing::info!(

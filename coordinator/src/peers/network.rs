@@ -125,7 +125,12 @@ impl Network {
         let answer = tokio::time::timeout(ANSWERS_WITHIN, service.greet(request)).await;
         let silent = || Error::new(Code::Unreachable, format!("{place} does not answer"));
         let answer = answer.map_err(|_| silent())?.map_err(|status| from_status(&status))?;
-        read(answer.into_inner())
+        let answer = answer.into_inner();
+        if answer.level == 0 {
+            return Err(Error::new(Code::Older, format!("{place} runs a pre-release build"))
+                .with_help("start all coordinators with this build and empty data directories"));
+        }
+        read(answer)
             .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {place} cannot be read")))
     }
 }

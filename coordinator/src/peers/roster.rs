@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use dagmar_client::connection::Address;
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
+use dagmar_common::level::LEVEL_MIN;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator_core::ruleset::LEVEL_BEFORE;
 use dagmar_member::{Check, Levels};
 use dagmar_replica::{Membership, Role};
 use tokio::sync::watch;
@@ -22,9 +22,9 @@ pub struct Report {
     pub is_short_of_room: bool,
     /// Why it cannot use the shared store.
     pub store_fault: Option<String>,
-    /// The time on its clock; an older version does not say.
+    /// The time on its clock.
     pub clock: Option<WallTime>,
-    /// The highest level of rules that its program knows; zero if it did not say so.
+    /// The highest level of rules that its program knows.
     pub level: u32,
     pub checks: Vec<Check>,
 }
@@ -167,7 +167,7 @@ impl Roster {
         let known = self.lock();
         let members = known.membership.voters.iter().chain(&known.membership.learners);
         let others = members.filter(|member| **member != self.own);
-        let levels = others.map(|it| known.levels.get(it).copied().unwrap_or(LEVEL_BEFORE));
+        let levels = others.map(|it| known.levels.get(it).copied().unwrap_or(LEVEL_MIN));
         Levels { own: self.level, common: levels.fold(self.level, u32::min) }
     }
 
@@ -377,13 +377,13 @@ mod tests {
 
     #[test]
     fn a_member_that_named_no_level_has_the_version_before() {
-        let roster = Roster::new(1, ReplicaId(1), LEVEL_BEFORE + 1, Vec::new());
+        let roster = Roster::new(1, ReplicaId(1), LEVEL_MIN + 1, Vec::new());
         let members = |voters: &[u64]| {
             let voters = voters.iter().copied().map(ReplicaId).collect();
             roster.stands(Role::Candidate, &Membership { voters, ..Membership::default() });
             roster.levels().common
         };
-        assert_eq!((members(&[1]), members(&[1, 2])), (LEVEL_BEFORE + 1, LEVEL_BEFORE));
+        assert_eq!((members(&[1]), members(&[1, 2])), (LEVEL_MIN + 1, LEVEL_MIN));
     }
 
     #[test]

@@ -88,11 +88,6 @@ impl LiveRuns {
         watching::follow(self, detail)
     }
 
-    /// The level of the rules that are in force.
-    pub fn level(&self) -> Result<u32, Error> {
-        self.handle.read(|state| state.level()).map_err(|stopped| self.stopped(stopped))
-    }
-
     /// Begins the next generation of a run; `steps` comes from a
     /// [`Plan`](dagmar_coordinator_core::retry::Plan).
     pub fn import(

@@ -41,6 +41,11 @@ pub struct Looked {
 }
 
 impl LocalStore {
+    /// The file that says how far the log in `directory` has come.
+    pub fn watermark(directory: &Path) -> std::path::PathBuf {
+        directory.join(super::watermark::NAME)
+    }
+
     /// Creates a store whose first transaction is `first`, on top of `base`; atomic.
     pub fn create(
         directory: &Path,

@@ -99,7 +99,8 @@ fn grpc_code(code: Code) -> tonic::Code {
         | Code::StillRunning
         | Code::NothingToRetry
         | Code::PipelineChanged
-        | Code::FilesMissing => tonic::Code::FailedPrecondition,
+        | Code::FilesMissing
+        | Code::Older => tonic::Code::FailedPrecondition,
         Code::Busy => tonic::Code::ResourceExhausted,
         Code::Forbidden => tonic::Code::PermissionDenied,
         Code::Unreachable => tonic::Code::Unavailable,

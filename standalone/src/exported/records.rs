@@ -78,7 +78,7 @@ impl StepRecord {
         let mut segment = SegmentWriter::default();
         let entry = RunLogEntry::Node(self.node.clone());
         // One record is far smaller than a segment.
-        segment.push(&entry).map_err(|error| unreadable(&error))?;
+        segment.push(&entry);
         let Some((_, bytes)) = segment.finish() else { return Ok(()) };
         let record = depot.keep(&bytes)?;
         let log = self.log.map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
@@ -151,7 +151,7 @@ impl Records {
     /// Encodes the records as steps that a run takes over.
     pub fn to_import(&self) -> Result<Vec<u8>, Error> {
         let nodes = self.steps.values().map(|step| step.node.clone());
-        gathered(nodes).map_err(|error| unreadable(&error))
+        Ok(gathered(nodes))
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and changes the records

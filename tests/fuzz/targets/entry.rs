@@ -26,7 +26,7 @@ pub fn check(bytes: &[u8]) {
     let mut written = Vec::new();
     encode_batch(&batch, &mut written);
     assert_eq!(decode_batch(&written).as_ref(), Ok(&batch));
-    let mut state = State::restore([super::snapshot::EVERYTHING]).expect("older ones are read");
+    let mut state = State::restore([super::snapshot::EVERYTHING]).expect("it is valid");
     let index = LogIndex(state.last_applied().0 + 1);
     let mut applied = Applied::default();
     let commands = batch.commands.len();

@@ -43,8 +43,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut events = EventBatch::default();
     events.push(&Event::Welcome { pid: 77 });
     events.push(&Event::Started(Started { fence: 9, pid: 1, wall_us: -5, boot_us: 6 }));
-    let head =
-        OutputHead { fence: 9, stream: Stream::Stderr, at_us: 6, omitted: 1, position: None };
+    let head = OutputHead { fence: 9, stream: Stream::Stderr, at_us: 6, omitted: 1, position: 4 };
     events.push(&Event::Output { head, bytes: b"\0\xff\n" });
     events.push(&Event::Exited(exited));
     events.push(&Event::NotStarted { fence: 9, step: StartStep::Program, errno: 2 });
@@ -53,11 +52,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ListedTask { fence: 1, began: None, cause: Cause::Itself },
         ListedTask { fence: 2, began, cause: Cause::Itself },
     ]));
-    let mut older = RequestBatch::default();
-    older.push(&Request::List);
-    let mut older = older.bytes().to_vec();
-    older[LENGTH_BYTES] = VERSION_MIN;
-    vec![requests.bytes().to_vec(), events.bytes().to_vec(), older]
+    vec![requests.bytes().to_vec(), events.bytes().to_vec()]
 }
 
 pub fn check(bytes: &[u8]) {

@@ -10,7 +10,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let fence = 7_u64.to_le_bytes();
     let opened = [b"\x01", BOOT.as_bytes(), BOOT.as_bytes()].concat();
     let began = [&[3], &fence[..], &[9, 0, 0, 0], &fence[..]].concat();
-    let bodies = [opened, [&[2], &fence[..]].concat(), began, [&[4], &fence[..]].concat()];
+    let bodies =
+        [opened, [&[2], &fence[..], &[0; 12]].concat(), began, [&[4], &fence[..]].concat()];
     let each = bodies.iter().map(|body| [&[body.len() as u8], &body[..]].concat());
     vec![each.collect::<Vec<_>>().concat()]
 }

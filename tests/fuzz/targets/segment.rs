@@ -23,13 +23,13 @@ pub fn run_log() -> Vec<RunLogEntry> {
 
 pub fn check(bytes: &[u8]) {
     if let Ok(manifest) = open_manifest(&seal(Kind::Manifest, 1, bytes)) {
-        let sealed = seal_manifest(&manifest).expect("what was read is written");
+        let sealed = seal_manifest(&manifest);
         assert_eq!(open_manifest(&sealed), Ok(manifest));
     }
     let Ok(entries) = read(&seal(Kind::Segment, 1, bytes)) else { return };
     let mut writer = SegmentWriter::default();
     for entry in &entries {
-        assert_eq!(writer.push(entry), Ok(None), "one segment was read, and two are written");
+        assert_eq!(writer.push(entry), None, "one segment was read, and two are written");
     }
     let again = writer.finish().map_or(Ok(Vec::new()), |(_, bytes)| read(&bytes));
     assert_eq!(again.as_ref(), Ok(&entries));

@@ -7,12 +7,9 @@ use dagmar_coordinator_core::State;
 pub const EVERYTHING: &[u8] =
     include_bytes!("../../../coordinator/core/src/stored/golden/snapshot-v1.bin");
 
-/// A lease of a class that is not there.
-const NO_CLASS: &[u8] = include_bytes!("../kept/snapshot-no-class.bin");
-
 /// Encoded chunks without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {
-    vec![EVERYTHING[HEAD_BYTES..].to_vec(), NO_CLASS.to_vec()]
+    vec![EVERYTHING[HEAD_BYTES..].to_vec()]
 }
 
 pub fn check(bytes: &[u8]) {

@@ -2,5 +2,6 @@
 
 pub mod bundles;
 pub mod newer_formats;
+pub mod prerelease_formats;
 pub mod remove;
 pub mod send;

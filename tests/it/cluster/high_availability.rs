@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use dagmar_coordinator_core::ruleset::LEVEL_BEFORE;
+use dagmar_common::graph::TEST_LEVEL_MUTEX;
+use dagmar_common::level::TEST_LEVEL;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
@@ -227,44 +228,31 @@ fn one_coordinator_becomes_three_and_its_runs_go_on() {
     until("the leader has the output", || cluster.dagmar(&["logs", "b/one"]).out.find("project"));
 }
 
-/// The switch makes a program behave like the version before.
+/// `DAGMAR_LEVEL` makes a coordinator behave like the next release.
 #[test]
 fn a_new_version_comes_to_one_coordinator_after_the_other() {
-    let pipeline = "schedule: 0 6 * * *\nsteps: {one: {command: echo said}}";
-    let three = Three { project: TestProject::with(pipeline) };
-    three.project.write("new.yaml", "steps: {one: {command: echo said, keep: [kept]}}");
-    let mut start = three.project.command(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
-    start.env("DAGMAR_LEVEL", LEVEL_BEFORE.to_string());
-    let said = RunningCommand::start(start).end();
-    assert_eq!(said.code, Some(0), "{said:?}");
+    let three = Three { project: TestProject::with("steps: {one: {command: echo said}}") };
+    let new = format!("steps: {{one: {{command: echo said, mutex: {TEST_LEVEL_MUTEX}}}}}");
+    three.project.write("new.yaml", &new);
+    let started = three.project.dagmar(&["dev", "--nodes", "3", "--detach", "--data", "d"]);
+    assert_eq!(started.code, Some(0), "{started:?}");
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
     let (first, _) = three.coordinator(names[0]);
-    let refused = || {
-        let said = three.dagmar(&["schedule", "add"], &first);
-        assert!(
-            said.err.contains("a coordinator of this cluster has an older version"),
-            "{said:?}"
-        );
-        let said = three.dagmar(&["run", "new.yaml"], &first);
-        assert!(said.err.contains("older version, which does not know `keep`"), "{said:?}");
-    };
-    refused();
     three.until_whole(&first);
     for name in names {
+        let refused = three.dagmar(&["run", "new.yaml"], &first);
+        assert!(refused.err.contains("older version, which does not know"), "{refused:?}");
         three.dev(&["kill", name, "--signal", "TERM"]);
-        let start = ["dev", "start", name, "--data", "d"];
-        until("it starts again", || (three.project.dagmar(&start).code == Some(0)).then_some(()));
+        until("it starts again", || {
+            let mut start = three.project.command(&["dev", "start", name, "--data", "d"]);
+            start.env("DAGMAR_LEVEL", TEST_LEVEL.to_string());
+            (RunningCommand::start(start).end().code == Some(0)).then_some(())
+        });
         three.until_whole(&first);
-        let said = three.dagmar(&["run", "--run-id", name], &first);
-        assert_eq!(said.code, Some(0), "{said:?}");
-        if name != names[2] {
-            refused();
-        }
+        let run = three.dagmar(&["run", "--run-id", name], &first);
+        assert_eq!(run.code, Some(0), "{run:?}");
     }
     until("the new version leads with its rules", || {
-        let said = three.dagmar(&["schedule", "add"], &first);
-        (said.code == Some(0)).then_some(())
+        (three.dagmar(&["run", "new.yaml"], &first).code == Some(0)).then_some(())
     });
-    let said = three.dagmar(&["run", "new.yaml"], &first);
-    assert_eq!(said.code, Some(0), "{said:?}");
 }

@@ -2,8 +2,8 @@
 
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered, ToWorker};
+use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_coordinator_core::ruleset::{LEVEL, LEVEL_BEFORE};
 use dagmar_worker_core::Stop;
 
 use super::network::{Network, Parcel, Place};
@@ -67,8 +67,8 @@ impl Air {
         Air {
             now: BootTime(1_000_000),
             network: Network::draw(&mut random),
-            // Some clusters begin with the version before, and get this one at restarts.
-            levels: vec![random.pick(&[LEVEL_BEFORE, LEVEL, LEVEL, LEVEL]); members.len()],
+            // Some clusters start at the lower level, and are upgraded at restarts.
+            levels: vec![random.pick(&[LEVEL, TEST_LEVEL, TEST_LEVEL, TEST_LEVEL]); members.len()],
             random,
             history: History::default(),
             streams: Streams::default(),

@@ -235,11 +235,6 @@ impl Client {
         if may_be_asked_again(reply) {
             return self.ask_again(ticket, air);
         }
-        if *reply == Reply::Refused(Refusal::OldReplicas) {
-            // Nothing was proposed, and nobody knows when the upgrade ends. The client gives up.
-            self.take(ticket);
-            return;
-        }
         let Some(id) = ticket.request else { return };
         air.history.mix(air.now, format!("{reply:?}").as_bytes());
         air.promises.answered(id, reply);

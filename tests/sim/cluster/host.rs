@@ -2,6 +2,7 @@
 
 use dagmar_common::ids::{ReplicaId, RunNo, WorkerNo};
 use dagmar_common::large;
+use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::Conditions;
 use dagmar_coordinator::decider;
@@ -9,7 +10,6 @@ use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::leader::Leader;
-use dagmar_coordinator_core::ruleset::{LEVEL, LEVEL_BEFORE};
 use dagmar_coordinator_core::stored::{self, Frozen};
 use dagmar_member::{AppliedEntry, Halt, Levels, Member, MemberConfig, MemberOutput};
 use dagmar_replica::{
@@ -59,7 +59,7 @@ impl Host {
         air.note(|| format!("n{} starts from snapshot {base} and log {last}", life.node));
         let state = chunks.map_or_else(State::new, |chunks| restore(&chunks));
         if life.number > 1 {
-            air.levels[here.place] = LEVEL;
+            air.levels[here.place] = TEST_LEVEL;
         }
         let seed = air.random.next();
         let config = MemberConfig {
@@ -204,7 +204,7 @@ impl Host {
     /// Executes all outputs of the member that are due now.
     pub fn turn(&mut self, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
         self.busy = Span(0);
-        let common = air.levels.iter().copied().min().unwrap_or(LEVEL);
+        let common = air.levels.iter().copied().min().unwrap_or(TEST_LEVEL);
         self.member.knows(Levels { own: air.levels[here.place], common });
         self.write_records(air);
         self.looks();
@@ -401,8 +401,8 @@ impl Host {
         let (replies, effects) = (self.member.replies(), self.member.effects());
         if let Some(batch) = air.witness.applied(entry, replies, effects) {
             air.witness.time_is(self.member.state().log_time(), air.now);
-            let is_old = self.member.state().level() == LEVEL_BEFORE;
-            air.told.for_older += u64::from(is_old && air.levels[here.place] == LEVEL);
+            let is_old = self.member.state().level() == LEVEL;
+            air.told.for_older += u64::from(is_old && air.levels[here.place] == TEST_LEVEL);
             air.judge.applied(&crate::judge::Entry { batch: &batch, effects });
             for effect in effects {
                 if let Effect::Start { worker, fence } = effect

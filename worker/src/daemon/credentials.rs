@@ -51,7 +51,7 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
 fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
     match std::fs::read_to_string(path.with_extension(USED)) {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
-        // An earlier version joined, and noted nothing.
+        // The certificate was issued elsewhere, or the worker died before it noted the token.
         Err(_) => {
             let certificate = Certificate::read(path)?;
             Ok(certificate.facts.check(connection::now()).is_err() || !token.is_for(&certificate))

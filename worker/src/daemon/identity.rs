@@ -12,7 +12,7 @@ use dagmar_storage::files;
 
 use crate::records;
 
-const FILE: &str = "worker";
+pub const FILE: &str = "worker";
 /// Has what a row of lifetimes belongs to, and its number.
 const ROW: &str = "records.row";
 const VERSION: u16 = 1;

@@ -31,6 +31,7 @@ use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
 use dagmar_daemon::manager;
 use dagmar_storage::leave_out;
+use dagmar_storage::prerelease;
 use dagmar_supervisor::clock;
 use dagmar_worker_core::Identity;
 
@@ -140,6 +141,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     choose_cryptography();
     let join = arguments.join.unwrap_or_default();
     let places = Places::parse(&join)?;
+    prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data = prepare(&arguments.data)?;
     let lock = lock(&data)?;
     let tenant = tenant(arguments.task_user.as_deref(), &data)?;
@@ -435,6 +437,7 @@ fn config(data: &Path, gpus: Vec<String>, tenant: Option<RunAs>) -> Result<Confi
 
 /// Ends the tasks that a daemon which no longer runs left in its data directory.
 pub fn end_tasks(data: &Path) -> Result<(), Error> {
+    prerelease::check_directory(data, [data.join(identity::FILE)])?;
     let _lock = lock(data)?;
     let records = data.join(records::FILE);
     let left = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;

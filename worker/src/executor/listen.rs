@@ -80,10 +80,7 @@ impl Listener {
                 };
                 let (at, omitted) = (Some(WallTime(head.at_us)), head.omitted);
                 let text = LogText { stream, at, omitted, bytes };
-                match head.position {
-                    Some(at) => self.shared.logs.append_at(Fence(head.fence), at, text),
-                    None => self.shared.logs.append(Fence(head.fence), text),
-                }
+                self.shared.logs.append_at(Fence(head.fence), head.position, text);
             }
             Event::Started(started) => self.began(&started),
             Event::Exited(exited) => self.exited(&exited),

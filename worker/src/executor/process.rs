@@ -66,7 +66,7 @@ pub struct Processes {
     /// Trials of an earlier daemon that go on.
     going: BTreeMap<Fence, Cause>,
     follows_crash: bool,
-    /// The supervisor was started by an earlier daemon, perhaps of an older version.
+    /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
 }
 
@@ -435,12 +435,8 @@ impl Processes {
         self.send(&batch);
     }
 
-    /// Takes trials back that have not begun. A supervisor of an earlier program may not know this
-    /// request.
+    /// Takes trials back that have not begun.
     pub fn recall(&self, fences: &[Fence]) {
-        if self.is_adopted {
-            return;
-        }
         let mut batch = RequestBatch::default();
         fences.iter().for_each(|fence| batch.push(&Request::Recall { fence: fence.0 }));
         self.send(&batch);

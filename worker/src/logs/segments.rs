@@ -142,7 +142,7 @@ impl Segments {
         let (mut inner, mut omitted) = (self.lock(), text.omitted);
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
-            // An earlier supervisor repeats only so much to the next daemon.
+            // A supervisor repeats only so much to the next daemon.
             inner.checkpoint();
         }
         for bytes in text.bytes.chunks(CHUNK_BYTES) {

@@ -1,6 +1,6 @@
 //! The stored form of records.
 //!
-//! Version 2 of a record's body, little-endian:
+//! Version 1 of a record's body, little-endian:
 //! * `1 | boot id, 36 bytes | mark, 36 bytes`: a supervisor was started;
 //! * `2 | fence u64 | run u64 | milli-cpus u32 | path`: written before the supervisor is asked for
 //!   a process;
@@ -8,8 +8,6 @@
 //! * `4 | fence u64`: the leader has answered for the trial, and no process of it is left;
 //! * `5 | mark, 36 bytes | length u64`: alone in a file beside the records, see `synced.rs`;
 //! * `6 | outcome`: the process ended, see `outcome.rs`.
-//!
-//! In version 1, record 2 ends after the fence, and there is no record 6.
 
 use std::sync::Arc;
 
@@ -19,7 +17,7 @@ use dagmar_common::lease::Outcome;
 
 use super::{RecordedProcess, outcome};
 
-pub(super) const VERSION: u16 = 2;
+pub(super) const VERSION: u16 = 1;
 pub(super) const UUID_BYTES: usize = 36;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +29,7 @@ pub(super) enum Record {
     Finished(Outcome),
 }
 
-/// The identity of a trial; empty where version 1 did not record it.
+/// The identity of a trial; empty if the records were damaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordedTrial {
     pub run: RunNo,
@@ -87,7 +85,6 @@ impl Record {
         let (fence, fields) = fields.split_first_chunk()?;
         let fence = Fence(u64::from_le_bytes(*fence));
         match (tag, fields.len()) {
-            (2, 0) => Some(Record::Asked { fence, trial: RecordedTrial::default() }),
             (2, _) => {
                 let (run, fields) = fields.split_first_chunk()?;
                 let (cpu_millis, path) = fields.split_first_chunk()?;
@@ -114,7 +111,7 @@ mod tests {
 
     /// The stored forms are frozen: every later version reads these bytes.
     #[test]
-    fn the_bytes_of_both_versions_stand() {
+    fn version_1_keeps_its_bytes() {
         let uuid = "0".repeat(UUID_BYTES);
         let opened = Record::Opened { boot: uuid.clone(), mark: uuid.clone() };
         let trial = RecordedTrial { run: RunNo(7), path: "m.1.s".into(), cpu_millis: 1_000 };
@@ -131,10 +128,8 @@ mod tests {
         ] {
             let mut out = Vec::new();
             record.seal_into(&mut out);
-            assert_eq!(out, envelope::seal(Kind::WorkerRecord, 2, &body));
+            assert_eq!(out, envelope::seal(Kind::WorkerRecord, 1, &body));
             assert_eq!(Record::read(&body), Some(record));
         }
-        let unnamed = Record::Asked { fence: Fence(258), trial: RecordedTrial::default() };
-        assert_eq!(Record::read(&[2, 2, 1, 0, 0, 0, 0, 0, 0]), Some(unnamed), "version 1");
     }
 }

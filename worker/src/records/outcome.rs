@@ -1,6 +1,6 @@
 //! The stored form of an outcome in a worker's records.
 //!
-//! Version 2 of its bytes, little-endian: `fence u64 | ending u8 | detail u32 | began i64 |
+//! Version 1 of its bytes, little-endian: `fence u64 | ending u8 | detail u32 | began i64 |
 //! took u64 | log`, then the last lines as text, then each output as `way u8 | name | value`. The
 //! log is `0`, or `1 | fence u64 | segment u32 | offset u64 | length u64 | dropped u64`. A text is
 //! `length u32 | bytes`.
@@ -160,7 +160,7 @@ mod tests {
 
     /// The stored form is frozen: every later version reads these bytes.
     #[test]
-    fn the_bytes_of_version_2_stand() {
+    fn version_1_keeps_its_bytes() {
         let mut bytes = Vec::new();
         write(&full(Ending::Failed(ExitReason::Code(3))), &mut bytes);
         let golden = [

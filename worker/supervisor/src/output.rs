@@ -128,7 +128,7 @@ impl Output {
 
     fn pass(&mut self, stream: Stream, bytes: &[u8], mut send: impl FnMut(&Event<'_>)) {
         let (fence, at_us) = (self.fence, clock::wall_us());
-        let mut head = OutputHead { fence, stream, at_us, omitted: 0, position: None };
+        let mut head = OutputHead { fence, stream, at_us, omitted: 0, position: 0 };
         if self.recent.is_empty() && self.fits(stream, bytes) {
             self.sent[stream as usize] += bytes.len() as u64;
             self.place(&mut head, bytes);
@@ -173,7 +173,7 @@ impl Output {
 
     /// Gives a piece that is sent now its position.
     fn place(&mut self, head: &mut OutputHead, bytes: &[u8]) {
-        head.position = Some(self.position);
+        head.position = self.position;
         self.position += bytes.len() as u64;
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A frame is `length u32 | version u8 | kind u8 | fields`, little-endian; the length does not
 //! include itself. Numbers of kinds are never reused. A supervisor outlives an upgrade of its
-//! daemon, so each side reads its own version and the previous one. Version 1 has no positions.
+//! daemon, so each side reads its own version and the previous one.
 //! There is no checksum, because a socket pair damages nothing.
 
 mod batch;
@@ -17,7 +17,7 @@ pub use frames::Frames;
 use crate::packed::PackedView;
 
 /// The version that is written.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 1;
 /// The oldest version that is read.
 pub const VERSION_MIN: u8 = 1;
 
@@ -174,8 +174,8 @@ pub struct OutputHead {
     /// Bytes of this stream that were left out right before this piece.
     pub omitted: u64,
     /// Bytes of both streams that were sent before this piece. Pieces that a dead daemon may not
-    /// have stored are sent again to the next one, which knows them by it. None in version 1.
-    pub position: Option<u64>,
+    /// have stored are sent again to the next one, which knows them by it.
+    pub position: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

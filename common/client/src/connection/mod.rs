@@ -46,6 +46,9 @@ pub type Connection = InterceptedService<Channel, Authorization>;
 /// output that ask to go the same way.
 pub const FORWARDED: &str = "dagmar-forwarded";
 
+/// Tells this build from pre-release builds, which sent only the name of their gRPC library.
+pub const USER_AGENT: &str = concat!("dagmar/", env!("CARGO_PKG_VERSION"));
+
 /// Longer than the limits of the TLS connector, which explains what was too slow.
 const CONNECTED_WITHIN: Duration = Duration::from_millis(4_800);
 /// The lead of one place over the next.
@@ -156,7 +159,7 @@ async fn connect_at(
 /// Learns the places of all coordinators from one of them, and returns that of the leader.
 pub async fn learn(places: &Places, with: &Credentials, from: Connection) -> Option<Address> {
     let asked = ClusterServiceClient::new(from).list_members(v1::ListMembersRequest {}).await;
-    // A coordinator that is alone has none, and an older one does not know the method.
+    // A coordinator that is alone has none.
     let members = asked.map_or_else(|_| Vec::new(), |answer| answer.into_inner().members);
     let is_usable = |address: &Address| match with {
         Credentials::Token(_) => address.is_loopback(),
@@ -247,6 +250,7 @@ async fn channel(address: &Address, config: ClientConfig) -> Result<Channel, Err
 
 fn endpoint(address: &Address) -> Result<Endpoint, Error> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    let endpoint = endpoint.and_then(|endpoint| endpoint.user_agent(USER_AGENT));
     let endpoint = endpoint.map_err(|error| unreachable(address, &error))?;
     Ok(endpoint
         .connect_timeout(CONNECTED_WITHIN)

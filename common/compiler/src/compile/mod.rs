@@ -44,7 +44,7 @@ pub(crate) fn compile(spec: PipelineSpec<'_>, report: &mut Report<'_>) -> Graph 
         });
     }
     lowering.section(spec.root, report);
-    share(&mut lowering.graph.tasks, u32::MAX);
+    share(&mut lowering.graph.tasks);
     lowering.graph.finish()
 }
 

@@ -163,7 +163,7 @@ fn secrets_are_names_and_one_source() {
     assert_eq!(both.tasks[1].secrets, secrets(&[], &["A", "B"], dotenv("a.env")));
     let mut tasks = [both.tasks[1].clone(), both.tasks[0].clone(), Task::default()];
     tasks[0].secrets = secrets(&["A"], &[], dotenv("b.env"));
-    share(&mut tasks, u32::MAX);
+    share(&mut tasks);
     let others = |file: &str, names: &[&str]| {
         vec![(dotenv(file), names.iter().map(|name| name.to_string()).collect::<Vec<_>>())]
     };

@@ -1,19 +1,16 @@
 //! The archive of a run in bytes: a manifest, and segments with the records of its nodes.
 
-mod v1;
-
-pub use v1::{decode_entry, encode_entry};
-
+use bincode::{Decode, Encode};
 use thiserror::Error;
 
-use super::{AttemptRecord, CodeIdentity, RunLogEntry, RunRecord};
+use super::{CodeIdentity, RunLogEntry, RunRecord};
+use crate::encoding::{self, EncodingError};
 use crate::envelope::{self, EnvelopeError, Kind};
 use crate::ids::Digest;
-use crate::lease::ExitReason;
 use crate::limits::SEGMENT_BYTES_MAX;
 
 /// The table of contents of an archive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Manifest {
     pub record: RunRecord,
     /// The pipeline's name, or that of its file.
@@ -27,7 +24,7 @@ pub struct Manifest {
     pub program: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SegmentName {
     /// The digest of the whole file, envelope included.
     pub digest: Digest,
@@ -43,34 +40,45 @@ pub enum Unreadable {
     #[error("has digest {found:.12}, but {expected:.12} was written")]
     OtherContent { expected: Digest, found: Digest },
     #[error("does not decode: {0}")]
-    Form(String),
+    Encoding(#[from] EncodingError),
+    #[error("has {count} folded frames that are out of bounds")]
+    FoldedFrames { count: u32 },
 }
 
 const MANIFEST_VERSION: u16 = 1;
-const SEGMENT_VERSION: u16 = 3;
-/// The version of segments in which nothing ran out of memory, which older programs read too.
-const SEGMENT_VERSION_EXPORTED: u16 = 2;
-/// The version of those without exported outputs.
-const SEGMENT_VERSION_PLAIN: u16 = 1;
+const SEGMENT_VERSION: u16 = 1;
 
-pub fn seal_manifest(manifest: &Manifest) -> Result<Vec<u8>, Unreadable> {
+pub fn seal_manifest(manifest: &Manifest) -> Vec<u8> {
     let mut body = Vec::new();
-    v1::encode_manifest(manifest, &mut body)?;
-    Ok(envelope::seal(Kind::Manifest, MANIFEST_VERSION, &body))
+    encoding::encode_into(manifest, &mut body);
+    envelope::seal(Kind::Manifest, MANIFEST_VERSION, &body)
 }
 
 pub fn open_manifest(bytes: &[u8]) -> Result<Manifest, Unreadable> {
     let (_, body) = envelope::open(Kind::Manifest, MANIFEST_VERSION, bytes)?;
-    v1::decode_manifest(body)
+    Ok(encoding::decode(body)?)
 }
 
-/// Divides a story into segments.
+/// Appends the stored form of one entry.
+pub fn encode_entry(entry: &RunLogEntry, out: &mut Vec<u8>) {
+    encoding::encode_into(entry, out);
+}
+
+/// Decodes the first entry in `bytes` and returns it with its length.
+pub fn decode_entry(bytes: &[u8]) -> Result<(RunLogEntry, usize), Unreadable> {
+    match encoding::decode_first(bytes)? {
+        (RunLogEntry::Alike(alike), _) if !alike.is_sound() => {
+            Err(Unreadable::FoldedFrames { count: alike.count })
+        }
+        decoded => Ok(decoded),
+    }
+}
+
+/// Divides a run log into segments.
 #[derive(Debug, Default)]
 pub struct SegmentWriter {
     body: Vec<u8>,
     entries: u32,
-    /// The lowest version that has a form for all entries.
-    version: u16,
     scratch: Vec<u8>,
 }
 
@@ -78,46 +86,27 @@ impl SegmentWriter {
     /// Adds an entry. If it no longer fits into the current segment, returns that segment.
     ///
     /// An entry that is larger than a segment gets one of its own.
-    pub fn push(
-        &mut self,
-        entry: &RunLogEntry,
-    ) -> Result<Option<(SegmentName, Vec<u8>)>, Unreadable> {
+    pub fn push(&mut self, entry: &RunLogEntry) -> Option<(SegmentName, Vec<u8>)> {
         self.scratch.clear();
-        v1::encode_entry(entry, &mut self.scratch)?;
+        encode_entry(entry, &mut self.scratch);
         let room = SEGMENT_BYTES_MAX - envelope::HEAD_BYTES;
         let is_full = self.entries > 0 && self.body.len() + self.scratch.len() > room;
         let full = if is_full { self.finish() } else { None };
         self.body.extend_from_slice(&self.scratch);
         self.entries += 1;
-        self.version = self.version.max(version_of(entry));
-        Ok(full)
+        full
     }
 
     pub fn finish(&mut self) -> Option<(SegmentName, Vec<u8>)> {
         if self.entries == 0 {
             return None;
         }
-        let version = std::mem::take(&mut self.version);
-        let bytes = envelope::seal(Kind::Segment, version, &self.body);
+        let bytes = envelope::seal(Kind::Segment, SEGMENT_VERSION, &self.body);
         let digest = Digest::of(&bytes);
         let name = SegmentName { digest, bytes: bytes.len() as u64, entries: self.entries };
         self.body.clear();
         self.entries = 0;
         Some((name, bytes))
-    }
-}
-
-fn version_of(entry: &RunLogEntry) -> u16 {
-    let nodes = match entry {
-        RunLogEntry::Node(node) => std::slice::from_ref(node),
-        RunLogEntry::Alike(alike) => &alike.nodes[..],
-        RunLogEntry::Frame(_) => &[],
-    };
-    let starved = |attempt: &AttemptRecord| attempt.reason == Some(ExitReason::OutOfMemory);
-    match entry {
-        _ if nodes.iter().flat_map(|node| &node.attempts).any(starved) => SEGMENT_VERSION,
-        RunLogEntry::Node(node) if !node.exported.is_empty() => SEGMENT_VERSION_EXPORTED,
-        _ => SEGMENT_VERSION_PLAIN,
     }
 }
 
@@ -141,7 +130,7 @@ pub fn read_segment<E: From<Unreadable>>(
     let opened = envelope::open(Kind::Segment, SEGMENT_VERSION, bytes);
     let (_, mut body) = opened.map_err(|error| E::from(Unreadable::from(error)))?;
     while !body.is_empty() {
-        let (entry, taken) = v1::decode_entry(body)?;
+        let (entry, taken) = decode_entry(body)?;
         body = &body[taken..];
         visit(entry)?;
     }

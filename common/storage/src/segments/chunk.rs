@@ -2,7 +2,6 @@
 //!
 //! The body is `fence u64`, then any number of `stream u8 | at i64 | omitted u64 | length u32 |
 //! bytes`, little-endian. Stream 1 is stdout, 2 is stderr; `at` is in microseconds since 1970.
-//! Version 1, which is still read, has neither `at` nor `omitted`.
 
 use std::ops::Range;
 
@@ -12,7 +11,7 @@ use dagmar_common::time::WallTime;
 
 use crate::segments::{LogText, Stream};
 
-const VERSION: u16 = 2;
+const VERSION: u16 = 1;
 pub const FENCE_BYTES: usize = 8;
 const PIECE_HEAD_BYTES: usize = 21;
 /// Bytes that a stream writes within this time share a piece, and the time of the first of them.
@@ -84,17 +83,17 @@ impl Body {
     }
 
     pub fn pieces(&self) -> Pieces<'_> {
-        Pieces { version: VERSION, rest: &self.bytes[FENCE_BYTES..] }
+        Pieces { rest: &self.bytes[FENCE_BYTES..] }
     }
 }
 
 /// Reads the first chunk in `bytes`: the attempt's fence, its pieces, and the bytes behind it.
 pub fn open_first(bytes: &[u8]) -> Result<(Fence, Pieces<'_>, &[u8]), EnvelopeError> {
-    let (version, body, behind) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
+    let (_, body, behind) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
     let Some((fence, rest)) = body.split_first_chunk() else {
         return Err(EnvelopeError::Foreign);
     };
-    Ok((Fence(u64::from_le_bytes(*fence)), Pieces { version, rest }, behind))
+    Ok((Fence(u64::from_le_bytes(*fence)), Pieces { rest }, behind))
 }
 
 /// The same chunk, as long as it was and without its text.
@@ -132,7 +131,6 @@ pub fn fence_of(head: &[u8; HEAD_BYTES + FENCE_BYTES]) -> Fence {
 /// An iterator over pieces, in the order in which they were read from the task.
 #[derive(Clone, Copy, Debug)]
 pub struct Pieces<'a> {
-    version: u16,
     rest: &'a [u8],
 }
 
@@ -140,15 +138,10 @@ impl<'a> Iterator for Pieces<'a> {
     type Item = LogText<&'a [u8]>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (stream, mut rest) = self.rest.split_first()?;
-        let (mut at, mut omitted) = (0, 0);
-        if self.version > 1 {
-            let head: (&[u8; 8], _) = rest.split_first_chunk()?;
-            at = i64::from_le_bytes(*head.0);
-            let head: (&[u8; 8], _) = head.1.split_first_chunk()?;
-            omitted = u64::from_le_bytes(*head.0);
-            rest = head.1;
-        }
+        let (stream, rest) = self.rest.split_first()?;
+        let (at, rest) = rest.split_first_chunk()?;
+        let (omitted, rest) = rest.split_first_chunk()?;
+        let (at, omitted) = (i64::from_le_bytes(*at), u64::from_le_bytes(*omitted));
         let (length, rest) = rest.split_first_chunk()?;
         let (bytes, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         self.rest = rest;
@@ -203,29 +196,15 @@ mod tests {
 
     /// Stored forms are frozen: later versions read these bytes.
     #[test]
-    fn the_bytes_of_each_version_stand() {
-        let version_1 = [
-            &b"DGM1"[..],
-            &[12, 0, 1, 0, 14, 0, 0, 0],
-            &[31, 229, 98, 6],
-            &[2, 1, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, b'x'],
-        ]
-        .concat();
-        let (fence, pieces, _) = open_first(&version_1).unwrap();
-        let expected = LogText { at: None, ..text(Stream::Stderr, 0, 0, b"x") };
-        assert_eq!((fence, pieces.collect::<Vec<_>>()), (Fence(0x0102), vec![expected]));
+    fn version_1_keeps_its_bytes() {
         let mut body = Body::new(Fence(0x0102));
         body.push(text(Stream::Stderr, 3, 4, b"x"));
         let mut out = Vec::new();
         body.seal_into(&mut out);
-        let version_2 = [
-            &b"DGM1"[..],
-            &[12, 0, 2, 0, 30, 0, 0, 0],
-            &[37, 76, 208, 160],
-            &[2, 1, 0, 0, 0, 0, 0, 0],
+        let expected = [
+            &[2, 1, 0, 0, 0, 0, 0, 0][..],
             &[2, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, b'x'],
-        ]
-        .concat();
-        assert_eq!(out, version_2);
+        ];
+        assert_eq!(out, envelope::seal(Kind::LogChunk, 1, &expected.concat()));
     }
 }

@@ -69,7 +69,7 @@ impl State {
         *units += 1;
         match command {
             Command::LeaderUp(ruleset) => self.leader_is_up(entry, *ruleset, out),
-            Command::Continue => Reply::Done,
+            Command::Continue | Command::TestOnly => Reply::Done,
             Command::Stage { part, digest, offset, total, bytes } => {
                 self.stage((digest, part), (offset, total), bytes)
             }

@@ -151,9 +151,9 @@ impl State {
             if let Some(lease) = its_own {
                 // The worker returned it unasked and unstarted, so it cannot start this trial now.
                 let waits = !started && !lease.is_recalled;
-                let counts = started && (had_cpus.contains(&fence) || self.ruleset.level < 2);
+                let counts = started && had_cpus.contains(&fence);
                 let lapse = match staging_failure.as_deref() {
-                    Some(reason) if !started && self.ruleset.level >= 6 => Lapse::NotStaged(reason),
+                    Some(reason) if !started => Lapse::NotStaged(reason),
                     _ => Lapse::Returned { started, counts, waits },
                 };
                 self.lapse(entry, fence, lapse, out);

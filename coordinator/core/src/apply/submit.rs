@@ -204,7 +204,7 @@ impl State {
         entry: EntryContext,
     ) -> (Vec<ReadyQueue>, Arc<[u32]>) {
         let queue_of = graph.graph.tasks.iter().map(|task| {
-            let class = self.schedule.intern(task, self.ruleset.level, entry.now);
+            let class = self.schedule.intern(task, entry.now);
             let known = queues.iter().position(|queue| queue.class == class);
             known.unwrap_or_else(|| {
                 queues.push(ReadyQueue::new(class));

@@ -65,7 +65,7 @@ impl State {
             return Reply::Dropped;
         }
         let is_newer = hello.incarnation.number > row.incarnation.number;
-        let remembers = self.ruleset.level >= 5 && hello.incarnation.remembers(row.incarnation);
+        let remembers = hello.incarnation.remembers(row.incarnation);
         row.incarnation = hello.incarnation;
         row.name = hello.name.into();
         row.labels = hello.labels.into();
@@ -79,7 +79,7 @@ impl State {
         }
         row.resources = resources.into();
         row.lost_after = self.ruleset.lost_after_for(hello.lost_after);
-        row.unhealthy = hello.unhealthy.filter(|_| self.ruleset.level >= 6).map(Arc::from);
+        row.unhealthy = hello.unhealthy.map(Arc::from);
         let before = std::mem::replace(&mut row.cpu_millis, hello.cpu_millis);
         self.workers.capacity += u64::from(hello.cpu_millis);
         self.workers.capacity -= u64::from(before);

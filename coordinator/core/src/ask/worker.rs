@@ -98,7 +98,7 @@ impl State {
     /// but never below the time in which an exclusive process stops by itself (lease rule L17).
     pub(crate) fn lost_after(&self, worker: WorkerNo, fence: Fence) -> Span {
         let own = self.workers.get(worker).lost_after;
-        let lease = self.leases.get(fence).filter(|_| self.ruleset.level >= 6);
+        let lease = self.leases.get(fence);
         let class = lease.map(|lease| &self.schedule.classes[lease.class as usize]);
         let time_limit = class.and_then(|class| class.placement.stay());
         time_limit.map_or(own, |limit| own.min(limit.max(self.ruleset.lost_after_min)))

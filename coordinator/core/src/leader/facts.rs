@@ -83,7 +83,7 @@ impl Facts for State {
                 && worker.program == hello.program
                 && worker.protocol == hello.protocol
                 && worker.lost_after == self.ruleset.lost_after_for(hello.lost_after)
-                && (worker.unhealthy == hello.unhealthy.as_deref() || self.ruleset.level < 6)
+                && worker.unhealthy == hello.unhealthy.as_deref()
                 && worker.resources.len() == hello.resources.len()
                 && worker.resources.iter().zip(&hello.resources).all(is_same)
         })

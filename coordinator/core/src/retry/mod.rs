@@ -97,15 +97,14 @@ struct HandedOn {
 
 /// Encodes the records of steps that ended in other processes of the same run, for
 /// [`Import::steps`](crate::command::Import).
-pub fn gathered(nodes: impl Iterator<Item = NodeRecord>) -> Result<Vec<u8>, Unreadable> {
-    let steps = nodes.map(|node| Ok((node.path.clone(), encode(node)?)));
-    Ok(encode_steps(&steps.collect::<Result<_, Unreadable>>()?))
+pub fn gathered(nodes: impl Iterator<Item = NodeRecord>) -> Vec<u8> {
+    encode_steps(&nodes.map(|node| (node.path.clone(), encode(node))).collect())
 }
 
-fn encode(node: NodeRecord) -> Result<Vec<u8>, Unreadable> {
+fn encode(node: NodeRecord) -> Vec<u8> {
     let mut record = Vec::new();
-    encode_entry(&RunLogEntry::Node(node), &mut record)?;
-    Ok(record)
+    encode_entry(&RunLogEntry::Node(node), &mut record);
+    record
 }
 
 impl<'a> Planner<'a> {
@@ -210,7 +209,7 @@ impl Plan {
         // The list of the map has them.
         alike.labels.clear();
         let (key, mut record) = (alike_key(&alike.composite, alike.first), Vec::new());
-        encode_entry(&RunLogEntry::Alike(alike), &mut record)?;
+        encode_entry(&RunLogEntry::Alike(alike), &mut record);
         self.steps.insert(key.into(), record);
         Ok(())
     }
@@ -279,7 +278,7 @@ impl Plan {
             node.outputs.push(data::taken_from(source, &node.path));
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }
-        self.steps.insert(node.path.clone(), encode(node)?);
+        self.steps.insert(node.path.clone(), encode(node));
         Ok(())
     }
 
@@ -328,12 +327,9 @@ impl Plan {
         self.steps
     }
 
-    /// Encodes the steps for [`Import::steps`](crate::command::Import), for rules of this level.
-    pub fn steps(&self, level: u32) -> Result<Vec<u8>, Unreadable> {
-        if level >= 5 {
-            return Ok(encode_steps(&self.steps));
-        }
-        gathered(self.nodes()?.into_iter())
+    /// Encodes the steps for [`Import::steps`](crate::command::Import).
+    pub fn steps(&self) -> Vec<u8> {
+        encode_steps(&self.steps)
     }
 
     /// The records of all steps, also of items that share one.

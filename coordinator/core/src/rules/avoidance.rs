@@ -42,9 +42,6 @@ impl RunTurn<'_> {
 
     /// Makes the next trial prefer other workers, and wait for a busy one for `patience`.
     pub(super) fn avoid(&mut self, row: u32, worker: WorkerNo, patience: Span) {
-        if self.ruleset.level < 6 {
-            return;
-        }
         let avoidance = self.run.avoidances.entry(row).or_default();
         avoidance.workers.retain(|other| *other != worker);
         avoidance.workers.push(worker);

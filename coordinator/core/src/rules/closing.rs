@@ -69,13 +69,11 @@ impl RunTurn<'_> {
                 row.marks.set(FrameMarks::FAILED_BEFORE_END);
             }
             let (first, mut result) = (row.first, row.result.clone());
-            if self.ruleset.level >= 5 {
-                // Files of failed steps are seen here as by their handlers.
-                for no in graph.graph.section(section).nodes() {
-                    let node = self.run.nodes.get(first + no.0);
-                    if node.status == NodeStatus::Failed {
-                        result = result.join(&node.view);
-                    }
+            // Files of failed steps are seen here as by their handlers.
+            for no in graph.graph.section(section).nodes() {
+                let node = self.run.nodes.get(first + no.0);
+                if node.status == NodeStatus::Failed {
+                    result = result.join(&node.view);
                 }
             }
             for node in &end.closing {

@@ -19,7 +19,7 @@ use crate::state::timer::Due;
 use crate::state::trial::{TrialRest, TrialRow};
 
 /// A step that keeps its progress may lose so many times more workers than others: each attempt
-/// gets further. Part of level 5 of the rules.
+/// gets further. Changing this needs a new rule level.
 const KEPT_CRASHES: u32 = 20;
 
 /// The way in which a lease ended without an outcome.
@@ -334,7 +334,7 @@ impl RunTurn<'_> {
         let row = lease.node;
         let task = self.task(row);
         let care = task.map(|task| task.care).unwrap_or_default();
-        let keeps = self.ruleset.level >= 5 && task.is_some_and(|task| !task.keep.is_empty());
+        let keeps = task.is_some_and(|task| !task.keep.is_empty());
         let limit = self.ruleset.crash_limit * if keeps { KEPT_CRASHES } else { 1 };
         if self.is_stopped(row) {
             let why = match lapse {
@@ -395,7 +395,7 @@ impl RunTurn<'_> {
             }
             NodeStatus::Leased => self.cancel_trial(row),
             // A composite whose condition is being decided may have results to keep, too.
-            _ if self.ruleset.level >= 5 && self.may_open(row) => {}
+            _ if self.may_open(row) => {}
             _ => self.end_waiting(row, NodeStatus::Cancelled, Why::RunStopped),
         }
     }

@@ -48,7 +48,7 @@ impl RunTurn<'_> {
     pub(super) fn halt_group(&mut self, group: u32) {
         let node = self.run.groups.get(group).node;
         // The composite was stopped with its run, which tells how it ends.
-        if self.ruleset.level >= 5 && self.run.stop.is_some() && !self.is_spared(node) {
+        if self.run.stop.is_some() && !self.is_spared(node) {
             return;
         }
         let row = self.run.groups.get_mut(group);

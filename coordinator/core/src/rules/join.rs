@@ -122,10 +122,6 @@ impl RunTurn<'_> {
 
     /// The kind of edge, if any, on which an ended node hands on that a failure is being handled.
     fn handles(&self, row: u32) -> Option<EdgeKind> {
-        // Older logs have no such mark in their states.
-        if self.ruleset.level < 3 {
-            return None;
-        }
         let node = self.run.nodes.get(row);
         let is_halted = self.run.frames.get(node.frame).marks.has(FrameMarks::STOPPED);
         let is_spared = node.marks.has(NodeMarks::HANDLES);

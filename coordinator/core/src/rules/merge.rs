@@ -41,9 +41,8 @@ impl RunTurn<'_> {
         let mut names = std::mem::take(&mut row.merge.names);
         for name in declared {
             let merged = names.entry(name).or_insert_with(MergedName::no_values);
-            // Whatever has run, the value is of one type. Before level 5 an item that did not run
-            // the declaring step could leave the last value alone.
-            merged.is_list |= self.ruleset.level >= 5;
+            // Whatever has run, the value is of one type.
+            merged.is_list = true;
         }
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
         let (section, no) = self.run.place(node);
@@ -62,10 +61,9 @@ impl RunTurn<'_> {
         self.end_group(group, status, why);
     }
 
-    /// The names that become lists even if no item of the map writes them. Before level 4 there
-    /// were none.
+    /// The names that become lists even if no item of the map writes them.
     pub(super) fn declared_lists(&self, composite: CompositeNo) -> Vec<Arc<str>> {
-        let lists = self.run.graph.lists.get(&composite).filter(|_| self.ruleset.level >= 4);
+        let lists = self.run.graph.lists.get(&composite);
         lists.into_iter().flatten().cloned().collect()
     }
 

@@ -132,8 +132,7 @@ impl RunTurn<'_> {
         let row = self.run.frames.get(frame);
         let Some(imported) = &self.run.imported else { return false };
         let next = || format!("{}.{}.", self.run.composite_path(row.group), row.item + 1);
-        self.ruleset.level >= 5
-            && self.run.groups.get(row.group).is_halted
+        self.run.groups.get(row.group).is_halted
             && (!row.marks.has(FrameMarks::CANCELLED) || imported.has_result_in(&next()))
     }
 

@@ -6,8 +6,8 @@ use dagmar_common::time::LogTime;
 use crate::state::State;
 use crate::state::run::RunRow;
 
-/// Waiting trials that are looked at for one worker; if all of them avoid it, it stays idle. Part
-/// of level 6 of the rules.
+/// Waiting trials that are looked at for one worker; if all of them avoid it, it stays idle. A change
+/// needs a new rule level.
 const LOOKAHEAD: usize = 256;
 
 /// A ready node, and the slot of its run.

@@ -32,9 +32,9 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     /// Returns the class of a task, and creates it if it is new.
-    pub fn intern(&mut self, task: &Task, level: u32, now: LogTime) -> u32 {
+    pub fn intern(&mut self, task: &Task, now: LogTime) -> u32 {
         let mutex = task.mutex.as_deref().map_or(0, hash_of);
-        let placement = if level >= 5 { task.needs() } else { task.placement.clone() };
+        let placement = task.needs();
         self.intern_like(Class { mutex, placement, ..Class::new(task.resources, task.care, now) })
     }
 

@@ -1,7 +1,7 @@
 //! Large files and the workers that have them: a step goes where most bytes of its inputs lie.
 //!
-//! Only a choice among workers with room: no step waits for its files. The numbers below are part
-//! of level 5 of the rules.
+//! Only a choice among workers with room: no step waits for its files. Changing the numbers below
+//! needs a new rule level.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ type Input = (u64, u64);
 impl State {
     /// Notes large files that a worker has made.
     pub(crate) fn note_made(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
-        if !self.tells_near()
+        if !self.has_choice()
             || !outputs.iter().any(|output| OutputKind::File.matches(&output.name))
         {
             return;
@@ -47,7 +47,7 @@ impl State {
     /// Chooses a worker for a trial, among those with room that it does not avoid: the one that
     /// has most bytes of its inputs. None if no worker has any.
     pub(super) fn nearest(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
-        if !self.tells_near() || self.holders.is_empty() {
+        if !self.has_choice() || self.holders.is_empty() {
             return None;
         }
         let run = self.runs.get(trial.slot);
@@ -74,9 +74,9 @@ impl State {
         }
     }
 
-    /// Whether there is a choice, and every replica knows how it is made.
-    fn tells_near(&self) -> bool {
-        self.ruleset.level >= 5 && self.workers.rows.len() > 1
+    /// Whether there is a choice between workers.
+    fn has_choice(&self) -> bool {
+        self.workers.rows.len() > 1
     }
 
     /// How much of these files each worker had at an entry.

@@ -108,7 +108,7 @@ impl Freeze for Summary {}
 impl State {
     pub fn new() -> Self {
         State {
-            ruleset: Ruleset::first(),
+            ruleset: Ruleset::baseline(),
             cluster: ClusterId::default(),
             time: LogTime::default(),
             last_applied: LogIndex::default(),

@@ -32,9 +32,10 @@ macro_rules! fields {
             fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
                 Ok($name {
                     $( $field: Pack::unpack(from)?, )*
-                    $( $( $later: match from.version() >= $since {
-                        true => Pack::unpack(from)?,
-                        false => Default::default(),
+                    $( $( $later: if from.version() >= $since {
+                        Pack::unpack(from)?
+                    } else {
+                        Default::default()
                     }, )* )*
                     $( $( $derived: Default::default(), )* )?
                 })

@@ -9,11 +9,9 @@ use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
 use dagmar_common::view::View;
 
+use super::entry::open_at_level;
 use crate::state::run::SharedGraph;
 
-/// Version 2 added the rule set, version 3 imported steps. Older snapshots are read by their
-/// version.
-pub(super) const VERSION: u16 = 6;
 /// Size of one chunk with its envelope.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Chunk number, and whether it is the last.
@@ -59,7 +57,6 @@ pub(crate) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Writes the form of `version`, which is an older one only to compare it.
     pub fn new(version: u16, sink: &'a mut dyn FnMut(&[u8]) -> io::Result<()>) -> Self {
         Writer {
             version,
@@ -73,6 +70,7 @@ impl<'a> Writer<'a> {
         }
     }
 
+    #[cfg_attr(not(test), expect(dead_code, reason = "no field is newer than version 1 yet"))]
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -176,6 +174,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[cfg_attr(not(test), expect(dead_code, reason = "no field is newer than version 1 yet"))]
     pub fn version(&self) -> u16 {
         self.version
     }
@@ -185,8 +184,8 @@ impl<'a> Reader<'a> {
             return Err(RestoreError::Truncated);
         }
         self.chunk = (self.source)().ok_or(RestoreError::Truncated)?;
-        let (version, body) = envelope::open(Kind::SnapshotChunk, VERSION, &self.chunk)
-            .map_err(RestoreError::Envelope)?;
+        let (version, body) =
+            open_at_level(Kind::SnapshotChunk, &self.chunk).map_err(RestoreError::Envelope)?;
         if std::mem::replace(&mut self.version, version) != version && self.chunks > 0 {
             return Err(RestoreError::Malformed("chunks of several versions"));
         }

@@ -95,8 +95,8 @@ fields!(FrameRow {
     left,
     marks,
     result,
-    indices;
-    3: steps_left
+    indices,
+    steps_left,
 });
 fields!(TrialRow {
     previous,
@@ -135,10 +135,12 @@ fields!(GroupRow {
     past,
     order,
     merge,
-    written;
-    3: first, is_halted, given;
-    4: reduces;
-    5: again
+    written,
+    first,
+    is_halted,
+    given,
+    reduces,
+    again,
 });
 /// Takes no bytes: it is built again from the other rows.
 impl Pack for ItemsScope {
@@ -178,11 +180,18 @@ fields!(RunRow {
     free,
     agenda,
     is_in_round,
-    is_touched;
-    3: generation, imported, deciding, faults, closing_timers, ends_now;
-    4: unread, lists;
-    5: paused, larger;
-    6: avoidances
+    is_touched,
+    generation,
+    imported,
+    deciding,
+    faults,
+    closing_timers,
+    ends_now,
+    unread,
+    lists,
+    paused,
+    larger,
+    avoidances,
 });
 
 impl Pack for Context {
@@ -197,7 +206,7 @@ impl Pack for Context {
 
 fields!(Avoidance { workers, until, staging_failures });
 fields!(Larger { queue, memory, free });
-fields!(ReadyQueue { class, head, tail, length, key; 2: alone });
+fields!(ReadyQueue { class, head, tail, length, key, alone });
 fields!(WorkerRow {
     id,
     incarnation,
@@ -216,9 +225,11 @@ fields!(WorkerRow {
     last,
     ahead,
     reserved_for,
-    drains;
-    2: program, protocol, resources;
-    6: unhealthy;
+    drains,
+    program,
+    protocol,
+    resources,
+    unhealthy;
     derived: taken
 });
 fields!(LeaseRow {
@@ -237,7 +248,7 @@ fields!(Recorded { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
 fields!(Care { exclusive, once });
-fields!(Schedule { classes, fresh, is_unfinished; 2: mutexes; 6: recheck_at });
+fields!(Schedule { classes, fresh, is_unfinished, mutexes, recheck_at });
 
 impl Pack for Blob {
     fn pack(&self, out: &mut Writer<'_>) {
@@ -445,13 +456,9 @@ impl Pack for Class {
         self.is_new.pack(out);
         self.cursor.pack(out);
         self.reserved.pack(out);
-        if out.version() >= 2 {
-            self.is_alone.pack(out);
-            self.mutex.pack(out);
-        }
-        if out.version() >= 3 {
-            self.placement.pack(out);
-        }
+        self.is_alone.pack(out);
+        self.mutex.pack(out);
+        self.placement.pack(out);
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -462,13 +469,9 @@ impl Pack for Class {
         class.is_new = Pack::unpack(from)?;
         class.cursor = Pack::unpack(from)?;
         class.reserved = Pack::unpack(from)?;
-        if from.version() >= 2 {
-            class.is_alone = Pack::unpack(from)?;
-            class.mutex = Pack::unpack(from)?;
-        }
-        if from.version() >= 3 {
-            class.placement = Pack::unpack(from)?;
-        }
+        class.is_alone = Pack::unpack(from)?;
+        class.mutex = Pack::unpack(from)?;
+        class.placement = Pack::unpack(from)?;
         Ok(class)
     }
 }

@@ -10,23 +10,21 @@ use crate::ruleset::Ruleset;
 
 const UNKNOWN: &str = "a rule set that no release wrote";
 
-/// The level, and the constants that differ from those of level 1, by their numbers.
-pub(super) struct RulesetV2(pub Ruleset);
-
-impl Encode for RulesetV2 {
+/// The level, and the constants that differ from their baseline, by their numbers.
+impl Encode for Ruleset {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        (self.0.level, self.0.named()).encode(encoder)
+        (self.level, self.named()).encode(encoder)
     }
 }
 
-impl<Context> Decode<Context> for RulesetV2 {
+impl<Context> Decode<Context> for Ruleset {
     fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let (level, named): (u32, Vec<(u8, u64)>) = Decode::decode(decoder)?;
-        Ruleset::from_named(level, &named).map(RulesetV2).ok_or(DecodeError::Other(UNKNOWN))
+        Ruleset::from_named(level, &named).ok_or(DecodeError::Other(UNKNOWN))
     }
 }
 
-bincode::impl_borrow_decode!(RulesetV2);
+bincode::impl_borrow_decode!(Ruleset);
 
 impl Pack for Ruleset {
     fn pack(&self, out: &mut Writer<'_>) {

@@ -9,7 +9,6 @@ use dagmar_common::graph::{self, Assembly, DecodeError};
 use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
-use crate::ruleset::LEVEL_BEFORE;
 use crate::schedule::Head;
 use crate::state::column::Freeze;
 use crate::state::lease::LeaseRow;
@@ -123,17 +122,7 @@ impl Frozen {
     /// Writes the state in chunks of at most 1 MiB, each in its envelope, and returns the hash of
     /// them all. Replicas that know the rules of this state can read it.
     pub fn write(&self, chunk: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> io::Result<Digest> {
-        self.write_as(self.0.ruleset.level.max(LEVEL_BEFORE) as u16, chunk)
-    }
-
-    /// The same in the form of an older version, without what that one does not know: two builds
-    /// can compare their states by it.
-    pub fn write_as(
-        &self,
-        version: u16,
-        chunk: &mut dyn FnMut(&[u8]) -> io::Result<()>,
-    ) -> io::Result<Digest> {
-        let mut writer = Writer::new(version, chunk);
+        let mut writer = Writer::new(self.0.ruleset.level as u16, chunk);
         self.0.pack(&mut writer);
         writer.finish()
     }
@@ -163,16 +152,10 @@ impl Pack for State {
         self.staging.blobs.pack(out);
         self.schedule.pack(out);
         self.round.pack(out);
-        if out.version() >= 2 {
-            self.ruleset.pack(out);
-        }
-        if out.version() >= 3 {
-            self.revocations.pack(out);
-        }
-        if out.version() >= 5 {
-            self.recurring.pack(out);
-            self.holders.pack(out);
-        }
+        self.ruleset.pack(out);
+        self.revocations.pack(out);
+        self.recurring.pack(out);
+        self.holders.pack(out);
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
@@ -194,16 +177,10 @@ impl Pack for State {
         state.staging.blobs = Pack::unpack(from)?;
         state.schedule = Pack::unpack(from)?;
         state.round = Pack::unpack(from)?;
-        if from.version() >= 2 {
-            state.ruleset = Pack::unpack(from)?;
-        }
-        if from.version() >= 3 {
-            state.revocations = Pack::unpack(from)?;
-        }
-        if from.version() >= 5 {
-            state.recurring = Pack::unpack(from)?;
-            state.holders = Pack::unpack(from)?;
-        }
+        state.ruleset = Pack::unpack(from)?;
+        state.revocations = Pack::unpack(from)?;
+        state.recurring = Pack::unpack(from)?;
+        state.holders = Pack::unpack(from)?;
         Ok(state)
     }
 }

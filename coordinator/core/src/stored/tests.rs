@@ -1,23 +1,27 @@
 //! Golden bytes: every stored form stays readable, and is written exactly so.
 #![allow(clippy::disallowed_methods, reason = "golden files are read here, and written on demand")]
 
+use dagmar_common::encoding;
+use dagmar_common::envelope::{self, EnvelopeError, Kind, seal};
 use dagmar_common::ids::{
-    ClusterId, Digest, Fence, Incarnation, RequestId, RunId, RunNo, Session, Term, WorkerId,
+    ClusterId, Digest, Fence, Incarnation, LogIndex, RequestId, RunId, RunNo, Session, Term,
+    WorkerId,
 };
 use dagmar_common::lease::{
     Ending, ExitReason, HeldAs, HeldFence, LogPlace, Outcome, OutputValue, OutputWay, Returned,
 };
+use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 
 use super::*;
 use crate::State;
 use crate::command::{
-    Batch, Command, Import, Payload, RetryStep, StagedPart, Submit, Verdict, WorkerHello,
+    Batch, Command, Import, Payload, Position, RetryStep, StagedPart, Submit, Verdict, WorkerHello,
 };
 use crate::ruleset::Ruleset;
 use crate::tests::drawing::{graph as draw, map, stub, task};
-use crate::tests::world::World;
+use crate::tests::world::{WORKER, World, hello};
 
 const WALL: WallTime = WallTime(1_700_000_000_000_000);
 
@@ -35,67 +39,22 @@ fn outcome(fence: u64, ending: Ending) -> Outcome {
 
 /// A batch with one command of every kind.
 fn everything() -> Batch {
-    let mut batch = everything_of_5(ruleset(6));
-    let unhealthy = Some("its disk is full".to_owned());
-    batch.commands.push(Command::Hello(WorkerHello { unhealthy, ..WorkerHello::default() }));
-    let returned = vec![Returned::new(Fence(3), true), Returned::not_staged(Fence(5), "no space")];
-    let (worker, incarnation) = (WorkerId(7), Incarnation { number: 2, nonce: 9 });
-    batch.commands.push(Command::Returned { worker, incarnation, returned });
-    batch
+    let ruleset = Ruleset { ahead_span: Span(7), crash_limit: 9, ..Ruleset::baseline() };
+    let mut commands = worker_commands();
+    commands.extend(run_commands());
+    commands.extend([
+        Command::LeaderUp(Box::new(ruleset)),
+        Command::Continue,
+        Command::Restored { cluster: ClusterId(8) },
+        Command::Recur { name: "nightly".into(), kept: Some(vec![1, 2, 3]) },
+        Command::Expel { member: "anna@laptop".into(), until: WallTime(-7) },
+        Command::TestOnly,
+    ]);
+    Batch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
 }
 
-fn everything_of_5(ruleset: Ruleset) -> Batch {
-    let mut batch = everything_of_4(ruleset);
-    for by in [Some("anna".to_owned()), None] {
-        let run = RunId::new("greedy-yonath-1608");
-        batch.commands.push(Command::Pause { request: RequestId(5), run, by });
-    }
-    let verdict = Verdict::Approved("approved by anna".into());
-    batch.commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 602, verdict });
-    for kept in [Some(vec![1, 2, 3]), None] {
-        batch.commands.push(Command::Recur { name: "nightly".into(), kept });
-    }
-    let (request, run) = (RequestId(6), RunId::new("greedy-yonath-1608"));
-    batch.commands.push(Command::RetryStep(RetryStep { request, run, path: "map.3".to_owned() }));
-    let outcomes = vec![outcome(9, Ending::Failed(ExitReason::OutOfMemory))];
-    batch.commands.push(Command::Outcomes { worker: WorkerId(7), outcomes });
-    batch
-}
-
-fn everything_of_4(ruleset: Ruleset) -> Batch {
-    let mut batch = everything_of_3(ruleset);
-    let verdict = Verdict::Section(vec![6, 7]);
-    batch.commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 601, verdict });
-    batch
-}
-
-fn everything_of_3(ruleset: Ruleset) -> Batch {
-    let mut batch = everything_with(ruleset);
-    let submit = batch.commands.iter().find_map(|command| match command {
-        Command::Submit(submit) => Some(submit.clone()),
-        _ => None,
-    });
-    let submit = submit.expect("a batch of everything has a submission");
-    let steps = Payload::Inline(vec![4, 5]);
-    batch.commands.push(Command::Import(Box::new(Import { submit, generation: 3, steps })));
-    for verdict in [Verdict::True, Verdict::Fault("no parameter".into())] {
-        batch.commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, verdict });
-    }
-    batch.commands.push(Command::Expel { member: "anna@laptop".into(), until: WallTime(-7) });
-    batch
-}
-
-/// The rule set of a log of `level`, with two constants that are not those of level 1.
-fn ruleset(level: u32) -> Ruleset {
-    Ruleset { level, ahead_span: Span(7), crash_limit: 9, ..Ruleset::first() }
-}
-
-fn everything_with(ruleset: Ruleset) -> Batch {
-    let worker = WorkerId(0x0123_4567_89ab_cdef);
-    let states = [HeldAs::Queued, HeldAs::Running, HeldAs::Finished, HeldAs::Gone];
-    let held = (5..).map(Fence).zip(states).map(|(fence, state)| HeldFence { fence, state });
-    let digest = Digest([7; 32]);
-    let run = RunId::new("greedy-yonath-1608");
+fn run_commands() -> Vec<Command> {
+    let (digest, run) = (Digest([7; 32]), RunId::new("greedy-yonath-1608"));
     let submit = Submit {
         request: RequestId(3),
         run: run.clone(),
@@ -105,6 +64,35 @@ fn everything_with(ruleset: Ruleset) -> Batch {
         parameters: Payload::Staged(digest),
         context: Default::default(),
     };
+    let (request, steps) = (RequestId(4), Payload::Inline(vec![4, 5]));
+    let mut commands = vec![
+        Command::Submit(submit.clone()),
+        Command::Import(Box::new(Import { submit, generation: 3, steps })),
+        Command::Cancel { request, run: run.clone(), reason: "r".into() },
+        Command::Pause { request, run: run.clone(), by: Some("anna".to_owned()) },
+        Command::RetryStep(RetryStep { request, run: run.clone(), path: "map.3".to_owned() }),
+        Command::Archived { run },
+    ];
+    for part in [StagedPart::Graph, StagedPart::Parameters, StagedPart::Steps, StagedPart::List] {
+        commands.push(Command::Stage { part, digest, offset: 1, total: 300, bytes: vec![0, 255] });
+    }
+    for verdict in [
+        Verdict::True,
+        Verdict::Approved("approved by anna".into()),
+        Verdict::False,
+        Verdict::Fault("no parameter".into()),
+        Verdict::Section(vec![6, 7]),
+        Verdict::List(Payload::Staged(digest)),
+    ] {
+        commands.push(Command::Decided { run: RunNo(4), node: 5, ticket: 600, verdict });
+    }
+    commands
+}
+
+fn worker_commands() -> Vec<Command> {
+    let worker = WorkerId(0x0123_4567_89ab_cdef);
+    let states = [HeldAs::Queued, HeldAs::Running, HeldAs::Finished, HeldAs::Gone];
+    let held = (5..).map(Fence).zip(states).map(|(fence, state)| HeldFence { fence, state });
     let hello = WorkerHello {
         worker,
         incarnation: Incarnation { number: 2, nonce: 9 },
@@ -114,7 +102,7 @@ fn everything_with(ruleset: Ruleset) -> Batch {
         held: held.collect(),
         born_ready: Some(Session(1)),
         lost_after: Some(Span(60)),
-        unhealthy: None,
+        unhealthy: Some("its disk is full".to_owned()),
         program: "0.1.0".into(),
         protocol: 1,
         resources: vec![("memory".into(), 1 << 30)],
@@ -122,36 +110,17 @@ fn everything_with(ruleset: Ruleset) -> Batch {
     let (incarnation, session) = (hello.incarnation, Session(1 << 32));
     let (started, unsent) = (vec![Fence(5)], vec![Fence(6), Fence(4)]);
     let regains = vec![Fence(5), Fence(8)];
-    let returned = vec![Returned::new(Fence(9), true)];
-    Batch {
-        term: Term(3),
-        at: LogTime(1_000_000),
-        wall: WALL,
-        commands: vec![
-            Command::LeaderUp(Box::new(ruleset)),
-            Command::Continue,
-            Command::Stage {
-                part: StagedPart::Graph,
-                digest,
-                offset: 1,
-                total: 300,
-                bytes: vec![0, 255],
-            },
-            Command::Submit(submit),
-            Command::Cancel { request: RequestId(4), run: run.clone(), reason: "r".into() },
-            Command::Hello(hello),
-            Command::WorkerReady { worker, incarnation, session, regains: Vec::new() },
-            Command::WorkerSuspended { worker, session },
-            Command::WorkerLost { worker, started, unsent },
-            Command::Outcomes { worker, outcomes: outcomes() },
-            Command::Returned { worker, incarnation, returned },
-            Command::Archived { run },
-            Command::Drain { worker, is_on: true },
-            Command::RemoveWorker { worker },
-            Command::Restored { cluster: ClusterId(8) },
-            Command::WorkerReady { worker, incarnation, session, regains },
-        ],
-    }
+    let returned = vec![Returned::new(Fence(9), true), Returned::not_staged(Fence(5), "no space")];
+    vec![
+        Command::Hello(hello),
+        Command::WorkerSuspended { worker, session },
+        Command::WorkerLost { worker, started, unsent },
+        Command::Outcomes { worker, outcomes: outcomes() },
+        Command::Returned { worker, incarnation, returned },
+        Command::Drain { worker, is_on: true },
+        Command::RemoveWorker { worker },
+        Command::WorkerReady { worker, incarnation, session, regains },
+    ]
 }
 
 /// One outcome of every ending, and one with all optional fields.
@@ -168,6 +137,7 @@ fn outcomes() -> Vec<Outcome> {
         Ending::Failed(ExitReason::Signal(9)),
         Ending::Failed(ExitReason::TimeLimit),
         Ending::Failed(ExitReason::BadOutput),
+        Ending::Failed(ExitReason::OutOfMemory),
     ];
     (100..).zip(endings).map(|(f, e)| outcome(f, e)).chain([full]).collect()
 }
@@ -185,35 +155,20 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
 fn a_batch_of_everything_has_its_golden_bytes() {
     let mut bytes = Vec::new();
     encode_batch(&everything(), &mut bytes);
-    let golden = golden("batch-v6.bin", &bytes);
-    assert!(bytes == golden, "the stored form changed; entries of older logs cannot be read");
+    let golden = golden("batch-v1.bin", &bytes);
+    assert!(bytes == golden, "the stored form changed; existing logs cannot be read");
     assert_eq!(decode_batch(&golden), Ok(everything()));
-    let fifth = include_bytes!("golden/batch-v5.bin");
-    assert_eq!(decode_batch(fifth), Ok(everything_of_5(ruleset(5))), "version 5");
-    let fourth = include_bytes!("golden/batch-v4.bin");
-    assert_eq!(decode_batch(fourth), Ok(everything_of_4(ruleset(4))), "version 4");
-    let third = include_bytes!("golden/batch-v3.bin");
-    assert_eq!(decode_batch(third), Ok(everything_of_3(ruleset(3))), "version 3");
-    let second = include_bytes!("golden/batch-v2.bin");
-    assert_eq!(decode_batch(second), Ok(everything_with(ruleset(2))), "version 2");
-    let first = include_bytes!("golden/batch-v1.bin");
-    let mut expected = everything_with(Ruleset::first());
-    for command in &mut expected.commands {
-        if let Command::Hello(hello) = command {
-            (hello.program, hello.protocol, hello.resources) = Default::default();
-        }
-    }
-    assert_eq!(decode_batch(first), Ok(expected), "version 1");
 }
 
-#[test]
-fn a_snapshot_of_everything_has_its_golden_bytes() {
-    let mut world = World::new(3);
-    // The content must not follow the constants of this build.
-    (world.state.ruleset, world.twin.ruleset) = (Ruleset::first(), Ruleset::first());
+/// A world with runs in every phase. It does not depend on the constants of this build.
+fn busy_world() -> World {
+    let mut world = World::empty();
+    world.recording = Some(Vec::new());
+    let leader = Command::LeaderUp(Box::new(Ruleset::baseline()));
+    world.apply(vec![leader, Command::Hello(hello(WORKER, 1, 3))]);
     let items = map("m", "xs", &[task("s").attempts(2).backoff(Span::from_secs(9)), stub("t")]);
     let steps = [items.fails("h"), task("h"), task("big").cpus(9_000), task("z").next("success")];
-    let run = world.submit(&draw(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
+    world.submit(&draw(&steps), &[("xs", "[1, \"two\", {\"k\": [3]}]")]);
     world.succeed("m.0.s", &[("y", "\"a value that is written once\""), ("~z", "1")]);
     world.fail("m.1.s");
     world.succeed("z", &[]);
@@ -224,19 +179,100 @@ fn a_snapshot_of_everything_has_its_golden_bytes() {
     world.apply(vec![Command::Archived { run: id }, stage]);
     let stopped = world.submit(&draw(&[task("a").next("b"), task("b")]), &[]);
     world.cancel(stopped);
-    for version in 1..=pack::VERSION {
-        let mut bytes = Vec::new();
-        let written = world.state.freeze().write_as(version, &mut |chunk| {
-            bytes.extend_from_slice(chunk);
-            Ok(())
-        });
-        written.expect("memory takes all");
-        let golden = golden(&format!("snapshot-v{version}.bin"), &bytes);
-        assert!(bytes == golden, "version {version} changed; older snapshots cannot be read");
-        let restored = State::restore([golden]).expect("older snapshots are read");
-        assert_eq!(restored.check(), Ok(()));
-        assert_eq!(restored.run(run).map(|run| run.counts().succeeded), Some(5));
+    world
+}
+
+fn snapshot(state: &mut State) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let written = state.freeze().write(&mut |chunk| {
+        bytes.extend_from_slice(chunk);
+        Ok(())
+    });
+    written.expect("memory takes all");
+    bytes
+}
+
+#[test]
+fn a_snapshot_of_everything_has_its_golden_bytes() {
+    let bytes = snapshot(&mut busy_world().state);
+    let golden = golden("snapshot-v1.bin", &bytes);
+    assert!(bytes == golden, "the stored form changed; existing snapshots cannot be read");
+    let restored = State::restore([golden]).unwrap();
+    assert_eq!(restored.check(), Ok(()));
+    assert_eq!(restored.run(RunNo(1)).map(|run| run.counts().succeeded), Some(5));
+}
+
+#[test]
+fn a_log_of_level_1_gives_the_state_it_gave_then() {
+    let mut world = busy_world();
+    for _ in 0..8 {
+        world.time += Span::from_secs(10).0;
+        world.apply(vec![Command::Continue]);
+        let first = world.running.values().next().map(|start| start.name.path.clone());
+        first.into_iter().for_each(|path| world.succeed(&path, &[]));
     }
+    let mut recording = Vec::new();
+    encoding::encode_into(&world.recording.unwrap(), &mut recording);
+    let recording: Vec<(Vec<u8>, Digest)> =
+        encoding::decode(&golden("log-level-1.bin", &recording)).unwrap();
+    assert!(recording.len() > 10);
+    let mut state = State::new();
+    for (index, (entry, expected)) in (1..).map(LogIndex).zip(recording) {
+        let batch = decode_batch(&entry).unwrap();
+        state.apply(Position { index, term: batch.term }, batch, &mut Default::default());
+        assert!(
+            state.freeze().write(&mut |_| Ok(())).unwrap() == expected,
+            "entry {index} gives another state than it gave at level 1, so a resumed run could \
+             repeat finished steps. Keep the old behavior for this level, and add a new one"
+        );
+    }
+}
+
+#[test]
+fn entries_and_snapshots_of_the_next_level_are_refused() {
+    let next = LEVEL as u16 + 1;
+    let raised = |kind, bytes: &[u8]| seal(kind, next, &bytes[envelope::HEAD_BYTES..]);
+    let newer = |kind| EnvelopeError::Newer { kind: kind as u16, found: next, known: next - 1 };
+    let mut entry = Vec::new();
+    encode_batch(&everything(), &mut entry);
+    assert_eq!(decode_batch(&raised(Kind::Batch, &entry)), Err(newer(Kind::Batch).into()));
+    let chunk = raised(Kind::SnapshotChunk, &snapshot(&mut State::new()));
+    let refused = RestoreError::Envelope(newer(Kind::SnapshotChunk));
+    assert_eq!(State::restore([chunk]).err(), Some(refused));
+}
+
+#[test]
+fn a_field_of_a_later_version_is_left_out_of_earlier_ones() {
+    use pack::{Pack, Reader, Writer};
+
+    #[derive(Debug, PartialEq)]
+    struct Row {
+        old: u32,
+        new: u32,
+    }
+    forms::fields!(Row { old; 65_535: new });
+
+    let round_trip = |level: u32| {
+        let mut chunk = None;
+        let mut sink = |bytes: &[u8]| {
+            chunk = Some(bytes.to_vec());
+            Ok(())
+        };
+        let mut writer = Writer::new(level as u16, &mut sink);
+        Row { old: 1, new: 2 }.pack(&mut writer);
+        writer.finish().unwrap();
+        Row::unpack(&mut Reader::new(&mut || chunk.take())).unwrap()
+    };
+    assert_eq!(round_trip(LEVEL), Row { old: 1, new: 0 });
+    assert_eq!(round_trip(TEST_LEVEL), Row { old: 1, new: 2 });
+}
+
+#[test]
+fn a_snapshot_that_lacks_the_class_of_a_lease_is_refused() {
+    let mut state = busy_world().state;
+    state.schedule.classes.clear();
+    let refused = RestoreError::Malformed("a class that was not written");
+    assert_eq!(State::restore([snapshot(&mut state)]).err(), Some(refused));
 }
 
 #[test]
@@ -269,8 +305,8 @@ fn damage_is_seen_and_a_snapshot_is_whole_or_refused() {
         let bytes = vec![5; 1 << 16];
         let part = StagedPart::Parameters;
         let stage = Command::Stage { part, digest, offset, total: 3 << 20, bytes };
-        let index = dagmar_common::ids::LogIndex(state.last_applied().0 + 1);
-        let position = crate::command::Position { index, term: Term(1) };
+        let index = LogIndex(state.last_applied().0 + 1);
+        let position = Position { index, term: Term(1) };
         let batch = Batch { term: Term(1), at: LogTime(0), wall: WALL, commands: vec![stage] };
         state.apply(position, batch, &mut Default::default());
     }
@@ -297,7 +333,7 @@ fn a_length_beyond_all_bounds_is_refused_before_room_is_made_for_it() {
     let mut body = vec![0, 0, 0];
     body.push(253);
     body.extend(u64::MAX.to_le_bytes());
-    let sealed = dagmar_common::envelope::seal(dagmar_common::envelope::Kind::Batch, 1, &body);
+    let sealed = seal(Kind::Batch, 1, &body);
     assert!(matches!(decode_batch(&sealed), Err(StoredError::Malformed(_))));
     assert!(matches!(decode_parameters(&body[3..]), Err(StoredError::Malformed(_))));
 }
@@ -305,7 +341,6 @@ fn a_length_beyond_all_bounds_is_refused_before_room_is_made_for_it() {
 /// Without a limit, a chain of views this deep would overflow the stack.
 #[test]
 fn a_view_deeper_than_any_is_refused() {
-    use dagmar_common::envelope::{Kind, seal};
     use dagmar_common::view::View;
 
     let read = |depth: usize| {
@@ -319,21 +354,4 @@ fn a_view_deeper_than_any_is_refused() {
     };
     assert_eq!(read(100), Ok(()));
     assert_eq!(read(100_000), Err(RestoreError::Malformed("a view deeper than any")));
-}
-
-#[test]
-fn replicas_of_level_4_get_nothing_that_they_do_not_know() {
-    let starved = outcome(7, Ending::Failed(ExitReason::OutOfMemory));
-    let commands = vec![Command::Outcomes { worker: WorkerId(1), outcomes: vec![starved] }];
-    let batch = Batch { term: Term(1), at: LogTime(0), wall: WALL, commands };
-    let read_at = |level| {
-        let mut bytes = Vec::new();
-        encode_batch_at(level, &batch, &mut bytes);
-        match &decode_batch(&bytes).unwrap().commands[..] {
-            [Command::Outcomes { outcomes, .. }] => outcomes[0].ending,
-            other => panic!("{other:?}"),
-        }
-    };
-    assert_eq!(read_at(5), Ending::Failed(ExitReason::OutOfMemory));
-    assert_eq!(read_at(4), Ending::Failed(ExitReason::Signal(9)));
 }

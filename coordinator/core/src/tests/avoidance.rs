@@ -13,7 +13,6 @@ use super::world::{WORKER, World, hello, life, outcome};
 use crate::ask::{Lack, Reason};
 use crate::command::{Command, WorkerHello};
 use crate::effect::Effect;
-use crate::ruleset::Ruleset;
 
 const OTHER: WorkerId = WorkerId(8);
 const THIRD: WorkerId = WorkerId(9);
@@ -186,14 +185,4 @@ fn a_retry_that_was_granted_ahead_is_recalled_only_after_its_wait() {
     assert_eq!(world.state.next_deadline(), Some(world.state.log_time() + OTHER_WORKER_WAITS));
     passes(&mut world, OTHER_WORKER_WAITS);
     assert!(is_recalled(&world));
-}
-
-#[test]
-fn a_log_of_level_5_prefers_no_worker() {
-    let mut world = World::empty();
-    let hellos = [WORKER, OTHER].map(|worker| Command::Hello(hello(worker, 1, 1)));
-    world.apply([Command::LeaderUp(Box::new(Ruleset::at(5)))].into_iter().chain(hellos).collect());
-    world.submit(&graph(&[task("a").attempts(2)]), &[]);
-    end(&mut world, "a", FAILED);
-    assert_eq!(worker_of(&world, "a"), Some(WORKER));
 }

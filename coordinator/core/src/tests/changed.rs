@@ -11,7 +11,6 @@ use super::world::World;
 use crate::command::{Command as Order, Import, Payload};
 use crate::effect::Reply;
 use crate::retry::{Changes, ExternalChanges, Plan, Planner, Written};
-use crate::ruleset::LEVEL;
 
 /// Plans a run of the changed graph after the first run of a world.
 fn plan(world: &World, graph: &Graph, changed: &Graph) -> Plan {
@@ -43,7 +42,7 @@ fn begin(plan: &Plan, changed: &Graph) -> World {
     let import = Import {
         submit: next.submission("run-2", changed, &GIVEN),
         generation: 0,
-        steps: Payload::Inline(plan.steps(LEVEL).expect("records can be encoded")),
+        steps: Payload::Inline(plan.steps()),
     };
     let replies = next.apply(vec![Order::Import(Box::new(import))]);
     assert_eq!(replies, [Reply::Submitted { run: RunId::new("run-2"), number: RunNo(1) }]);

@@ -11,7 +11,6 @@ use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
 use crate::retry::{NoRetry, Planner};
-use crate::ruleset::LEVEL;
 use dagmar_common::record::again::RetrySelection;
 
 const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]")];
@@ -35,7 +34,7 @@ fn steps(
     folded.iter().for_each(|entry| planner.push(entry));
     let mut plan = planner.finish()?;
     folded.into_iter().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
-    Ok(plan.steps(LEVEL).expect("records can be encoded"))
+    Ok(plan.steps())
 }
 
 /// The story as archives have it.

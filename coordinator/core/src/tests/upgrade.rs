@@ -2,10 +2,11 @@
 
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;
+use dagmar_common::level::{LEVEL, TEST_LEVEL};
 
 use crate::command::{Command, Payload, StagedPart};
 use crate::effect::{Refusal, Reply};
-use crate::ruleset::{LEVEL, LEVEL_BEFORE, Ruleset};
+use crate::ruleset::Ruleset;
 
 use super::drawing::{graph as draw, stub, task};
 use super::leases::ready;
@@ -29,22 +30,25 @@ fn grants_follow_the_rule_set_of_the_log() {
 fn a_rule_set_that_no_release_wrote_is_refused() {
     let current = Ruleset::current();
     assert_eq!(Ruleset::from_named(LEVEL, &current.named()), Some(current));
-    assert_eq!(Ruleset::from_named(1, &[]), Some(Ruleset::first()));
+    assert_eq!(Ruleset::from_named(1, &[]), Some(Ruleset::baseline()));
     assert_eq!(Ruleset::from_named(LEVEL + 1, &[]), None, "a newer level");
     assert_eq!(Ruleset::from_named(LEVEL, &[(250, 1)]), None, "an unknown constant");
     assert_eq!(Ruleset::from_named(LEVEL, &[(1, 0)]), None, "a divisor of zero");
 }
 
-/// The graph of an older program is the same without the name of the field: that program reads
-/// bytes that it would not have written. Both have to make the same of every entry.
+/// An older build cannot decode the new key. A newer one must refuse it at the same entry.
 #[test]
 fn a_graph_with_a_new_key_waits_for_the_rules_that_know_it() {
     let mut drawn = draw(&[task("a")]);
-    drawn.tasks[0].keep = vec!["kept/**".to_owned()];
+    drawn.tasks[0].mutex = Some(graph::TEST_LEVEL_MUTEX.to_owned());
+    drawn.tasks[0].care.exclusive = true;
     let bytes = graph::encode(&drawn);
-    let keep = bytes.windows(2).position(|pair| pair == [0x9a, 0x02]).expect("field 35 is there");
+    let name = graph::TEST_LEVEL_MUTEX.as_bytes();
+    let text = bytes.windows(name.len()).position(|it| it == name).expect("the name is there");
+    // Changes the wire type in the field's tag, so that the task cannot be decoded.
+    let tag = if bytes[text - 3] >= 0x80 { text - 3 } else { text - 2 };
     let mut unknown = bytes.clone();
-    unknown[keep + 1] = 0x06;
+    unknown[tag] |= 0x07;
     let many: Vec<_> = (0..6_000).map(|number| stub(&format!("s{number}"))).collect();
     let play = |level: u32, bytes: &[u8], is_staged: bool| {
         let mut world = World::empty();
@@ -72,13 +76,13 @@ fn a_graph_with_a_new_key_waits_for_the_rules_that_know_it() {
         (world.applied.replies[0].clone(), effects)
     };
     for is_staged in [false, true] {
-        let (new, new_effects) = play(LEVEL_BEFORE, &bytes, is_staged);
-        let (old, old_effects) = play(LEVEL_BEFORE, &unknown, is_staged);
+        let (new, new_effects) = play(LEVEL, &bytes, is_staged);
+        let (old, old_effects) = play(LEVEL, &unknown, is_staged);
         let Reply::Refused(Refusal::BadGraph { why }) = new else { panic!("{new:?}") };
-        assert!(why.contains("older version, which does not know `keep`"), "{why}");
+        assert!(why.contains("older version, which does not know `dagmar-test-level`"), "{why}");
         assert!(matches!(old, Reply::Refused(Refusal::BadGraph { .. })), "{old:?}");
         assert!(new_effects == old_effects, "staged: {is_staged}");
-        let (taken, _) = play(LEVEL, &bytes, is_staged);
+        let (taken, _) = play(TEST_LEVEL, &bytes, is_staged);
         assert!(matches!(taken, Reply::Submitted { .. }), "{taken:?}");
     }
 }

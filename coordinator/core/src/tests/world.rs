@@ -44,6 +44,8 @@ pub struct World {
     /// The sections that the leader compiles, by the value that a step wrote.
     pub sections: BTreeMap<String, Graph>,
     pub answers: Vec<(Fence, bool)>,
+    /// If set, collects each entry with the hash of the state after it.
+    pub recording: Option<Vec<(Vec<u8>, Digest)>>,
     requests: u128,
     lives: u64,
     graphs: BTreeMap<RunNo, Graph>,
@@ -72,6 +74,7 @@ impl World {
             questions: Vec::new(),
             sections: BTreeMap::new(),
             answers: Vec::new(),
+            recording: None,
             requests: 0,
             lives: 1,
             graphs: BTreeMap::new(),
@@ -90,6 +93,9 @@ impl World {
         let position = Position { index, term };
         self.state.apply(position, read.clone(), &mut self.applied);
         self.follow(position, read);
+        if let Some(recording) = &mut self.recording {
+            recording.push((bytes, self.state.freeze().write(&mut |_| Ok(())).unwrap()));
+        }
         if let Err(broken) = self.state.check() {
             panic!("after entry {index}: {broken}");
         }

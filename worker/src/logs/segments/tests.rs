@@ -185,7 +185,7 @@ fn damage_is_an_error_and_a_torn_end_is_not_served() {
 fn every_flipped_bit_and_every_cut_is_detected() {
     let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
-    let texts: [&[u8]; 3] = [b"one\n", b"DGM1 is how a chunk begins\n", b"three\n"];
+    let texts: [&[u8]; 3] = [b"one\n", b"DAGM is how a chunk begins\n", b"three\n"];
     let mut places = Vec::new();
     for (fence, line) in (1..).map(Fence).zip(texts) {
         segments.begin(fence);

@@ -113,7 +113,7 @@ impl EventBatch {
                 });
                 out.extend(head.at_us.to_le_bytes());
                 out.extend(head.omitted.to_le_bytes());
-                option(out, head.position);
+                out.extend(head.position.to_le_bytes());
                 out.extend_from_slice(bytes);
             }),
             Event::Exited(exited) => put_exited(&mut self.0, exited),

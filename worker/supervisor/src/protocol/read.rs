@@ -9,7 +9,7 @@ use crate::packed::PackedView;
 
 impl<'a> Request<'a> {
     pub fn read(body: &'a [u8]) -> Result<Self, Malformed> {
-        let (_, kind, mut fields) = open(body)?;
+        let (kind, mut fields) = open(body)?;
         let request = match kind {
             kind::HELLO => read_hello(&mut fields),
             kind::ENVIRONMENT => read_environment(&mut fields),
@@ -33,11 +33,11 @@ impl<'a> Request<'a> {
 
 impl<'a> Event<'a> {
     pub fn read(body: &'a [u8]) -> Result<Self, Malformed> {
-        let (version, kind, mut fields) = open(body)?;
+        let (kind, mut fields) = open(body)?;
         let event = match kind {
             kind::WELCOME => fields.u32().map(|pid| Event::Welcome { pid }),
             kind::STARTED => read_started(&mut fields).map(Event::Started),
-            kind::OUTPUT => read_output(version, &mut fields),
+            kind::OUTPUT => read_output(&mut fields),
             kind::EXITED => read_exited(&mut fields).map(Event::Exited),
             kind::NOT_STARTED => read_not_started(&mut fields),
             kind::NEVER_BEGAN => fields.u64().map(|fence| Event::NeverBegan { fence }),
@@ -52,12 +52,12 @@ impl<'a> Event<'a> {
     }
 }
 
-fn open(body: &[u8]) -> Result<(u8, u8, Fields<'_>), Malformed> {
+fn open(body: &[u8]) -> Result<(u8, Fields<'_>), Malformed> {
     let [version, kind, fields @ ..] = body else { return Err(Malformed::Fields { kind: 0 }) };
     if !(VERSION_MIN..=VERSION).contains(version) {
         return Err(Malformed::Version { found: *version });
     }
-    Ok((*version, *kind, Fields(fields)))
+    Ok((*kind, Fields(fields)))
 }
 
 fn read_hello<'a>(fields: &mut Fields<'a>) -> Option<Request<'a>> {
@@ -137,7 +137,7 @@ fn read_started(fields: &mut Fields<'_>) -> Option<Started> {
     })
 }
 
-fn read_output<'a>(version: u8, fields: &mut Fields<'a>) -> Option<Event<'a>> {
+fn read_output<'a>(fields: &mut Fields<'a>) -> Option<Event<'a>> {
     let fence = fields.u64()?;
     let stream = match fields.u8()? {
         1 => Stream::Stdout,
@@ -145,7 +145,7 @@ fn read_output<'a>(version: u8, fields: &mut Fields<'a>) -> Option<Event<'a>> {
         _ => return None,
     };
     let (at_us, omitted) = (fields.u64()? as i64, fields.u64()?);
-    let position = if version > 1 { fields.option()? } else { None };
+    let position = fields.u64()?;
     let head = OutputHead { fence, stream, at_us, omitted, position };
     Some(Event::Output { head, bytes: fields.rest() })
 }

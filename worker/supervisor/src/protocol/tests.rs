@@ -49,7 +49,7 @@ fn with_requests(check: impl FnOnce(&[Request<'_>])) {
 }
 
 fn output(stream: Stream, bytes: &[u8]) -> Event<'_> {
-    let (omitted, position) = (1 << 40, Some(1 << 41));
+    let (omitted, position) = (1 << 40, 1 << 41);
     Event::Output { head: OutputHead { fence: 9, stream, at_us: -5, omitted, position }, bytes }
 }
 
@@ -130,19 +130,9 @@ fn outputs_are_picked_from_a_batch() {
     assert!(batch.is_empty());
 }
 
-/// A supervisor of the last release sends these bytes, also into the file of unread events.
-#[test]
-fn an_output_of_version_1_has_no_position() {
-    let (fence, at, omitted) = ([9, 0, 0, 0, 0, 0, 0, 0], [5, 0, 0, 0, 0, 0, 0, 0], [0; 8]);
-    let body = [&[1, kind::OUTPUT][..], &fence, &[1], &at, &omitted, b"hi"].concat();
-    let head =
-        OutputHead { fence: 9, stream: Stream::Stdout, at_us: 5, omitted: 0, position: None };
-    assert_eq!(Event::read(&body), Ok(Event::Output { head, bytes: b"hi" }));
-}
-
 #[test]
 fn errors_name_version_kind_and_length() {
-    assert_eq!(Request::read(&[3, 7]), Err(Malformed::Version { found: 3 }));
+    assert_eq!(Request::read(&[2, 7]), Err(Malformed::Version { found: 2 }));
     assert_eq!(Request::read(&[0, 7]), Err(Malformed::Version { found: 0 }));
     assert_eq!(Request::read(&[1, 99]), Err(Malformed::Kind { found: 99 }));
     assert_eq!(Request::read(&[1, 7, 0]), Err(Malformed::Fields { kind: 7 }));

@@ -48,8 +48,7 @@ impl State {
             };
             let known = self.runs.by_number.get(&run.number);
             holds!(known == Some(&slot), "run {} is not found by its number", run.number);
-            run.check(self.ruleset.level)
-                .map_err(|broken| format!("run {}: {broken}", run.number))?;
+            run.check().map_err(|broken| format!("run {}: {broken}", run.number))?;
             holds!(
                 run.is_in_round != run.agenda.is_empty(),
                 "run {}: its agenda and the round differ",

@@ -10,7 +10,7 @@ use crate::state::node::{NONE, NodeMarks};
 use crate::state::run::RunRow;
 
 impl RunRow {
-    pub(super) fn check(&self, level: u32) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let mut under = vec![Counts::default(); self.groups.len()];
         let mut open = vec![0_u32; self.groups.len()];
         let mut all = Counts::default();
@@ -45,30 +45,15 @@ impl RunRow {
         {
             let mut expected = under[number as usize];
             expected += ended[number as usize];
-            let is_right = self.agrees(&group.counts, &expected, level);
-            holds!(is_right, "group {number}: {:?} is {expected:?}", group.counts);
+            holds!(group.counts == expected, "group {number}: {:?} is {expected:?}", group.counts);
         }
         let root = (0..).zip(self.groups.iter()).filter(|(number, group)| {
             self.frames.get(self.nodes.get(group.node).frame).is_root()
                 && self.is_group(group.node, *number)
         });
         root.for_each(|(number, _)| all += ended[number as usize]);
-        holds!(
-            self.agrees(&self.counts, &all, level),
-            "it counts {:?} and has {all:?}",
-            self.counts
-        );
+        holds!(self.counts == all, "it counts {:?} and has {all:?}", self.counts);
         Ok(())
-    }
-
-    /// Compares counts. Before level 5 `fail_fast` could halt a composite that was cancelled with
-    /// its run: then the composite does not tell how its other items ended.
-    fn agrees(&self, said: &Counts, found: &Counts, level: u32) -> bool {
-        let merged = |counts: &Counts| {
-            let skipped = counts.skipped + counts.cancelled;
-            Counts { skipped, cancelled: 0, ..*counts }
-        };
-        said == found || level < 5 && self.stop.is_some() && merged(said) == merged(found)
     }
 
     pub(super) fn leased_tasks(&self) -> u32 {

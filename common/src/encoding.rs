@@ -1,0 +1,49 @@
+//! The binary encoding inside envelopes: bincode, derived on the working types.
+//!
+//! The order of the fields and variants of a type that derives `Encode` is its stored form. Golden
+//! files guard it; see "How to change stored data" in `CONTRIBUTING.md`.
+
+use bincode::config::{self, Configuration};
+use bincode::{BorrowDecode, Encode};
+use thiserror::Error;
+
+const CONFIG: Configuration = config::standard();
+/// A stored length is trusted only as far as the input could hold it, so that a short input cannot
+/// allocate much memory.
+const SHORT_INPUT_BYTES: usize = 64 << 10;
+const SHORT_DECODED_BYTES_MAX: usize = 256 * SHORT_INPUT_BYTES;
+const DECODED_BYTES_MAX: usize = 1 << 30;
+
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum EncodingError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("bytes are left over")]
+    TrailingBytes,
+}
+
+/// Appends `value` to `out`.
+pub fn encode_into(value: &impl Encode, out: &mut Vec<u8>) {
+    // Writing to a vector fails only for types that are never stored, such as locks.
+    if let Err(error) = bincode::encode_into_std_write(value, out, CONFIG) {
+        unreachable!("a stored type cannot be encoded: {error}")
+    }
+}
+
+/// Decodes the one value that fills `bytes` exactly.
+pub fn decode<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<T, EncodingError> {
+    let (value, length) = decode_first(bytes)?;
+    if length == bytes.len() { Ok(value) } else { Err(EncodingError::TrailingBytes) }
+}
+
+/// Decodes the first value in `bytes`, and returns it with its length.
+pub fn decode_first<'a, T: BorrowDecode<'a, ()>>(
+    bytes: &'a [u8],
+) -> Result<(T, usize), EncodingError> {
+    let decoded = if bytes.len() <= SHORT_INPUT_BYTES {
+        bincode::borrow_decode_from_slice(bytes, CONFIG.with_limit::<SHORT_DECODED_BYTES_MAX>())
+    } else {
+        bincode::borrow_decode_from_slice(bytes, CONFIG.with_limit::<DECODED_BYTES_MAX>())
+    };
+    decoded.map_err(|error| EncodingError::Invalid(error.to_string()))
+}
