@@ -75,12 +75,7 @@ fn write_log(archive: &Archive, file: &File, path: &Path) -> Result<(), Error> {
     let graph = decode(&archive.graph()?)
         .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
     let manifest = &archive.manifest;
-    let page = Page {
-        record: &manifest.record,
-        graph: &graph,
-        code: &manifest.code,
-        is_interrupted: false,
-    };
+    let page = Page { record: &manifest.record, graph: &graph, code: &manifest.code };
     let mut writer = RunLogWriter::begin(BufWriter::new(file), page).map_err(fault)?;
     for entry in archive.entries() {
         writer.entry(entry?).map_err(fault)?;

@@ -69,8 +69,8 @@ fn rows(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunRow>, bool
 fn write_json(out: &mut impl Write, rows: &[RunRow]) -> std::io::Result<()> {
     let mut json = JsonWriter::new(out);
     json.begin_array()?;
-    for RunRow { summary, is_interrupted } in rows {
-        write_summary(&mut json, summary, *is_interrupted)?;
+    for row in rows {
+        write_summary(&mut json, &row.summary)?;
     }
     json.end_array()?;
     json.finish().map(drop)

@@ -5,8 +5,7 @@ use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Detail;
-use dagmar_common::record::words::PAUSED;
-use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunState, RunStatus};
 use dagmar_runs::archive::Archive;
 
 use crate::arguments::PauseArguments;
@@ -26,8 +25,7 @@ pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
 }
 
 fn is_paused(runs: &dyn RunService, run: &RunId) -> Result<bool, Error> {
-    let now = runs.progress(run, 0)?.summary;
-    Ok(now.status == RunStatus::Running && now.reason.starts_with(PAUSED))
+    Ok(runs.progress(run, 0)?.summary.state() == RunState::Paused)
 }
 
 /// Cancels a paused run in which no step runs any more, and waits for its end. Other runs stay as

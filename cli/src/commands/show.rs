@@ -60,12 +60,8 @@ fn json(session: &Session, found: &Found, has_begun: &Cell<bool>) -> Result<(), 
     let graph = decode(&run_log.graph).map_err(|error| {
         Error::new(Code::Damaged, format!("the graph of {} cannot be read: {error}", found.run))
     })?;
-    let page = Page {
-        record: &run_log.record,
-        graph: &graph,
-        code: &found.code_of(&run_log.record),
-        is_interrupted: found.is_interrupted,
-    };
+    let page =
+        Page { record: &run_log.record, graph: &graph, code: &found.code_of(&run_log.record) };
     has_begun.set(true);
     let mut writer = RunLogWriter::begin(stdout(), page)?;
     let mut selection = Selection::of(found);

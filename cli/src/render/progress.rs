@@ -1,7 +1,7 @@
 //! The status display of a running run: one line for each step, and one for the rest.
 
 use dagmar_common::record::follow::{Progress, StepProgress};
-use dagmar_common::record::{NodeStatus, RunStatus, RunSummary, words};
+use dagmar_common::record::{NodeStatus, RunState, RunStatus, RunSummary, words};
 use dagmar_common::time::WallTime;
 
 use super::Screen;
@@ -31,7 +31,7 @@ pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String>
         .map(|(step, name)| line(step, name, column, now, screen))
         .collect();
     let now = &progress.summary;
-    if now.status == RunStatus::Running && now.reason.starts_with(words::PAUSED) {
+    if now.state() == RunState::Paused {
         let line = format!("  {}: dagmar resume {}", escaped(&now.reason), now.run_id);
         lines.push(cut(&line, screen.width));
     }

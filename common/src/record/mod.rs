@@ -12,6 +12,7 @@ pub mod json;
 pub mod list;
 mod run_log;
 pub mod segment;
+mod state;
 mod submission;
 pub mod timeline;
 pub mod words;
@@ -19,6 +20,7 @@ pub mod words;
 use std::sync::Arc;
 
 pub use run_log::{Alike, Folder, FrameRecord, RunLogEntry, RunSummary, spread};
+pub use state::{RunHold, RunState};
 pub use submission::Submission;
 
 use bincode::{Decode, Encode};
@@ -37,7 +39,8 @@ pub struct RunRecord {
     pub generation: u32,
     pub graph: Digest,
     pub status: RunStatus,
-    /// The cause of the status, if the status does not tell it: `time limit`, `cancelled by …`.
+    pub hold: Option<RunHold>,
+    /// For people only: `time limit`, `paused by …`. Programs use [`RunRecord::state`].
     pub reason: String,
     pub submitted: WallTime,
     pub ended: Option<WallTime>,

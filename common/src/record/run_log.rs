@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
-use super::{Counts, NodeRecord, NodeStatus, RunRecord, RunStatus};
+use super::{Counts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
 use crate::ids::{Digest, RunId};
 use crate::limits::ALIKE_ITEMS_MAX;
 use crate::time::WallTime;
@@ -19,6 +19,7 @@ pub struct RunSummary {
     pub generation: u32,
     pub graph: Digest,
     pub status: RunStatus,
+    pub hold: Option<RunHold>,
     pub reason: String,
     pub submitted: WallTime,
     /// The time of the first submission, if the run was retried since.
@@ -44,6 +45,7 @@ impl RunSummary {
             generation: record.generation,
             graph: record.graph,
             status: record.status,
+            hold: record.hold,
             reason: record.reason.clone(),
             submitted: record.submitted,
             first: match record.generation {

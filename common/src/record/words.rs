@@ -1,7 +1,7 @@
 //! The words for statuses, causes, times and sizes, in run logs and on screens.
 
 use super::eta::Eta;
-use super::{AttemptRecord, AttemptStatus, NodeStatus, RunStatus};
+use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
 use crate::graph::{GPUS, MEMORY, Placement, STAY, SecretPlace};
 use crate::lease::ExitReason;
 use crate::time::{Span, WallTime};
@@ -13,6 +13,19 @@ pub fn run_status(status: RunStatus) -> &'static str {
         RunStatus::Succeeded => "SUCCESS",
         RunStatus::Failed => "FAIL",
         RunStatus::Cancelled => "CANCELLED",
+    }
+}
+
+/// The same for a run that may be interrupted. Magnus knows no other hold.
+pub fn run_state(state: RunState) -> &'static str {
+    match state {
+        RunState::Running | RunState::Paused | RunState::AwaitingApproval => {
+            run_status(RunStatus::Running)
+        }
+        RunState::Interrupted => "INTERRUPTED",
+        RunState::Succeeded => run_status(RunStatus::Succeeded),
+        RunState::Failed => run_status(RunStatus::Failed),
+        RunState::Cancelled => run_status(RunStatus::Cancelled),
     }
 }
 
@@ -48,11 +61,8 @@ pub fn run_status_spoken(status: RunStatus) -> &'static str {
     }
 }
 
-/// The state of a run that a user has paused, and the beginning of it.
-pub const PAUSED: &str = "paused";
-
 pub fn paused(by: &str) -> String {
-    if by.is_empty() { PAUSED.to_owned() } else { format!("{PAUSED} by {by}") }
+    if by.is_empty() { "paused".to_owned() } else { format!("paused by {by}") }
 }
 
 /// The state of a run that goes on when a person approves steps: the first of them, and the number

@@ -329,6 +329,7 @@ impl LineV1<'_> {
                 StatusV1::Failed => RunStatus::Failed,
                 StatusV1::Cancelled => RunStatus::Cancelled,
             },
+            hold: None,
             reason: self.reason,
             submitted: WallTime(self.submitted),
             ended: self.ended.map(WallTime),

@@ -111,7 +111,7 @@ pub fn ended(summary: &RunSummary, failed: &[String]) -> Json {
         text += &format!(": {}", failed.join(", "));
     }
     let mut run = JsonWriter::new(Vec::new());
-    let run = write_summary(&mut run, summary, false).and_then(|()| run.finish());
+    let run = write_summary(&mut run, summary).and_then(|()| run.finish());
     // Writing into memory does not fail.
     let run: Json = serde_json::from_slice(&run.unwrap_or_default()).unwrap_or_default();
     json!({"event": "run.ended", "text": text, "run": run, "failed": failed})

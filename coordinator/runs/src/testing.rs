@@ -30,6 +30,7 @@ pub fn record() -> RunRecord {
         generation: 0,
         graph: Graph::hash(GRAPH),
         status: RunStatus::Failed,
+        hold: None,
         reason: String::new(),
         submitted: WallTime(7),
         ended: Some(WallTime(9)),

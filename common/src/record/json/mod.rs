@@ -23,8 +23,6 @@ pub struct Page<'a> {
     pub record: &'a RunRecord,
     pub graph: &'a Graph,
     pub code: &'a [CodeIdentity],
-    /// True if the run has not ended, but its process is gone.
-    pub is_interrupted: bool,
 }
 
 /// Writes a run log entry by entry. Memory use depends on the nesting only, not on the length.
@@ -54,9 +52,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         json.field("use_cached", earlier.is_some())?;
         json.text_field("tag", &record.tag)?;
         json.text_field("original_run_id", earlier.unwrap_or_default())?;
-        let status =
-            if page.is_interrupted { "INTERRUPTED" } else { words::run_status(record.status) };
-        json.text_field("status", status)?;
+        json.text_field("status", words::run_state(record.state()))?;
         json.object_field("steps")?;
         Ok(RunLogWriter { json, page, names: Names::of(page.graph), open: Vec::new() })
     }
@@ -76,6 +72,7 @@ impl<'a, W: Write> RunLogWriter<'a, W> {
         step::values(&mut self.json, "parameters", &record.parameters_at_end)?;
         configuration::write(&mut self.json, self.page)?;
         self.json.field("generation", record.generation)?;
+        self.json.text_field("state", record.state().as_str())?;
         self.json.text_field("reason", &record.reason)?;
         step::values(&mut self.json, "parameters_at_start", &record.parameters_at_start)?;
         self.json.text_field("submitted", &words::format_time(record.submitted))?;

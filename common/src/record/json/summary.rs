@@ -3,25 +3,23 @@
 use std::io::{self, Write};
 
 use super::{JsonWriter, write_counts};
-use crate::record::{RunSummary, words};
+use crate::record::{RunState, RunSummary, words};
 
 /// Writes a summary. The graph and the counts of an interrupted run are only in its log, so they
 /// are null.
-pub fn write_summary<W: Write>(
-    json: &mut JsonWriter<W>,
-    summary: &RunSummary,
-    is_interrupted: bool,
-) -> io::Result<()> {
+pub fn write_summary<W: Write>(json: &mut JsonWriter<W>, summary: &RunSummary) -> io::Result<()> {
+    let is_interrupted = summary.state() == RunState::Interrupted;
     json.begin_object()?;
     json.text_field("run_id", summary.run_id.as_str())?;
-    let status = if is_interrupted { "INTERRUPTED" } else { words::run_status(summary.status) };
-    json.text_field("status", status)?;
+    json.text_field("status", words::run_state(summary.state()))?;
+    json.text_field("state", summary.state().as_str())?;
     json.text_field("reason", &summary.reason)?;
     json.text_field("tag", &summary.tag)?;
     json.text_field("pipeline", &summary.pipeline)?;
-    match is_interrupted {
-        true => json.field("dag_hash", "null")?,
-        false => json.text_field("dag_hash", &summary.graph.to_string())?,
+    if is_interrupted {
+        json.field("dag_hash", "null")?;
+    } else {
+        json.text_field("dag_hash", &summary.graph.to_string())?;
     }
     json.field("generation", summary.generation)?;
     json.text_field("submitted", &summary.submitted.rfc3339())?;
@@ -29,9 +27,10 @@ pub fn write_summary<W: Write>(
         Some(ended) => json.text_field("ended", &ended.rfc3339())?,
         None => json.field("ended", "null")?,
     }
-    match is_interrupted {
-        true => json.field("counts", "null")?,
-        false => write_counts(json, &summary.counts)?,
+    if is_interrupted {
+        json.field("counts", "null")?;
+    } else {
+        write_counts(json, &summary.counts)?;
     }
     json.end_object()
 }

@@ -50,7 +50,13 @@ pub(in crate::record) fn graph() -> Graph {
 
 fn page(entries: Vec<RunLogEntry>, is_interrupted: bool) -> io::Result<serde_json::Value> {
     let (record, graph, code) = (fixture::record(), graph(), [fixture::code()]);
-    let page = Page { record: &record, graph: &graph, code: &code, is_interrupted };
+    let interrupted = RunRecord {
+        status: crate::record::RunStatus::Running,
+        hold: Some(crate::record::RunHold::Interrupted),
+        ..record.clone()
+    };
+    let record = if is_interrupted { &interrupted } else { &record };
+    let page = Page { record, graph: &graph, code: &code };
     let mut writer = RunLogWriter::begin(Vec::new(), page)?;
     for entry in entries {
         writer.entry(entry)?;
@@ -69,7 +75,7 @@ fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
     assert_eq!(
         keys(&page),
         "run_id dag_hash use_cached tag original_run_id status steps parameters run_config \
-         generation reason parameters_at_start submitted ended counts log_indices"
+         generation state reason parameters_at_start submitted ended counts log_indices"
     );
     assert_eq!(page["status"], "FAIL");
     assert_eq!(page["parameters"]["n"], 5);
@@ -123,6 +129,7 @@ fn items_of_a_map_stand_under_branches_with_their_text() {
 fn the_configuration_contains_the_graph_as_a_dag() {
     let page = page(Vec::new(), true).unwrap();
     assert_eq!(page["status"], "INTERRUPTED");
+    assert_eq!(page["state"], "interrupted");
     let configuration = &page["run_config"];
     assert_eq!(
         keys(configuration),
@@ -148,7 +155,7 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let long = crate::value::Value::text(&"x".repeat(5_000));
     let short = crate::value::Value::from_loose("4");
     record.parameters_at_start = vec![("long".into(), long), ("n".into(), short)];
-    let page = Page { record: &record, graph: &graph, code: &[], is_interrupted: false };
+    let page = Page { record: &record, graph: &graph, code: &[] };
     let mut writer = RunLogWriter::begin(Vec::new(), page).unwrap();
     for entry in fixture::run_log() {
         writer.entry(entry).unwrap();

@@ -52,11 +52,11 @@ pub fn approvals(state: &State, run: RunNo) -> Vec<Approval> {
 }
 
 impl RunRow {
-    /// The state of a run whose steps wait for approvals; empty for other runs.
-    pub(super) fn waits_for_people(&self) -> String {
+    /// Names the steps that wait for an approval, if there are any.
+    pub(super) fn awaited_approvals(&self) -> Option<String> {
         let mut open = self.deciding.iter().filter(|node| self.approval(**node).is_some());
-        let Some(first) = open.next() else { return String::new() };
-        words::asks(&path_of(self, *first), 1 + open.count())
+        let first = open.next()?;
+        Some(words::asks(&path_of(self, *first), 1 + open.count()))
     }
 
     /// The question to people with the command that answers it; empty for other nodes.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::record::follow::StepProgress;
-use dagmar_common::record::{Counts, NodeRecord, RunRecord, RunStatus, words};
+use dagmar_common::record::{Counts, NodeRecord, RunHold, RunRecord, RunStatus, words};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
@@ -146,10 +146,14 @@ impl<'a> RunView<'a> {
 
     pub fn record(&self) -> RunRecord {
         let run = self.run;
-        let reason = match &run.stop {
-            None => run.paused.as_deref().map_or_else(|| run.waits_for_people(), words::paused),
-            Some(StopReason::TimeLimit) => "time limit".to_owned(),
-            Some(StopReason::Cancelled { reason }) => reason.to_string(),
+        let (hold, reason) = match (&run.stop, &run.paused) {
+            (Some(StopReason::TimeLimit), _) => (None, "time limit".to_owned()),
+            (Some(StopReason::Cancelled { reason }), _) => (None, reason.to_string()),
+            (None, Some(by)) => (run.is_live().then_some(RunHold::Paused), words::paused(by)),
+            (None, None) => match run.awaited_approvals() {
+                Some(text) => (Some(RunHold::AwaitingApproval), text),
+                None => (None, String::new()),
+            },
         };
         let start = parameters(&run.initial);
         RunRecord {

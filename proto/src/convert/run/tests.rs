@@ -18,6 +18,7 @@ fn record() -> RunRecord {
         generation: 2,
         graph: Digest::of(b"graph"),
         status: RunStatus::Cancelled,
+        hold: None,
         reason: "cancelled by anna".into(),
         submitted: WallTime(1_702_656_531_869_129),
         ended: Some(WallTime(-1)),

@@ -1,0 +1,77 @@
+//! The state of a run as users see it: its status, refined by what holds it up.
+
+use bincode::{Decode, Encode};
+
+use super::{RunRecord, RunStatus, RunSummary};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RunState {
+    Running,
+    Paused,
+    AwaitingApproval,
+    Interrupted,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+/// Why a run that has not ended needs somebody to act.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum RunHold {
+    /// Running steps finish, and no others start.
+    Paused,
+    /// At least one step waits for an approval. Others may still be running.
+    AwaitingApproval,
+    /// The process that owned the run is gone.
+    Interrupted,
+}
+
+impl RunState {
+    fn of(status: RunStatus, hold: Option<RunHold>) -> Self {
+        match (status, hold) {
+            (RunStatus::Running, None) => RunState::Running,
+            (RunStatus::Running, Some(RunHold::Paused)) => RunState::Paused,
+            (RunStatus::Running, Some(RunHold::AwaitingApproval)) => RunState::AwaitingApproval,
+            (RunStatus::Running, Some(RunHold::Interrupted)) => RunState::Interrupted,
+            (RunStatus::Succeeded, _) => RunState::Succeeded,
+            (RunStatus::Failed, _) => RunState::Failed,
+            (RunStatus::Cancelled, _) => RunState::Cancelled,
+        }
+    }
+
+    pub fn hold(self) -> Option<RunHold> {
+        match self {
+            RunState::Paused => Some(RunHold::Paused),
+            RunState::AwaitingApproval => Some(RunHold::AwaitingApproval),
+            RunState::Interrupted => Some(RunHold::Interrupted),
+            RunState::Running | RunState::Succeeded | RunState::Failed | RunState::Cancelled => {
+                None
+            }
+        }
+    }
+
+    /// The value of `state` in JSON output. Scripts compare it, so it never changes.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            RunState::Running => "running",
+            RunState::Paused => "paused",
+            RunState::AwaitingApproval => "awaiting_approval",
+            RunState::Interrupted => "interrupted",
+            RunState::Succeeded => "succeeded",
+            RunState::Failed => "failed",
+            RunState::Cancelled => "cancelled",
+        }
+    }
+}
+
+impl RunRecord {
+    pub fn state(&self) -> RunState {
+        RunState::of(self.status, self.hold)
+    }
+}
+
+impl RunSummary {
+    pub fn state(&self) -> RunState {
+        RunState::of(self.status, self.hold)
+    }
+}
