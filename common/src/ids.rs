@@ -52,6 +52,10 @@ number! {
     CompositeNo(u32)
 }
 number! {
+    /// The index of an approval in its graph's table.
+    ApprovalNo(u32)
+}
+number! {
     /// The number of a lease: restore epoch << 48 | a counter in the state. It only grows.
     Fence(u64)
 }

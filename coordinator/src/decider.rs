@@ -72,13 +72,13 @@ impl Work {
             let all = std::iter::once(first).chain(questions.try_iter());
             let mut answers = Vec::new();
             for question in all {
-                let answer = self.answer(&question)?;
-                if !waits_for_people(&question, &answer) {
-                    answers.push(answer);
-                    continue;
+                if let Asked::Approval { message } = &question.asked {
+                    let message = message.clone();
+                    // The step still waits for its approval if the notification fails.
+                    isolate(|| self.notify(question, message)).unwrap_or(Ok(()))?;
+                } else {
+                    answers.extend(self.answer(&question)?);
                 }
-                // The step still waits for its approval if the notification fails.
-                isolate(|| self.tell_people(question)).unwrap_or(Ok(()))?;
             }
             self.driver.propose_all(answers)?;
         }
@@ -87,7 +87,7 @@ impl Work {
 
     /// Tells the notifiers of the run and of this coordinator that a step waits for an approval,
     /// unless an earlier leader has done so.
-    fn tell_people(&self, question: Box<Question>) -> Result<(), Stopped> {
+    fn notify(&self, question: Box<Question>, message: String) -> Result<(), Stopped> {
         let look = move |state: &State| {
             let subject = format!("{ASKED}{} {}", question.run.0, question.ticket);
             if notes::all(state).any(|(known, _)| known == subject) {
@@ -96,9 +96,9 @@ impl Work {
             let record = state.run(question.run)?.record();
             let open = approvals(state, question.run);
             let path = open.into_iter().find(|one| one.is_of(&question))?.path;
-            Some((record, path, question.approval.unwrap_or_default(), subject))
+            Some((record, path, subject))
         };
-        let Some((record, path, message, subject)) = self.driver.read(look)? else { return Ok(()) };
+        let Some((record, path, subject)) = self.driver.read(look)? else { return Ok(()) };
         let notifiers = self.messenger.notifiers(&record.run_id, &record.context);
         if notifiers.is_empty() {
             return Ok(());
@@ -115,10 +115,14 @@ impl Work {
     }
 
     /// The command that answers a question.
-    fn answer(&mut self, question: &Question) -> Result<Command, Stopped> {
+    fn answer(&mut self, question: &Question) -> Result<Option<Command>, Stopped> {
         let answer = answer(question, &mut self.conditions, &self.texts);
-        let Command::Decided { run, node, ticket, verdict: Verdict::List(Payload::Inline(list)) } =
-            answer
+        let Some(Command::Decided {
+            run,
+            node,
+            ticket,
+            verdict: Verdict::List(Payload::Inline(list)),
+        }) = answer
         else {
             return Ok(answer);
         };
@@ -129,31 +133,30 @@ impl Work {
                 Err(refusal) => break Verdict::Fault(format!("its list: {refusal:?}").into()),
             }
         };
-        Ok(Command::Decided { run, node, ticket, verdict })
+        Ok(Some(Command::Decided { run, node, ticket, verdict }))
     }
 }
 
-/// Whether the answer is that of a person, because the condition of an approval is true.
-pub fn waits_for_people(question: &Question, answer: &Command) -> bool {
-    let is_true = matches!(answer, Command::Decided { verdict: Verdict::True, .. });
-    question.approval.is_some() && is_true
-}
-
-/// Answers a question. A list stands in the command, however long it is. A panic fails the step:
-/// an open question would go to the next leader, and panic there too.
-pub fn answer(question: &Question, conditions: &mut Conditions, texts: &large::Read) -> Command {
+/// Answers a question; None if only a person can. A list stands in the command, however long it is.
+/// A panic fails the step: an open question would go to the next leader, and panic there too.
+pub fn answer(
+    question: &Question,
+    conditions: &mut Conditions,
+    texts: &large::Read,
+) -> Option<Command> {
     let Question { run, node, ticket, asked, .. } = question;
     let verdict = isolate(|| verdict(asked, conditions, texts)).unwrap_or_else(|panicked| {
         *conditions = Conditions::default();
-        Verdict::Fault(panicked.to_string().into())
-    });
-    Command::Decided { run: *run, node: *node, ticket: *ticket, verdict }
+        Some(Verdict::Fault(panicked.to_string().into()))
+    })?;
+    Some(Command::Decided { run: *run, node: *node, ticket: *ticket, verdict })
 }
 
-fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> Verdict {
+fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> Option<Verdict> {
     let texts = |text| texts(text).map_err(|error| error.to_string());
     let read = &mut |text| texts(text);
     let verdict = match asked {
+        Asked::Approval { .. } => return None,
         Asked::Condition { when, parameters, states, fails } => {
             // A condition names what it looks at.
             let parameters = large::whole_scope(parameters, |name| when.contains(name), read);
@@ -174,7 +177,7 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> V
             texts(*text).map(|list| Verdict::List(Payload::Inline(list.into_bytes())))
         }
     };
-    verdict.unwrap_or_else(|why| Verdict::Fault(why.into()))
+    Some(verdict.unwrap_or_else(|why| Verdict::Fault(why.into())))
 }
 
 fn section(graph: &Graph) -> Result<Verdict, String> {
@@ -201,9 +204,9 @@ mod tests {
         let texts: large::Read = Arc::new(|_| panic!("a bug"));
         let mut conditions = Conditions::default();
         let mut ask = |asked| {
-            let question = Question { run: RunNo(1), node: 0, ticket: 1, approval: None, asked };
+            let question = Question { run: RunNo(1), node: 0, ticket: 1, asked };
             match answer(&question, &mut conditions, &texts) {
-                Command::Decided { verdict, .. } => verdict,
+                Some(Command::Decided { verdict, .. }) => verdict,
                 other => panic!("{other:?}"),
             }
         };

@@ -455,6 +455,7 @@ fn left_out(path: &str, around: &str) -> StepRecord {
         outputs: Vec::new(),
         exported: Vec::new(),
         frames: 0,
+        approval: None,
     };
     StepRecord { node, log: None }
 }

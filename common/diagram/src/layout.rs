@@ -100,7 +100,10 @@ fn section(graph: &Graph, number: SectionNo) -> Picture {
 fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Picture {
     let name = graph.section(section).name(node).to_owned();
     let path = graph.path(section, node, &[]);
-    let when = graph.condition(section, node).map(when).unwrap_or_default();
+    let mut when = graph.condition(section, node).map(when).unwrap_or_default();
+    if let NodeKind::Approval(_) = graph.section(section).kind(node) {
+        when = format!("approval {when}").trim_end().to_owned();
+    }
     let gap = if when.is_empty() { 0.0 } else { PADDING };
     let width = width_of(&name) + gap + width_of(&when) + STEP_MARGIN;
     let NodeKind::Composite(composite) = graph.section(section).kind(node) else {
@@ -172,8 +175,6 @@ pub fn width_of(text: &str) -> f64 {
 fn when(condition: &Condition) -> String {
     match condition.when.as_deref() {
         None => "switched off".to_owned(),
-        // The condition of a plain approval.
-        Some("true") => String::new(),
         Some(when) if when.chars().count() <= CONDITION_LETTERS_MAX => format!("when {when}"),
         Some(when) => format!("when {when:.CONDITION_LETTERS_MAX$}…"),
     }

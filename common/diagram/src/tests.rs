@@ -134,6 +134,7 @@ fn node(path: &str, status: NodeStatus) -> RunLogEntry {
         outputs: Vec::new(),
         exported: Vec::new(),
         frames: 0,
+        approval: None,
     })
 }
 

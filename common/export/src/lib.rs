@@ -74,9 +74,6 @@ pub trait Exporter {
                 refuse(Subject::Parameter(parameter.name.clone()), PARAMETER_NAME);
             }
         }
-        for condition in graph.conditions.iter().filter(|condition| condition.approval.is_some()) {
-            refuse(Subject::Step(graph.path(condition.section, condition.node, &[])), APPROVAL);
-        }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
             for node in section.nodes() {
                 let limitation = match section.kind(node) {
@@ -84,6 +81,10 @@ pub trait Exporter {
                         Some(EXECUTOR)
                     }
                     NodeKind::Task(task) => self.check_task(graph.task(task)),
+                    NodeKind::Approval(_) => {
+                        let condition = graph.condition(number, node);
+                        condition.is_none_or(|it| it.when.is_some()).then_some(APPROVAL)
+                    }
                     NodeKind::Composite(it) if graph.composite(it).is_written() => Some(GENERATED),
                     NodeKind::Composite(it) => {
                         self.check_composite(graph.composite(it), request.store)

@@ -199,6 +199,7 @@ impl Checks {
                     let holds = match rows.kind(node) {
                         NodeKind::Task(task) => (task.0 as usize) < graph.tasks.len(),
                         NodeKind::Composite(at) => (at.0 as usize) < graph.composites.len(),
+                        NodeKind::Approval(at) => (at.0 as usize) < graph.approvals.len(),
                         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => true,
                     };
                     if !holds {

@@ -92,6 +92,7 @@ fn to_wire(graph: &Graph) -> wire::Graph {
         time_limit_micros: graph.time_limit.map(|limit| limit.0),
         fail_fast: graph.fail_fast.iter().map(|section| section.0).collect(),
         conditions: graph.conditions.iter().map(condition_to_wire).collect(),
+        approvals: graph.approvals.clone(),
     }
 }
 
@@ -105,6 +106,10 @@ fn section_to_wire(section: &Section) -> wire::Section {
         NodeKind::Composite(composite) => {
             references.push(composite.0);
             wire::NodeKind::Composite as u8
+        }
+        NodeKind::Approval(approval) => {
+            references.push(approval.0);
+            wire::NodeKind::Approval as u8
         }
         NodeKind::Stub => wire::NodeKind::Stub as u8,
         NodeKind::Success => wire::NodeKind::Success as u8,

@@ -19,8 +19,6 @@ pub struct Condition {
     pub closing: Option<Closing>,
     /// A closing step without `needs`: it waits for all steps of its section that are not closing.
     pub ends_section: bool,
-    /// A question to people: the node waits until somebody approves it.
-    pub approval: Option<String>,
 }
 
 /// When a closing step runs after its run was stopped.
@@ -60,12 +58,9 @@ impl Graph {
             if !(1..=CONDITION_BYTES_MAX).contains(&length) {
                 return fault(place, "is empty or too long");
             }
-            let question = condition.approval.as_ref().map_or(0, String::len);
-            if condition.approval.is_some()
-                && (section.kind(condition.node) != NodeKind::Stub || condition.closing.is_some())
-                || question > CONDITION_BYTES_MAX
-            {
-                return fault(place, "asks people where that is not possible, or too much");
+            let is_approval = matches!(section.kind(condition.node), NodeKind::Approval(_));
+            if is_approval && condition.closing.is_some() {
+                return fault(place, "makes an approval a closing step");
             }
             let names_states = |name: &NodeNo| name.0 < section.len();
             if !condition.states.is_sorted_by(|one, next| one < next)
@@ -73,6 +68,9 @@ impl Graph {
             {
                 return fault(place, "names states of steps that do not exist, or twice");
             }
+        }
+        if self.approvals.iter().any(|message| message.len() > CONDITION_BYTES_MAX) {
+            return Err(VerifyError::ApprovalMessage);
         }
         self.verify_closing()
     }
@@ -125,7 +123,6 @@ pub(super) fn condition_to_wire(condition: &Condition) -> wire::Condition {
         states: condition.states.iter().map(|node| node.0).collect(),
         closing: closing.into(),
         ends_section: condition.ends_section,
-        approval: condition.approval.clone(),
     }
 }
 
@@ -143,6 +140,5 @@ pub(super) fn condition_from_wire(message: wire::Condition) -> Result<Condition,
         states: message.states.into_iter().map(NodeNo).collect(),
         closing,
         ends_section: message.ends_section,
-        approval: message.approval,
     })
 }

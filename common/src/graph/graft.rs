@@ -1,7 +1,7 @@
 //! A graph that becomes part of another: a nested file, or a section that a step wrote.
 
 use super::{Composite, CompositeMode, Condition, Graph, NodeKind, Task, WrittenSection, share};
-use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::{PIPELINE_DEPTH_MAX, WRITTEN_SECTIONS_MAX};
 
 impl Graph {
@@ -14,6 +14,8 @@ impl Graph {
     ) -> SectionNo {
         let first = SectionNo(self.sections.len() as u32);
         let composites = self.composites.len() as u32;
+        let approvals = self.approvals.len() as u32;
+        self.approvals.extend(other.approvals);
         let own = &mut self.tasks;
         let tasks: Vec<TaskNo> = other.tasks.into_iter().map(|task| place(own, task)).collect();
         let moved = |section: SectionNo| SectionNo(section.0 + first.0);
@@ -25,6 +27,7 @@ impl Graph {
             section.refer(|kind| match kind {
                 NodeKind::Task(task) => NodeKind::Task(tasks[task.0 as usize]),
                 NodeKind::Composite(at) => NodeKind::Composite(CompositeNo(at.0 + composites)),
+                NodeKind::Approval(at) => NodeKind::Approval(ApprovalNo(at.0 + approvals)),
                 other => other,
             });
             self.sections.push(section);

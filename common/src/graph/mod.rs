@@ -46,7 +46,7 @@ pub use verify::{
     is_mutex_name,
 };
 
-use crate::ids::{CompositeNo, SectionNo, TaskNo};
+use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};
 
 /// A checked, immutable pipeline. Section 0 is the root; every other section has one parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub struct Graph {
     pub fail_fast: Vec<SectionNo>,
     /// Conditions of nodes, in order of section and node.
     pub conditions: Vec<Condition>,
+    /// The message of each approval node, which may be empty.
+    pub approvals: Vec<String>,
 }
 
 impl Graph {
@@ -85,6 +87,10 @@ impl Graph {
 
     pub fn composite(&self, composite: CompositeNo) -> &Composite {
         &self.composites[composite.0 as usize]
+    }
+
+    pub fn approval_message(&self, approval: ApprovalNo) -> &str {
+        &self.approvals[approval.0 as usize]
     }
 
     /// Counts steps: nodes other than terminals, in all sections.

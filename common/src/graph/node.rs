@@ -1,6 +1,6 @@
 //! The nodes of a graph: kinds, functions, policies.
 
-use crate::ids::{CompositeNo, TaskNo};
+use crate::ids::{ApprovalNo, CompositeNo, TaskNo};
 use crate::plugin::Plugin;
 use crate::time::Span;
 
@@ -11,6 +11,8 @@ use super::{ParameterKind, Placement, SecretPlace};
 pub enum NodeKind {
     Task(TaskNo),
     Composite(CompositeNo),
+    /// Waits until a person approves or refuses it.
+    Approval(ApprovalNo),
     /// Succeeds at once, without a trial.
     Stub,
     /// Terminals decide how their frame ends, and need no trial either.

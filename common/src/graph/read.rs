@@ -10,7 +10,7 @@ use super::condition::condition_from_wire;
 use super::modes::composite_from_wire;
 use super::newer::Newest;
 use super::{EdgeKind, Graph, NodeKind, Section};
-use crate::ids::{CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
+use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::SECTION_NODES_MAX;
 use crate::time::Span;
 
@@ -98,8 +98,8 @@ impl Reader {
         if is_first && tag != (1 << 3 | VARINT) {
             return Err(malformed("the version is missing"));
         }
-        let repeats = matches!(field, 4..=7 | 10);
-        if field > 10 || field < self.field || (field == self.field && !repeats) {
+        let repeats = matches!(field, 4..=7 | 10 | 11);
+        if field > 11 || field < self.field || (field == self.field && !repeats) {
             return Err(DecodeError::NotCanonical);
         }
         if tag & 7 != if matches!(field, 1 | 8) { VARINT } else { LENGTH } {
@@ -141,6 +141,8 @@ impl Reader {
                 self.newest = self.newest.max(Newest::of_task(&task));
                 self.graph.tasks.push(task);
             }
+            11 if body.is_empty() => self.graph.approvals.push(String::new()),
+            11 => self.graph.approvals.push(text()?),
             9 if body.is_empty() => return Err(DecodeError::NotCanonical),
             9 => {
                 numbers(body, true, |number| {
@@ -239,7 +241,9 @@ impl OpenSection {
 
 /// The next node at or after `from` that needs a reference.
 fn next_referring(rows: &Section, from: &mut usize) -> Option<usize> {
-    let refers = |kind: &NodeKind| matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_));
+    let refers = |kind: &NodeKind| {
+        matches!(kind, NodeKind::Task(_) | NodeKind::Composite(_) | NodeKind::Approval(_))
+    };
     let Range { start, end } = *from..rows.kinds.len();
     *from = rows.kinds[start..].iter().position(refers).map_or(end, |place| start + place);
     (*from < end).then_some(*from)
@@ -253,6 +257,7 @@ fn refer(rows: &mut Section, from: &mut usize, number: u32) -> Result<(), Decode
     match &mut rows.kinds[place] {
         NodeKind::Task(task) => task.0 = number,
         NodeKind::Composite(composite) => composite.0 = number,
+        NodeKind::Approval(approval) => approval.0 = number,
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     Ok(())
@@ -262,6 +267,7 @@ fn kind(byte: u8) -> Result<NodeKind, DecodeError> {
     match wire::NodeKind::try_from(i32::from(byte)) {
         Ok(wire::NodeKind::Task) => Ok(NodeKind::Task(TaskNo(UNKNOWN))),
         Ok(wire::NodeKind::Composite) => Ok(NodeKind::Composite(CompositeNo(UNKNOWN))),
+        Ok(wire::NodeKind::Approval) => Ok(NodeKind::Approval(ApprovalNo(UNKNOWN))),
         Ok(wire::NodeKind::Stub) => Ok(NodeKind::Stub),
         Ok(wire::NodeKind::Success) => Ok(NodeKind::Success),
         Ok(wire::NodeKind::Fail) => Ok(NodeKind::Fail),

@@ -48,6 +48,8 @@ pub enum VerifyError {
     Parameter { place: usize, rule: &'static str },
     #[error("condition {place} {rule}")]
     Condition { place: usize, rule: &'static str },
+    #[error("the message of an approval is too long")]
+    ApprovalMessage,
     #[error("the time limit is zero")]
     TimeLimit,
     #[error("the list of sections that fail fast is not sorted, or names one that does not exist")]

@@ -61,6 +61,10 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, Parts> {
                     });
                     open.extend(inside);
                 }
+                NodeKind::Approval(own) => {
+                    add(KIND, "approval".to_owned());
+                    add("message", graph.approval_message(own).to_owned());
+                }
                 _ => add(KIND, "stub".to_owned()),
             }
             steps.insert(path, parts);
@@ -94,12 +98,9 @@ fn edge(kind: EdgeKind, name: &str) -> String {
 
 fn condition(graph: &Graph, place: (SectionNo, NodeNo), add: &mut impl FnMut(&str, String)) {
     let Some(condition) = graph.condition(place.0, place.1) else { return };
-    match (&condition.when, &condition.approval) {
-        (None, None) => add("enabled", "false".to_owned()),
-        (when, approval) => {
-            add("when", when.clone().unwrap_or_default());
-            add("approval", approval.clone().unwrap_or_default());
-        }
+    match &condition.when {
+        None => add("enabled", "false".to_owned()),
+        Some(when) => add("when", when.clone()),
     }
 }
 

@@ -80,6 +80,7 @@ pub fn plain_node(path: &str) -> NodeRecord {
         outputs: Vec::new(),
         exported: Vec::new(),
         frames: 0,
+        approval: None,
     }
 }
 

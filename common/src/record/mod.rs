@@ -1,7 +1,7 @@
 //! The record of a run: the source of archives and of every rendering of a run log.
 
 pub mod again;
-pub mod answer;
+mod approval;
 pub mod compare;
 mod described;
 pub mod eta;
@@ -19,6 +19,7 @@ pub mod words;
 
 use std::sync::Arc;
 
+pub use approval::ApprovalDecision;
 pub use run_log::{Alike, Folder, FrameRecord, RunLogEntry, RunSummary, spread};
 pub use state::{RunHold, RunState};
 pub use submission::Submission;
@@ -184,6 +185,8 @@ pub struct NodeRecord {
     pub exported: Vec<Arc<str>>,
     /// The number of frames of a composite.
     pub frames: u32,
+    /// The decision that ended an approval step.
+    pub approval: Option<Box<ApprovalDecision>>,
 }
 
 impl NodeRecord {

@@ -4,9 +4,7 @@ use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::{
-    AttemptRecord, Counts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, answer, spread,
-};
+use super::{AttemptRecord, Counts, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread};
 use crate::graph::{Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo};
 use crate::time::WallTime;
@@ -303,12 +301,10 @@ impl<'a> Level<'a> {
         self.nodes.get_or_init(named).get(name).copied()
     }
 
-    /// The time at which somebody answered a step; if that is not recorded, when the first step
-    /// behind it began.
+    /// The time at which somebody decided an approval step.
     fn answered(&self, node: NodeNo, ready: WallTime) -> Option<WallTime> {
-        self.graph.condition(self.number, node)?.approval.as_ref()?;
-        let behind = self.section.edges(node).iter().map(|(_, to)| self.begins[to.0 as usize]);
-        self.ends[node.0 as usize].or(behind.flatten().min()).map(|end| end.max(ready))
+        let is_approval = matches!(self.section.kind(node), NodeKind::Approval(_));
+        self.ends[node.0 as usize].filter(|_| is_approval).map(|end| end.max(ready))
     }
 
     /// Notes the times of a node, or of a step inside of it.
@@ -391,7 +387,9 @@ fn began(node: &NodeRecord, since: WallTime) -> Option<WallTime> {
 }
 
 fn end(node: &NodeRecord) -> Option<WallTime> {
-    node.deciding().map(|last| last.began.plus(last.took)).or_else(|| answer::time(&node.reason))
+    node.deciding()
+        .map(|last| last.began.plus(last.took))
+        .or(node.approval.as_ref().map(|it| it.at))
 }
 
 #[cfg(test)]

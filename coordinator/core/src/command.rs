@@ -9,6 +9,7 @@ use dagmar_common::ids::{
 };
 use dagmar_common::lease::{HeldFence, Outcome, Returned};
 use dagmar_common::level::TEST_LEVEL;
+use dagmar_common::record::ApprovalDecision;
 use dagmar_common::time::{LogTime, Span, WallTime};
 
 use crate::ruleset::Ruleset;
@@ -137,8 +138,8 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Verdict {
     True,
-    /// A person approves the node; the text says who.
-    Approved(Arc<str>),
+    /// The decision of a person on an approval node.
+    Approval(ApprovalDecision),
     False,
     /// The condition has no value, or the section cannot be compiled; the node fails with this
     /// reason.
@@ -282,10 +283,10 @@ impl Command {
                 Command::WorkerLost { started, unsent, .. } => held(started.len() + unsent.len()),
                 Command::Outcomes { outcomes, .. } => outcomes.iter().map(Outcome::bytes).sum(),
                 Command::Returned { returned, .. } => returned.iter().map(Returned::bytes).sum(),
-                Command::Decided {
-                    verdict: Verdict::Fault(text) | Verdict::Approved(text),
-                    ..
-                } => text.len(),
+                Command::Decided { verdict: Verdict::Fault(text), .. } => text.len(),
+                Command::Decided { verdict: Verdict::Approval(decision), .. } => {
+                    decision.by.len() + decision.comment.len()
+                }
                 Command::Decided { verdict: Verdict::Section(graph), .. } => graph.len(),
                 Command::Decided { verdict: Verdict::List(Payload::Inline(list)), .. } => {
                     list.len()

@@ -69,6 +69,7 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
         outputs: Vec::new(),
         exported: Vec::new(),
         frames: 0,
+        approval: None,
     }
 }
 

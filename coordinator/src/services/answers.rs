@@ -36,7 +36,7 @@ pub fn local_submitter() -> Submitter {
 
 impl LiveRuns {
     /// The step that an answer of a person belongs to.
-    fn asked_for(&self, run: &RunId, answer: &Approval) -> Result<ask::Approval, Error> {
+    fn asked_for(&self, run: &RunId, answer: &Approval) -> Result<ask::PendingApproval, Error> {
         let id = run.clone();
         let look = move |state: &State| Some(ask::approvals(state, state.find_run(&id)?.number()));
         let open = self.handle.read(look).map_err(|stopped| self.stopped(stopped))?;
@@ -278,8 +278,12 @@ impl RunAccess for LiveRuns {
             let approval = self.asked_for(run, answer)?;
             let Approval { is_approved, by, comment, .. } = answer;
             let by = if by.is_empty() { "the local token" } else { by };
-            let text = record::answer::text(*is_approved, by, comment, clock::wall());
-            let command = approval.answered(*is_approved, &text);
+            let command = approval.decided(record::ApprovalDecision {
+                is_approved: *is_approved,
+                by: by.to_owned(),
+                comment: comment.clone(),
+                at: clock::wall(),
+            });
             let reply = self.handle.propose(command).map_err(|stopped| self.stopped(stopped))?;
             // Dropped: another person was faster, or a change of leader lost the answer.
             if reply != Reply::Dropped {
@@ -320,7 +324,7 @@ impl RunAccess for LiveRuns {
 }
 
 /// The problem of an answer that belongs to no step, or to any of several.
-fn which_approval(run: &RunId, answer: &Approval, open: &[ask::Approval]) -> Error {
+fn which_approval(run: &RunId, answer: &Approval, open: &[ask::PendingApproval]) -> Error {
     let what = match (&answer.path, open) {
         (Some(path), _) => format!("{run}/{path} waits for no approval"),
         (None, []) => format!("{run} waits for no approval"),

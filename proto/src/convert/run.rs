@@ -4,7 +4,8 @@ use dagmar_common::context::RunContext;
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::again::{Earlier, Planned, StepPlan, Taken};
 use dagmar_common::record::{
-    Alike, AttemptRecord, FrameRecord, NodeRecord, RunLogEntry, RunRecord, RunSummary, Submission,
+    Alike, ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RunLogEntry, RunRecord,
+    RunSummary, Submission,
 };
 
 use super::Malformed;
@@ -258,6 +259,7 @@ impl From<&NodeRecord> for v1::NodeRecord {
                 })
                 .collect(),
             frames: node.frames,
+            approval: node.approval.as_deref().map(Into::into),
         }
     }
 }
@@ -281,7 +283,30 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
                 .collect::<Result<_, _>>()?,
             outputs: values_back(message.outputs)?,
             frames: message.frames,
+            approval: message.approval.map(|it| it.try_into().map(Box::new)).transpose()?,
         })
+    }
+}
+
+impl From<&ApprovalDecision> for v1::ApprovalDecision {
+    fn from(decision: &ApprovalDecision) -> Self {
+        let ApprovalDecision { is_approved, by, comment, at } = decision.clone();
+        v1::ApprovalDecision {
+            approved: is_approved,
+            by,
+            comment,
+            decide_time: Some(timestamp(at)),
+        }
+    }
+}
+
+impl TryFrom<v1::ApprovalDecision> for ApprovalDecision {
+    type Error = Malformed;
+
+    fn try_from(message: v1::ApprovalDecision) -> Result<Self, Malformed> {
+        let v1::ApprovalDecision { approved, by, comment, decide_time } = message;
+        let at = wall_time(&needed(decide_time, "decide_time")?);
+        Ok(ApprovalDecision { is_approved: approved, by, comment, at })
     }
 }
 

@@ -141,6 +141,7 @@ impl Records {
             outputs: Vec::new(),
             exported: Vec::new(),
             frames: 0,
+            approval: None,
         };
         let record = StepRecord { node, log };
         record.send(depot, run)?;

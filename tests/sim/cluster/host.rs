@@ -268,7 +268,9 @@ impl Host {
                 // No simulated step writes large values.
                 let texts = large::no_texts();
                 let answer = decider::answer(&question, &mut Conditions::default(), &texts);
-                self.member.propose(answer, None);
+                if let Some(answer) = answer {
+                    self.member.propose(answer, None);
+                }
             }
             output @ (MemberOutput::SnapshotDue(_)
             | MemberOutput::TruncateBefore(_)

@@ -14,7 +14,7 @@ use dagmar_common::graph::{
     Branch, Closing, Composite, CompositeMode, Condition, Graph, NodeKind, Parameter, Section,
     SectionBuilder, Task, share,
 };
-use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
+use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 
 use crate::diagnostic::{Code, Finding, Report};
 use crate::spec::{
@@ -99,6 +99,10 @@ impl Lowering {
             StepKind::Composite(composite) => {
                 NodeKind::Composite(self.composite(*composite, report))
             }
+            StepKind::Approval { message } => {
+                self.graph.approvals.push(message.to_owned());
+                NodeKind::Approval(ApprovalNo(self.graph.approvals.len() as u32 - 1))
+            }
             StepKind::Success => NodeKind::Success,
             StepKind::Fail => NodeKind::Fail,
             StepKind::Stub | StepKind::Broken => NodeKind::Stub,
@@ -153,7 +157,7 @@ fn condition(
     step: &StepSpec<'_>,
     names: &Names<'_>,
 ) -> Option<Condition> {
-    let ConditionSpec { when, references, approval, .. } = &**step.condition.as_ref()?;
+    let ConditionSpec { when, references, .. } = &**step.condition.as_ref()?;
     let mut states: Vec<NodeNo> = step.states().filter_map(|name| names.declared(name)).collect();
     states.sort_unstable();
     let closing = match (references.always, references.failure) {
@@ -162,8 +166,7 @@ fn condition(
         (false, false) => None,
     };
     let ends_section = closing.is_some() && step.needs.is_none();
-    let (when, approval) = (when.clone(), approval.clone());
-    Some(Condition { section, node, when, states, closing, ends_section, approval })
+    Some(Condition { section, node, when: when.clone(), states, closing, ends_section })
 }
 
 fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {

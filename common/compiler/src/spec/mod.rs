@@ -76,14 +76,15 @@ pub(crate) struct ConditionSpec {
     /// None: `enabled: false`.
     pub when: Option<String>,
     pub references: References,
-    /// The question of an approval.
-    pub approval: Option<String>,
 }
 
 #[derive(Debug)]
 pub(crate) enum StepKind<'t> {
     Task(Box<Task>),
     Composite(Box<CompositeSpec<'t>>),
+    Approval {
+        message: &'t str,
+    },
     Stub,
     Success,
     Fail,

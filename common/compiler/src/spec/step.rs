@@ -49,12 +49,15 @@ pub(crate) fn read<'t>(
         },
         condition: match kind {
             Some("success" | "fail") => None,
-            Some("approval") => approval(read_condition(&fields, report), &fields, report),
+            Some("approval") => {
+                read_condition(&fields, report).inspect(|it| forbid_closing(it, report))
+            }
             _ => read_condition(&fields, report),
         },
         kind: match kind {
             Some("task") => read_task(name, &fields, defaults, report),
-            Some("stub" | "approval") => StepKind::Stub,
+            Some("approval") => read_approval(&fields, report),
+            Some("stub") => StepKind::Stub,
             Some("success") => StepKind::Success,
             Some("fail") => StepKind::Fail,
             Some(kind) => {
@@ -109,7 +112,6 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
             span: field.key.span,
             when: Some(text.value.to_owned()),
             references: parsed.references,
-            approval: None,
         }),
         Err(why) => {
             let finding = Finding::error(Code::Condition, text.span, format!("`when`: {why}"));
@@ -123,36 +125,26 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
             span: field.key.span,
             when: None,
             references: References::default(),
-            approval: None,
         })),
         _ => parsed.map(Box::new),
     }
 }
 
-/// Adds the question of an approval to the condition of its step.
-fn approval(
-    condition: Option<Box<ConditionSpec>>,
-    fields: &Fields<'_>,
-    report: &mut Report<'_>,
-) -> Option<Box<ConditionSpec>> {
-    let message = fields.get("message").and_then(|field| field.text(report));
-    let mut condition = condition.unwrap_or_else(|| {
-        let (when, references) = (Some("true".to_owned()), References::default());
-        Box::new(ConditionSpec { span: Span::default(), when, references, approval: None })
-    });
+fn forbid_closing(condition: &ConditionSpec, report: &mut Report<'_>) {
     if condition.references.failure || condition.references.always {
         let message = "nobody is asked at the end of a run: `when` of an approval has no \
                        `failure()` and no `always()`";
         report.add(Finding::error(Code::Condition, condition.span, message));
     }
+}
+
+fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'t> {
+    let message = fields.get("message").and_then(|field| field.text(report));
     if let Some(message) = message.filter(|text| text.value.len() > CONDITION_BYTES_MAX) {
         let text = format!("`message` is longer than {CONDITION_BYTES_MAX} bytes");
         report.add(Finding::error(Code::TooLarge, message.span, text));
     }
-    if condition.when.is_some() {
-        condition.approval = Some(message.map_or_else(String::new, |text| text.value.to_owned()));
-    }
-    Some(condition)
+    StepKind::Approval { message: message.map_or("", |text| text.value) }
 }
 
 fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {

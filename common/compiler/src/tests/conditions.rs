@@ -17,7 +17,6 @@ fn conditions_stand_in_a_table_of_their_own() {
         states: Vec::new(),
         closing: None,
         ends_section: false,
-        approval: None,
     };
     assert_eq!(graph.conditions, [condition(0, Some("params.n > 3")), condition(1, None)]);
 }
@@ -108,11 +107,16 @@ fn an_approval_asks_people_once_its_condition_is_true() {
   b: {type: approval, when: params.n > 3}
   c: {type: approval, enabled: false}
 ";
-    let conditions = graph(text).conditions;
-    let conditions = conditions.iter().map(|one| (one.when.as_deref(), one.approval.as_deref()));
-    let expected =
-        [(Some("true"), Some("really?")), (Some("params.n > 3"), Some("")), (None, None)];
-    assert_eq!(conditions.collect::<Vec<_>>(), expected);
+    let graph = graph(text);
+    let message = |node| match graph.root().kind(NodeNo(node)) {
+        dagmar_common::graph::NodeKind::Approval(approval) => graph.approval_message(approval),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!([0, 1, 2].map(message), ["really?", "", ""]);
+    let conditions = graph.conditions.iter().map(|one| (one.node.0, one.when.as_deref()));
+    assert_eq!(conditions.collect::<Vec<_>>(), [(1, Some("params.n > 3")), (2, None)]);
+    let bytes = dagmar_common::graph::encode(&graph);
+    assert_eq!(dagmar_common::graph::decode(&bytes).as_ref(), Ok(&graph));
     let closing = "steps:\n  a: {type: stub}\n  b: {type: approval, when: failure()}\n";
     let why = "3:23 E0150 nobody is asked at the end of a run: `when` of an approval has no \
                `failure()` and no `always()`";

@@ -49,6 +49,7 @@ fn drawn(section: &Section) -> String {
         let kind = match section.kind(node) {
             NodeKind::Task(_) => "",
             NodeKind::Composite(_) => "[]",
+            NodeKind::Approval(_) => "?",
             NodeKind::Stub => "~",
             NodeKind::Success => "+",
             NodeKind::Fail => "-",

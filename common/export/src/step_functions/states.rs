@@ -74,7 +74,10 @@ impl Writer<'_> {
                 let task = self.graph.task(task).clone();
                 self.container(Some((path(&step, around), Some(&task))))
             }
-            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => json!({ "Type": "Pass" }),
+            // An approval is exported only if it is switched off.
+            NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
+                json!({ "Type": "Pass" })
+            }
         };
         state["Next"] = ended.as_str().into();
         if let Some(state) = state.as_object_mut() {

@@ -232,6 +232,7 @@ fn step<W: Write>(
     match kind {
         NodeKind::Task(number) => task(json, graph.task(number))?,
         NodeKind::Composite(number) => composite(json, graph, number, &internal)?,
+        NodeKind::Approval(number) => json.text_field("message", graph.approval_message(number))?,
         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
     }
     json.end_object()

@@ -60,6 +60,7 @@ pub(super) fn step_type(graph: &Graph, kind: NodeKind) -> &'static str {
             CompositeMode::Conditional { .. } => "conditional",
             CompositeMode::Loop { .. } => "loop",
         },
+        NodeKind::Approval(_) => "approval",
         NodeKind::Stub => "stub",
         NodeKind::Success => "success",
         NodeKind::Fail => "fail",

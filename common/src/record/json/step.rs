@@ -82,6 +82,14 @@ pub(super) fn tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io:
     {
         json.field("cache", told.spelled())?;
     }
+    if let Some(decision) = &node.approval {
+        json.object_field("approval")?;
+        json.field("approved", decision.is_approved)?;
+        json.text_field("by", &decision.by)?;
+        json.text_field("comment", &decision.comment)?;
+        time(json, "time", Some(decision.at))?;
+        json.end_object()?;
+    }
     values(json, "outputs", &node.outputs)?;
     match node.ended {
         Some(index) => json.field("ended_index", index)?,

@@ -4,6 +4,7 @@ use super::super::fixture;
 use super::super::json::tests::graph;
 use super::*;
 use crate::graph::{CompositeMode, Condition};
+use crate::record::ApprovalDecision;
 
 const NOON: i64 = 1_763_640_131_869_129;
 
@@ -61,8 +62,13 @@ fn rows_with(
         states: Vec::new(),
         closing: None,
         ends_section,
-        approval: approval.map(str::to_owned),
     }];
+    if let Some(message) = approval {
+        graph.approvals = vec![message.to_owned()];
+        let own = graph.root().kind(node);
+        let approval = NodeKind::Approval(crate::ids::ApprovalNo(0));
+        graph.sections[0].refer(|kind| if kind == own { approval } else { kind });
+    }
     let mut run_log = fixture::run_log();
     for entry in &mut run_log {
         if let RunLogEntry::Node(node) = entry
@@ -76,14 +82,17 @@ fn rows_with(
     timeline(&graph, &fixture::record(), entries, &question).unwrap().rows
 }
 
+fn approved(at: WallTime) -> Option<Box<ApprovalDecision>> {
+    let (by, comment) = ("anna".to_owned(), String::new());
+    Some(Box::new(ApprovalDecision { is_approved: true, by, comment, at }))
+}
+
 #[test]
-fn an_approval_took_until_its_answer_or_until_the_next_step_began() {
-    let rows = rows_with("extract", (Some("sure?"), false), |node| node.attempts.clear());
-    assert_eq!((rows[0].began, rows[0].ended), (rows[0].ready, Some(WallTime(NOON + 1_000))));
+fn an_approval_took_until_its_decision() {
     let answered = WallTime(NOON + 871);
     let rows = rows_with("extract", (Some("sure?"), false), |node| {
         node.attempts.clear();
-        node.reason = answer::text(true, "anna", "", answered).into();
+        node.approval = approved(answered);
     });
     assert_eq!((rows[0].ended, rows[1].ready), (Some(answered), Some(answered)));
 }
@@ -142,7 +151,7 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
 fn a_part_lasts_until_the_answer_to_an_approval_inside() {
     let (mut run_log, answered) = (fixture::run_log(), WallTime(NOON + 20_871));
     let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
-    first.reason = answer::text(true, "anna", "", answered).into();
+    first.approval = approved(answered);
     let question = TimelineQuestion { path: "m".into(), most: 1, ..Default::default() };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
     let rows = timeline(&graph(), &fixture::record(), entries, &question).unwrap().rows;

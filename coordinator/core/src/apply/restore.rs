@@ -88,6 +88,6 @@ fn runs_once(graph: &Graph, kind: NodeKind) -> bool {
             let body = graph.section(body);
             body.nodes().any(|no| runs_once(graph, body.kind(no)))
         }),
-        NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
+        NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => false,
     }
 }

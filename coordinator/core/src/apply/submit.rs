@@ -253,6 +253,8 @@ fn new_run(
         groups: Default::default(),
         deciding: Default::default(),
         unread: Default::default(),
+        awaiting_approval: Default::default(),
+        approvals: Default::default(),
         lists: Default::default(),
         faults: Default::default(),
         closing_timers: Default::default(),

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{shell_word, shown};
+use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::RunNo;
-use dagmar_common::record::words;
+use dagmar_common::record::{ApprovalDecision, words};
 
 use super::question::Question;
 use super::why::path_of;
@@ -14,35 +15,31 @@ use crate::state::run::RunRow;
 
 /// A step that waits for an approval.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Approval {
+pub struct PendingApproval {
     pub path: Arc<str>,
     run: RunNo,
     node: u32,
     ticket: u64,
 }
 
-impl Approval {
+impl PendingApproval {
     /// Whether the question is that of this step.
     pub fn is_of(&self, question: &Question) -> bool {
         (self.run, self.ticket) == (question.run, question.ticket)
     }
 
-    /// The answer of a person, whose name stands in `text`.
-    pub fn answered(&self, is_approved: bool, text: &str) -> Command {
-        let verdict = match is_approved {
-            true => Verdict::Approved(text.into()),
-            false => Verdict::Fault(text.into()),
-        };
+    pub fn decided(&self, decision: ApprovalDecision) -> Command {
+        let verdict = Verdict::Approval(decision);
         Command::Decided { run: self.run, node: self.node, ticket: self.ticket, verdict }
     }
 }
 
 /// All approvals that a run waits for.
-pub fn approvals(state: &State, run: RunNo) -> Vec<Approval> {
+pub fn approvals(state: &State, run: RunNo) -> Vec<PendingApproval> {
     let Some(slot) = state.runs.slot(run) else { return Vec::new() };
     let row = state.runs.get(slot);
-    let open = row.deciding.iter().filter(|node| row.approval(**node).is_some());
-    open.map(|node| Approval {
+    let open = row.awaiting_approval.iter();
+    open.map(|node| PendingApproval {
         path: path_of(row, *node).into(),
         run,
         node: *node,
@@ -54,9 +51,8 @@ pub fn approvals(state: &State, run: RunNo) -> Vec<Approval> {
 impl RunRow {
     /// Names the steps that wait for an approval, if there are any.
     pub(super) fn awaited_approvals(&self) -> Option<String> {
-        let mut open = self.deciding.iter().filter(|node| self.approval(**node).is_some());
-        let first = open.next()?;
-        Some(words::asks(&path_of(self, *first), 1 + open.count()))
+        let first = self.awaiting_approval.first()?;
+        Some(words::asks(&path_of(self, *first), self.awaiting_approval.len()))
     }
 
     /// The question to people with the command that answers it; empty for other nodes.
@@ -69,7 +65,10 @@ impl RunRow {
 
     /// The question to people for which the node at `row` waits.
     pub(crate) fn approval(&self, row: u32) -> Option<&str> {
-        let is_open = self.deciding.contains(&row) && !self.unread.contains(&row);
-        self.condition(row).filter(|_| is_open)?.approval.as_deref()
+        if !self.awaiting_approval.contains(&row) {
+            return None;
+        }
+        let NodeKind::Approval(approval) = self.kind(row) else { return None };
+        Some(self.graph.graph.approval_message(approval))
     }
 }

@@ -17,7 +17,7 @@ mod totals;
 mod why;
 mod worker;
 
-pub use approval::{Approval, approvals};
+pub use approval::{PendingApproval, approvals};
 pub use question::{Asked, Question};
 pub use queue::{Demand, Passed};
 pub use records::NodeRecords;

@@ -23,8 +23,6 @@ pub struct Question {
     pub node: u32,
     /// Names this question in the answer: rows are used again.
     pub ticket: u64,
-    /// The question to people, if its condition is true.
-    pub approval: Option<String>,
     pub asked: Asked,
 }
 
@@ -39,6 +37,8 @@ pub enum Asked {
         /// The value of `failure()`.
         fails: bool,
     },
+    /// The decision of a person, whom the leader only notifies.
+    Approval { message: String },
     /// The text of the list that a map iterates over.
     List { text: Digest },
     /// The graph of a section that a step wrote.
@@ -59,9 +59,10 @@ impl State {
         if !row.deciding.contains(&node) {
             return None;
         }
-        let approval = row.condition(node).and_then(|condition| condition.approval.clone());
-        let question =
-            |asked| Question { run, node, ticket: row.nodes.get(node).at, approval, asked };
+        let question = |asked| Question { run, node, ticket: row.nodes.get(node).at, asked };
+        if let Some(message) = row.approval(node) {
+            return Some(question(Asked::Approval { message: message.to_owned() }));
+        }
         if row.unread.contains(&node)
             && let Some(list) = row.list_at(node)
         {

@@ -5,7 +5,7 @@ use dagmar_common::graph::{CompositeMode, Given, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::large;
 use dagmar_common::limits::LARGE_VALUE_BYTES;
-use dagmar_common::record::NodeStatus;
+use dagmar_common::record::{ApprovalDecision, NodeStatus};
 
 use super::records::Source;
 use crate::state::group::GroupRow;
@@ -29,10 +29,6 @@ impl RunRow {
             let path = self.graph.graph.path(section, no, indices);
             self.faults.get(&*path).map_or("", |fault| fault)
         };
-        let is_approval = || {
-            let condition = self.graph.graph.condition(section, no);
-            condition.is_some_and(|condition| condition.approval.is_some())
-        };
         if !facts.status.has_ended() {
             return match source {
                 Source::Open { first } => self.asks_for_approval(first + no.0),
@@ -40,8 +36,6 @@ impl RunRow {
             };
         }
         match facts.why {
-            // The name of the person who approved the step.
-            Why::Plain if !self.faults.is_empty() => fault().into(),
             Why::Plain => String::new(),
             Why::UpstreamFailed => format!("upstream failed: {}", name(facts.cause)),
             Why::UpstreamSkipped => {
@@ -72,7 +66,9 @@ impl RunRow {
             Why::FailFast => "stopped by `fail_fast`".into(),
             Why::SwitchedOff => "switched off: `enabled` is false".into(),
             Why::PassedOver | Why::Declined => "its condition is false".into(),
-            Why::BadCondition if is_approval() => fault().into(),
+            Why::Decided => {
+                self.decision(section, no, indices).map(ToString::to_string).unwrap_or_default()
+            }
             Why::BadCondition => format!("its condition has no value: {}", fault()),
             Why::BadSection => format!("its section cannot run: {}", fault()),
             Why::TooLate => "it had no time left after the stop".into(),
@@ -80,6 +76,16 @@ impl RunRow {
             Why::Kept => String::new(),
             Why::Unknown => "it may have run, and may not be started twice".into(),
         }
+    }
+
+    /// The last decision on an approval step.
+    pub(super) fn decision(
+        &self,
+        section: SectionNo,
+        no: NodeNo,
+        indices: &[u32],
+    ) -> Option<&ApprovalDecision> {
+        self.approvals.get(&*self.graph.graph.path(section, no, indices))
     }
 
     /// The parameter that a composite looks at before it opens a frame.

@@ -372,6 +372,10 @@ impl RunRow {
             Some(kept) => kept.reason.clone(),
             None => self.reason(block.source, block.section, no, &facts, &block.indices).into(),
         };
+        let approval = match facts.why {
+            Why::Decided => self.decision(block.section, no, &block.indices).cloned().map(Box::new),
+            _ => kept.and_then(|kept| kept.approval.clone()),
+        };
         let got = self.got(section.kind(no));
         let mut own: Vec<_> =
             trials.iter().rev().map(|trial| attempt(state, block, &got, trial)).collect();

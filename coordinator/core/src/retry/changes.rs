@@ -225,6 +225,11 @@ impl Comparison<'_> {
             [NodeKind::Composite(earlier), NodeKind::Composite(composite)] => {
                 self.composite(path, Some(earlier), composite)
             }
+            [NodeKind::Approval(earlier), NodeKind::Approval(approval)] => {
+                let [graph, changed] = self.graphs;
+                let differs = graph.approval_message(earlier) != changed.approval_message(approval);
+                differs.then(|| "another message".to_owned()).into_iter().collect()
+            }
             [_, NodeKind::Composite(composite)] => {
                 self.composite(path, None, composite);
                 vec!["another kind of step".to_owned()]

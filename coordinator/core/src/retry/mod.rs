@@ -266,6 +266,7 @@ impl Plan {
         if !is_kept {
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
+            node.approval = None;
             node.outputs.clear();
             node.exported.clear();
         }

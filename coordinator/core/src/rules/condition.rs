@@ -1,6 +1,7 @@
-//! Questions to the leader: a node waits until its `when` is evaluated, or its section compiled.
+//! Questions to the leader: a node waits until its `when` is evaluated, its section compiled, or
+//! its approval decided.
 //!
-//! Libraries do both outside of `apply`, so the answer enters the log as a command. A new leader
+//! All of that happens outside of `apply`, so the answer enters the log as a command. A new leader
 //! asks again for everything that is open.
 
 use std::sync::Arc;
@@ -33,10 +34,13 @@ impl RunTurn<'_> {
             return self.end_node(row, NodeStatus::Skipped, Why::SwitchedOff, NONE);
         }
         self.ask_leader(row);
-        if self.run.approval(row).is_some() {
-            // Watchers learn that somebody has to answer.
-            self.report(row, NodeStatus::Waiting, NodeStatus::Waiting);
-        }
+    }
+
+    /// Makes an approval node wait for a person. The question lets the leader notify people.
+    pub(super) fn await_approval(&mut self, row: u32) {
+        self.run.awaiting_approval.insert(row);
+        self.ask_leader(row);
+        self.report(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
 
     /// Asks for the section that a step wrote for the composite at `row`, or for its list.
@@ -59,9 +63,12 @@ impl RunTurn<'_> {
         let is_section = self.run.unread.contains(&row);
         self.leave_deciding(row);
         match verdict {
-            Verdict::Approved(by) => {
-                self.note(row, by);
-                self.start_node(row);
+            Verdict::Approval(decision) => {
+                let status =
+                    if decision.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
+                let path = self.path(row);
+                self.run.approvals.insert(path, decision);
+                self.end_node(row, status, Why::Decided, NONE);
             }
             Verdict::True | Verdict::Section(_) | Verdict::List(_) => self.start_node(row),
             Verdict::False => {
@@ -72,19 +79,18 @@ impl RunTurn<'_> {
                 self.end_node(row, NodeStatus::Skipped, why, NONE);
             }
             Verdict::Fault(fault) => {
-                self.note(row, fault);
+                let path = self.path(row);
+                self.run.faults.insert(path, fault);
                 let why = if is_section { Why::BadSection } else { Why::BadCondition };
                 self.end_node(row, NodeStatus::Failed, why, NONE);
             }
         }
     }
 
-    /// Keeps the text of an answer.
-    fn note(&mut self, row: u32, text: Arc<str>) {
+    fn path(&self, row: u32) -> Arc<str> {
         let (section, node) = self.run.place(row);
         let indices = &self.run.frames.get(self.run.nodes.get(row).frame).indices;
-        let path: Arc<str> = self.run.graph.graph.path(section, node, indices).into();
-        self.run.faults.insert(path, text);
+        self.run.graph.graph.path(section, node, indices).into()
     }
 
     /// Whether the chain goes on behind a node whose condition is false. One that decides alone may
@@ -101,6 +107,7 @@ impl RunTurn<'_> {
     pub(super) fn leave_deciding(&mut self, row: u32) {
         self.run.deciding.remove(&row);
         self.run.unread.remove(&row);
+        self.run.awaiting_approval.remove(&row);
         let node = self.run.nodes.get_mut(row);
         node.marks.clear(NodeMarks::DECIDING);
         node.at = 0;

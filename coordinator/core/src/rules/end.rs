@@ -405,7 +405,6 @@ impl RunTurn<'_> {
         self.run.imported.is_some()
             && self.run.composite_at(row).is_some()
             && self.run.nodes.get(row).marks.has(NodeMarks::DECIDING)
-            && self.run.approval(row).is_none()
     }
 
     /// Ends a node that waits for a worker or a timer.

@@ -145,7 +145,8 @@ impl RunTurn<'_> {
             return self.keep(row, &record);
         }
         // A composite of a retried run may have results to keep inside.
-        let may_keep = self.run.imported.is_some() && self.run.task_of(row).is_none();
+        let may_keep = self.run.imported.is_some()
+            && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Approval(_));
         if self.is_stopped(row) && !may_keep {
             let status = match self.run.stop {
                 Some(_) => NodeStatus::Cancelled,
@@ -163,6 +164,7 @@ impl RunTurn<'_> {
         }
         match self.run.kind(row) {
             NodeKind::Task(_) => self.make_ready(row),
+            NodeKind::Approval(_) => self.await_approval(row),
             NodeKind::Stub | NodeKind::Success => {
                 self.end_node(row, NodeStatus::Succeeded, Why::Plain, NONE);
             }

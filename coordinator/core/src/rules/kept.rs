@@ -14,7 +14,7 @@ impl RunTurn<'_> {
     pub(super) fn kept(&self, row: u32) -> Option<NodeRecord> {
         let may_keep: fn(NodeStatus) -> bool = match self.run.kind(row) {
             NodeKind::Task(_) => NodeStatus::has_ended,
-            NodeKind::Stub => |status| status == NodeStatus::Succeeded,
+            NodeKind::Approval(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };
         self.run.imported_at(row).filter(|record| may_keep(record.status))

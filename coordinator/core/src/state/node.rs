@@ -53,7 +53,7 @@ impl NodeMarks {
     pub const ALONE: NodeMarks = NodeMarks(32);
     /// Part of a chain that handles a failure: `fail_fast` does not stop it once it has begun.
     pub const HANDLES: NodeMarks = NodeMarks(64);
-    /// Waits for the value of its condition, or for its section.
+    /// Waits for the value of its condition, for its section, or for an approval.
     pub const DECIDING: NodeMarks = NodeMarks(128);
 
     pub fn has(self, mark: NodeMarks) -> bool {
@@ -103,6 +103,8 @@ pub(crate) enum Why {
     TooLate,
     /// The section that a step wrote could not be compiled.
     BadSection,
+    /// A person approved or refused the node.
+    Decided,
 }
 
 impl Why {

@@ -8,7 +8,7 @@ use dagmar_common::graph::{Graph, NodeKind, ParameterKinds, Section, Task};
 use dagmar_common::ids::{
     CompositeNo, Digest, LogIndex, NodeNo, RunId, RunNo, SectionNo, TaskNo, WorkerNo,
 };
-use dagmar_common::record::{Counts, NodeRecord, RunStatus};
+use dagmar_common::record::{ApprovalDecision, Counts, NodeRecord, RunStatus};
 use dagmar_common::time::{LogTime, WallTime};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, Scope};
@@ -77,6 +77,10 @@ pub(crate) struct RunRow {
     pub deciding: BTreeSet<u32>,
     /// Those of them whose condition holds, and whose section has to be compiled first.
     pub unread: BTreeSet<u32>,
+    /// Those of them that are approvals whose condition holds: a person has to decide.
+    pub awaiting_approval: BTreeSet<u32>,
+    /// The decisions on approvals, by the path of their step.
+    pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
     /// The lists that maps iterate over and that the catalog has, by their hashes.
     pub lists: BTreeMap<Digest, Value>,
     /// Why a condition could not be evaluated, by the path of its step.
@@ -387,7 +391,7 @@ fn lists(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
                         lists.insert(number, inside);
                     }
                 }
-                NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
+                NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {}
             }
         }
         declared[number] = names;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use dagmar_common::graph::{Care, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogPlace, OutputValue, OutputWay};
-use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
+use dagmar_common::record::{ApprovalDecision, AttemptStatus, Counts, NodeStatus, RunStatus};
 use dagmar_common::view::Scope;
 
 use super::forms::{fields, numbered};
@@ -64,8 +64,10 @@ numbered!(Why {
     BadCondition = 17,
     TooLate = 18,
     BadSection = 19,
+    Decided = 20,
 });
 
+fields!(ApprovalDecision { is_approved, by, comment, at });
 fields!(Reign { number, since });
 fields!(Counts { waiting, active, succeeded, failed, skipped, cancelled });
 fields!(Summary { number, run_id, status, submitted, ended, last_index });
@@ -188,6 +190,8 @@ fields!(RunRow {
     closing_timers,
     ends_now,
     unread,
+    awaiting_approval,
+    approvals,
     lists,
     paused,
     larger,

@@ -11,6 +11,7 @@ use dagmar_common::lease::{
     Ending, ExitReason, HeldAs, HeldFence, LogPlace, Outcome, OutputValue, OutputWay, Returned,
 };
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
+use dagmar_common::record::ApprovalDecision;
 use dagmar_common::time::{LogTime, Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -78,7 +79,12 @@ fn run_commands() -> Vec<Command> {
     }
     for verdict in [
         Verdict::True,
-        Verdict::Approved("approved by anna".into()),
+        Verdict::Approval(ApprovalDecision {
+            is_approved: true,
+            by: "anna".into(),
+            comment: "fine".into(),
+            at: WALL,
+        }),
         Verdict::False,
         Verdict::Fault("no parameter".into()),
         Verdict::Section(vec![6, 7]),

@@ -3,8 +3,9 @@
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::record::RunStatus;
+use dagmar_common::record::{ApprovalDecision, RunState};
 
-use super::drawing::{Mode, Step, composite, graph, map, stub, task};
+use super::drawing::{Mode, Step, approval, composite, graph, map, stub, task};
 use super::random::records;
 use super::world::World;
 use crate::ask::approvals;
@@ -278,8 +279,11 @@ fn open_conditions_are_asked_again_under_a_new_leader() {
 
 #[test]
 fn an_approval_waits_for_a_person_and_ends_with_its_run() {
-    let mut graph = graph(&[task("a").next("b"), stub("b").when("yes").next("c"), task("c")]);
-    graph.conditions[0].approval = Some("sure?".to_owned());
+    let graph = graph(&[task("a").next("b"), approval("b").when("yes").next("c"), task("c")]);
+    let decision = |is_approved, comment: &str| {
+        let (by, comment, at) = ("anna".to_owned(), comment.to_owned(), Default::default());
+        ApprovalDecision { is_approved, by, comment, at }
+    };
     let answer = |text: &str, is_approved: Option<bool>| {
         let mut world = World::new(4);
         let run = world.submit(&graph, &[("yes", "true")]);
@@ -288,10 +292,11 @@ fn an_approval_waits_for_a_person_and_ends_with_its_run() {
         assert_eq!(open.iter().map(|one| &*one.path).collect::<Vec<_>>(), ["b"]);
         let told = |world: &World| world.state.run(run).unwrap().record().reason;
         assert_eq!(told(&world), "waits for approval: b");
+        assert_eq!(world.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
         match is_approved {
             Some(is_approved) => {
-                let late = open[0].answered(!is_approved, "late");
-                let replies = world.apply(vec![open[0].answered(is_approved, text), late]);
+                let late = open[0].decided(decision(!is_approved, "late"));
+                let replies = world.apply(vec![open[0].decided(decision(is_approved, text)), late]);
                 assert_eq!(replies, [Reply::Done, Reply::Dropped], "the first answer counts");
             }
             None => world.cancel(run),
@@ -300,12 +305,16 @@ fn an_approval_waits_for_a_person_and_ends_with_its_run() {
         assert_eq!(approvals(&world.state, run), []);
         assert!(!told(&world).contains("approval"));
         world.play(&[], &[]);
-        let reason =
-            records(&world, run).iter().find(|node| &*node.path == "b").unwrap().reason.clone();
+        let node = records(&world, run).into_iter().find(|node| &*node.path == "b").unwrap();
+        assert_eq!(node.approval.map(|it| *it), is_approved.map(|it| decision(it, text)));
+        let reason = node.reason;
         (format!("{}, {}", world.shape(run), sign(&world, run)), reason.to_string())
     };
     let told = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
-    assert_eq!(answer("by anna", Some(true)), told("a✓ b✓ c✓, run ✓", "by anna"));
-    assert_eq!(answer("too late", Some(false)), told("a✓ b✗ c–, run ✗", "too late"));
+    assert_eq!(answer("", Some(true)), told("a✓ b✓ c✓, run ✓", &decision(true, "").to_string()));
+    assert_eq!(
+        answer("too late", Some(false)),
+        told("a✓ b✗ c–, run ✗", &decision(false, "too late").to_string())
+    );
     assert_eq!(answer("", None), told("a✓ b⊘ c–, run ⊘", "the run was stopped"));
 }

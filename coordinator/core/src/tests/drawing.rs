@@ -32,6 +32,7 @@ pub enum Kind {
         returns: Option<String>,
     },
     Stub,
+    Approval,
     Map {
         on: String,
         parallel: Option<u32>,
@@ -74,6 +75,10 @@ pub fn task(name: &str) -> Step {
     let (mutex, placement, returns) = (None, Placement::default(), None);
     let (attempts, backoff, cpu_millis) = (1, None, 1_000);
     step(name, Kind::Task { attempts, backoff, cpu_millis, care, mutex, placement, returns })
+}
+
+pub fn approval(name: &str) -> Step {
+    Step { kind: Kind::Approval, ..stub(name) }
 }
 
 pub fn stub(name: &str) -> Step {
@@ -283,7 +288,6 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
                 states: state.into_iter().collect(),
                 closing: step.closing(),
                 ends_section: step.closing().is_some() && step.needs.is_none(),
-                approval: None,
             });
         }
     }
@@ -292,6 +296,10 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
 
 fn node_kind(graph: &mut Graph, step: &Step) -> NodeKind {
     match &step.kind {
+        Kind::Approval => {
+            graph.approvals.push("sure?".to_owned());
+            NodeKind::Approval(dagmar_common::ids::ApprovalNo(graph.approvals.len() as u32 - 1))
+        }
         Kind::Stub => NodeKind::Stub,
         Kind::Success => NodeKind::Success,
         Kind::Fail => NodeKind::Fail,

@@ -109,7 +109,7 @@ impl Model<'_> {
         let mut seen = sees.clone();
         seen.extend(view.iter().map(|(name, (_, value, _))| (name.clone(), value.clone())));
         let composite = match self.graph.section(number).kind(node) {
-            NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
+            NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 return (Succeeded, Values::new());
             }
             NodeKind::Task(_) => {

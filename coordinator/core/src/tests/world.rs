@@ -205,7 +205,7 @@ impl World {
             let open = std::mem::take(&mut self.questions);
             let open = open.iter().filter_map(|(run, node)| self.state.question(*run, *node));
             // A person answers approvals.
-            let open = open.filter(|question| question.approval.is_none());
+            let open = open.filter(|question| !matches!(question.asked, Asked::Approval { .. }));
             let answers: Vec<Command> =
                 open.map(|question| answer(&question, &self.sections)).collect();
             self.apply(if answers.is_empty() { vec![Command::Continue] } else { answers });
@@ -358,6 +358,7 @@ fn answer(question: &Question, sections: &BTreeMap<String, Graph>) -> Command {
         Asked::Condition { when, parameters, states, fails } => {
             value_of(when, parameters, states, *fails)
         }
+        Asked::Approval { .. } => unreachable!("a person decides approvals"),
         Asked::List { text } => {
             let list = sections.keys().find(|list| Digest::of(list.as_bytes()) == *text);
             let list = list.expect("a list that the test knows");

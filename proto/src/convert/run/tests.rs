@@ -54,6 +54,7 @@ fn node(reason: ExitReason) -> NodeRecord {
         outputs: vec![("y".into(), Value::from_loose("true"))],
         exported: vec!["y".into()],
         frames: 0,
+        approval: None,
     }
 }
 

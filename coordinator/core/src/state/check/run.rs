@@ -34,6 +34,7 @@ impl RunRow {
             }
         }
         self.check_queues(ready)?;
+        holds!(self.awaiting_approval.is_subset(&self.deciding), "an approval has no ticket");
         if self.is_live() {
             let moves = waits_for_something || !self.agenda.is_empty() || !self.deciding.is_empty();
             holds!(moves, "it waits for nothing and has not ended");
@@ -93,7 +94,7 @@ impl RunRow {
                     own.ready += u32::from(node.status == NodeStatus::Ready);
                     own.leased += u32::from(node.status == NodeStatus::Leased);
                 }
-                NodeKind::Stub | NodeKind::Composite(_) => {}
+                NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Composite(_) => {}
             }
             let counts = &mut own.counts;
             match node.status {
