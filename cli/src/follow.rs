@@ -9,6 +9,7 @@ use serde_json::json;
 use dagmar_api::{Completion, Foreground, RunService, StartMode, Started, new_request_id};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunState;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
 use dagmar_daemon::clock;
@@ -282,7 +283,7 @@ fn check_has_ended(service: &dyn RunService, run: &RunId) -> Result<(), Error> {
         .with_help(format!("dagmar show {run}"));
     match service.summary(run) {
         Ok(summary) if summary.status != RunStatus::Running => Ok(()),
-        Ok(summary) if dagmar_standalone::interrupted::is_interrupted(&summary) => {
+        Ok(summary) if summary.state() == RunState::Interrupted => {
             Err(dagmar_api::interrupted(run))
         }
         Ok(_) => Err(lost),

@@ -15,7 +15,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
 use dagmar_common::record::again::{Earlier, RetrySelection};
 use dagmar_common::record::list::{ListQuestion, Page};
-use dagmar_common::record::{Counts, RunStatus, RunSummary, Submission};
+use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary, Submission};
 use dagmar_common::time::WallTime;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
@@ -164,6 +164,7 @@ impl Directory {
             generation: live::generation(project, run),
             graph: Digest::default(),
             status: RunStatus::Running,
+            hold: None,
             reason: String::new(),
             submitted: WallTime(started.map_or(0, |at| at.as_microsecond())),
             ended: None,
@@ -177,7 +178,7 @@ impl Directory {
         let run = summary.run_id.clone();
         match standing {
             Standing::Ended => {}
-            Standing::Interrupted => summary.reason = interrupted::reason(&run),
+            Standing::Interrupted => summary.hold = Some(RunHold::Interrupted),
             Standing::Owned(owner) if owner.is_starting() => {}
             Standing::Owned(_) => match self.with_run(&run, |access| access.summary(&run)) {
                 Ok(current) => summary = current,

@@ -8,8 +8,8 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{Completion, Foreground, RunAccess, Started, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
+use dagmar_common::record::RunState;
 use dagmar_common::record::follow::{Change, Detail};
-use dagmar_common::record::words::PAUSED;
 use dagmar_coordinator::services::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
@@ -125,7 +125,7 @@ impl FirstCommand {
         let result = match self {
             FirstCommand::Launch(launch) => return runs.launch(&launch).map(|_| true),
             FirstCommand::Resume => runs.summary(run).and_then(|summary| {
-                if !summary.reason.starts_with(PAUSED) {
+                if summary.state() != RunState::Paused {
                     return Ok(());
                 }
                 runs.pause(run, new_request_id()?, None)

@@ -20,14 +20,6 @@ pub fn look(live_dir: &Path) -> Result<InterruptedRuns, Error> {
     replayed(live_dir, left(live_dir)?)
 }
 
-pub(crate) fn reason(run: &dagmar_common::ids::RunId) -> String {
-    format!("interrupted; go on: dagmar resume {run}")
-}
-
-pub fn is_interrupted(summary: &dagmar_common::record::RunSummary) -> bool {
-    summary.ended.is_none() && summary.reason == reason(&summary.run_id)
-}
-
 /// Checks that the worker's records exist. If they are lost and the user has accepted that, notes
 /// all steps that must not run twice as possibly started.
 pub fn check_records(live_dir: &Path) -> Result<(), Error> {

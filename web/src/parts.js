@@ -4,7 +4,7 @@ import { h } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import htm from "htm";
 import { mayChange, pause, shown, wholeOf } from "page/api";
-import { stateOf, valueOf } from "page/words";
+import { isInterrupted, stateOf, valueOf } from "page/words";
 
 export const html = htm.bind(h);
 
@@ -50,8 +50,14 @@ export function Rights({ children }) {
   return isAllowed ? children : null;
 }
 
+export function RunState({ run }) {
+  return isInterrupted(run)
+    ? html`<${State} of="INTERRUPTED" reason=${`go on: dagmar resume ${run.runId}`} />`
+    : html`<${State} of=${run.status} reason=${run.reason} />`;
+}
+
 export function State({ of, reason }) {
-  const { kind, symbol, word } = stateOf(of, reason);
+  const { kind, symbol, word } = stateOf(of);
   return html`<span class="state ${kind}">
     <span aria-hidden="true">${symbol}</span> ${word}
     ${reason && html`<span class="quiet"> ${reason}</span>`}

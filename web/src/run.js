@@ -4,17 +4,18 @@ import { useEffect, useState } from "preact/hooks";
 import { call, readRun, requestId } from "page/api";
 import { Graph } from "page/graph";
 import { Logs } from "page/logs";
-import { Rights, State, Told, Values, Wide, html } from "page/parts";
+import { Rights, RunState, Told, Values, Wide, html } from "page/parts";
 import { duration } from "page/runs";
 import { Timeline, useNow, useTimeline } from "page/timeline";
 import {
-  at, clock, countsOf, exitOf, isLive, isRunning, link, rowIn, span, stateOf, took, valueOf,
+  at, clock, countsOf, exitOf, isLive, isPaused, isRunning, link, rowIn, span, stateOf, took,
+  valueOf,
 } from "page/words";
 
 const ROWS = 200;
 
 // Changes whenever something has happened in a run.
-const standing = (run) => JSON.stringify([run.generation, run.status, run.reason, run.counts]);
+const standing = (run) => JSON.stringify([run.generation, run.state, run.reason, run.counts]);
 
 export function Run({ runId, path, tell }) {
   const [parts, setParts] = useState(new Map([["", ROWS]]));
@@ -32,7 +33,7 @@ export function Run({ runId, path, tell }) {
   return html`
     <header class="run">
       <h1><a href=${link("run", runId)}>${runId}</a></h1>
-      <${State} of=${run.status} reason=${run.reason} />
+      <${RunState} run=${run} />
       <a href=${link("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a>
       ${run.tag && html`<span class="tag">${run.tag}</span>`}
       <${Took} run=${run} />
@@ -104,7 +105,7 @@ function Retry({ run, path, tell, again, children }) {
 }
 
 function Pause({ run, tell, again }) {
-  const goesOn = Boolean(run.reason?.startsWith("paused"));
+  const goesOn = isPaused(run);
   const pause = () => {
     const request = { requestId: requestId(), runId: run.runId, goesOn };
     return call("RunService/PauseRun", request).then(again, tell);

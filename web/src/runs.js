@@ -2,7 +2,7 @@
 
 import { useState } from "preact/hooks";
 import { call } from "page/api";
-import { State, Wide, html, useFresh } from "page/parts";
+import { RunState, Wide, html, useFresh } from "page/parts";
 import { ago, at, begun, clock, countsOf, isInterrupted, isRunning, link, took } from "page/words";
 
 // The words of `dagmar ls --state`, and the statuses of the API.
@@ -88,7 +88,7 @@ function List({ runs, isFiltered }) {
   const row = (run) => html`
     <tr key=${run.runId}>
       <th scope="row"><a href=${link("run", run.runId)}>${run.runId}</a></th>
-      <td><${State} of=${run.status} reason=${run.reason} /></td>
+      <td><${RunState} run=${run} /></td>
       <td><a href=${link("pipeline", run.pipeline)} title="its last runs">${run.pipeline}</a></td>
       <td>${run.tag}</td>
       <td>${countsOf(run.counts)}</td>

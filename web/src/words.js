@@ -22,16 +22,13 @@ const STATES = {
   ATTEMPT_STATUS_UNKNOWN: ["failed", "?", "end unknown"],
 };
 
-// The beginning of the reason of a run that lost its process.
-const INTERRUPTED = "interrupted";
-
-export const isInterrupted = (run) => Boolean(run.reason?.startsWith(INTERRUPTED));
+export const isInterrupted = (run) => run.state === "RUN_STATE_INTERRUPTED";
+export const isPaused = (run) => run.state === "RUN_STATE_PAUSED";
 
 // Changes when a run is retried, loses its process, or gets another: its streams are then void.
 export const lifeOf = (run = {}) => `${run.generation ?? 0} ${isInterrupted(run)}`;
 
-export function stateOf(status, reason) {
-  if (isInterrupted({ reason })) return { kind: "cancelled", symbol: "⏸", word: "" };
+export function stateOf(status) {
   const [kind, symbol, word] = STATES[status] ?? ["waiting", "◌", "waiting"];
   return { kind, symbol, word };
 }

@@ -1,7 +1,7 @@
 //! `dagmar cancel`: cancels a run.
 
 use dagmar_api::new_request_id;
-use dagmar_common::record::RunStatus;
+use dagmar_common::record::{RunState, RunStatus};
 
 use crate::arguments::CancelArguments;
 use crate::exit::Exit;
@@ -14,7 +14,7 @@ pub fn perform(session: &Session, arguments: &CancelArguments) -> Done {
     let reason = arguments.reason.clone().unwrap_or_else(default_cancel_reason);
     let before = session.service.summary(&run)?;
     session.service.cancel(&run, new_request_id()?, &reason)?;
-    if !dagmar_standalone::interrupted::is_interrupted(&before) {
+    if before.state() != RunState::Interrupted {
         print_line(format!("{run} is being cancelled"))?;
         return Ok(Exit::Success);
     }

@@ -6,7 +6,7 @@ use dagmar_api::RunService;
 pub use dagmar_api::interrupted;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{CodeIdentity, RunRecord, RunSummary};
+use dagmar_common::record::{CodeIdentity, RunRecord, RunState, RunSummary};
 use dagmar_runs::archive::Archive;
 pub use dagmar_standalone::directory::{not_found as gone, taken_over};
 use dagmar_standalone::live::{self, Standing};
@@ -72,8 +72,7 @@ pub fn find(session: &Session, text: &str) -> Result<Found, Error> {
     let (project, run) = (&session.project, &found.run);
     let standing = live::look(project, run)?;
     if standing == Some(Standing::Interrupted) {
-        found.is_interrupted =
-            dagmar_standalone::interrupted::is_interrupted(&found.runs.summary(run)?);
+        found.is_interrupted = found.runs.summary(run)?.state() == RunState::Interrupted;
     }
     found.code = git::remembered(&project.live().join(run.as_str()))?;
     if found.code.is_empty()

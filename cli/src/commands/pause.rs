@@ -5,7 +5,7 @@ use dagmar_api::RunService;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Detail;
-use dagmar_common::record::{AttemptStatus, RunLogEntry, RunState, RunStatus};
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunState};
 use dagmar_runs::archive::Archive;
 
 use crate::arguments::PauseArguments;

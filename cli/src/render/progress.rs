@@ -1,7 +1,7 @@
 //! The status display of a running run: one line for each step, and one for the rest.
 
 use dagmar_common::record::follow::{Progress, StepProgress};
-use dagmar_common::record::{NodeStatus, RunState, RunStatus, RunSummary, words};
+use dagmar_common::record::{NodeStatus, RunState, RunSummary, words};
 use dagmar_common::time::WallTime;
 
 use super::Screen;

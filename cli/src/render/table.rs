@@ -6,7 +6,8 @@ use std::sync::Arc;
 use dagmar_common::context::Submitter;
 use dagmar_common::record::json::Names;
 use dagmar_common::record::{
-    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, words,
+    AttemptStatus, CodeIdentity, NodeRecord, NodeStatus, RunLogEntry, RunState, RunStatus,
+    RunSummary, words,
 };
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
@@ -38,11 +39,8 @@ pub struct RunRow {
 }
 
 impl From<RunSummary> for RunRow {
-    fn from(mut summary: RunSummary) -> Self {
-        let is_interrupted = dagmar_standalone::interrupted::is_interrupted(&summary);
-        if is_interrupted {
-            summary.reason.clear();
-        }
+    fn from(summary: RunSummary) -> Self {
+        let is_interrupted = summary.state() == RunState::Interrupted;
         RunRow { summary, is_interrupted }
     }
 }

@@ -26,6 +26,7 @@ pub fn record() -> RunRecord {
         generation: 0,
         graph: Digest::of(b"a graph"),
         status: RunStatus::Failed,
+        hold: None,
         reason: String::new(),
         submitted: WallTime(NOON),
         ended: Some(WallTime(NOON + 1_200_000)),

@@ -3,10 +3,9 @@
 use dagmar_api::{Reuse, StartMode, Started, SubmitRequest};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
-use dagmar_common::record::RunStatus;
 use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::Change;
-use dagmar_common::record::words::PAUSED;
+use dagmar_common::record::{RunState, RunStatus};
 use dagmar_coordinator_core::retry::gathered;
 
 use crate::{Backend, ImportedSteps, Launch, Recovery};
@@ -44,7 +43,7 @@ pub fn resume(
             let message = format!("{run} has ended; only paused and interrupted runs can resume");
             return Err(Error::new(Code::RunEnded, message).with_help(format!("dagmar show {run}")));
         }
-        if !summary.reason.starts_with(PAUSED) {
+        if summary.state() != RunState::Paused {
             let message = format!("{run} is neither paused nor interrupted");
             return Err(Error::new(Code::StillRunning, message)
                 .with_help(format!("dagmar why {run}    shows what it waits for")));

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crossbeam_channel::Receiver;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId};
+use dagmar_common::record::RunHold;
 use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_coordinator_core::State;
@@ -76,12 +77,14 @@ impl InterruptedRuns {
 impl RunAccess for InterruptedRuns {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
         let copy = self.state.lock().unwrap_or_else(PoisonError::into_inner).copy_of_run(run);
-        story_of(copy, self.begun.clone(), run)
+        let mut run_log = story_of(copy, self.begun.clone(), run)?;
+        run_log.record.hold = Some(RunHold::Interrupted);
+        Ok(run_log)
     }
 
     fn progress(&self, run: &RunId, most: usize) -> Result<Progress, Error> {
         let mut progress = self.look(run, |view| progress_of(view, most))?;
-        progress.summary.reason = format!("interrupted; go on: dagmar resume {run}");
+        progress.summary.hold = Some(RunHold::Interrupted);
         Ok(progress)
     }
 

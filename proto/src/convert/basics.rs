@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use dagmar_common::ids::{Digest, Fence, RequestId};
 use dagmar_common::lease::{ExitReason, LogPlace};
 use dagmar_common::output::{Output, OutputKind};
-use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunStatus};
+use dagmar_common::record::{AttemptStatus, Counts, NodeStatus, RunState, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -138,6 +138,19 @@ macro_rules! statuses {
     };
 }
 
+statuses!(
+    RunState,
+    RunState,
+    run_state,
+    run_state_back,
+    Running,
+    Paused,
+    AwaitingApproval,
+    Interrupted,
+    Succeeded,
+    Failed,
+    Cancelled
+);
 statuses!(RunStatus, RunStatus, run_status, run_status_back, Running, Succeeded, Failed, Cancelled);
 statuses!(
     NodeStatus,

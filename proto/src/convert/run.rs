@@ -11,8 +11,8 @@ use dagmar_common::record::{
 use super::Malformed;
 use super::basics::{
     attempt_status, attempt_status_back, digest, duration, exit, exit_back, id_bytes, named_value,
-    needed, node_status, node_status_back, output_key, request_id, run_status, run_status_back,
-    span, timestamp, values, values_back, wall_time,
+    needed, node_status, node_status_back, output_key, request_id, run_state, run_state_back,
+    run_status, run_status_back, span, timestamp, values, values_back, wall_time,
 };
 use crate::v1;
 
@@ -122,6 +122,7 @@ impl From<&RunSummary> for v1::RunSummary {
             generation: summary.generation,
             graph_digest: summary.graph.0.to_vec(),
             status: run_status(summary.status),
+            state: run_state(summary.state()),
             reason: summary.reason.clone(),
             submit_time: Some(timestamp(summary.submitted)),
             end_time: summary.ended.map(timestamp),
@@ -142,7 +143,7 @@ impl TryFrom<v1::RunSummary> for RunSummary {
             generation: message.generation,
             graph: digest(&message.graph_digest)?,
             status: run_status_back(message.status)?,
-            hold: None,
+            hold: run_state_back(message.state)?.hold(),
             reason: message.reason,
             submitted: wall_time(&needed(message.submit_time, "submit_time")?),
             ended: message.end_time.as_ref().map(wall_time),
@@ -176,7 +177,7 @@ impl TryFrom<v1::RunRecord> for RunRecord {
             generation: summary.generation,
             graph: summary.graph,
             status: summary.status,
-            hold: None,
+            hold: summary.hold,
             reason: summary.reason,
             submitted: summary.submitted,
             ended: summary.ended,

@@ -10,7 +10,7 @@ use super::{ConditionSpec, NeedsSpec, StepKind, StepSpec};
 use super::{asked, catalog, command, composite, policy, returns, secrets};
 use crate::condition::{self, References};
 use crate::diagnostic::{Code, Finding, Report, shown};
-use crate::source::{Span, Spanned};
+use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::{View, Yaml};
 

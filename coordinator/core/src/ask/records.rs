@@ -391,6 +391,7 @@ impl RunRow {
             path: self.graph.graph.path(block.section, no, &block.indices).into(),
             status: facts.status,
             reason,
+            approval,
             attempts,
             ended: facts.status.has_ended().then_some(LogIndex(facts.ended)),
             exported: outputs

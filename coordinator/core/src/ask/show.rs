@@ -162,6 +162,7 @@ impl<'a> RunView<'a> {
             generation: run.generation,
             graph: run.graph.digest,
             status: run.status,
+            hold,
             reason,
             submitted: run.submitted,
             ended: run.ended,

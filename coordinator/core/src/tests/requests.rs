@@ -184,6 +184,7 @@ fn nothing_begins_while_a_run_is_paused() {
     assert_eq!(world.paths(), ["a"]);
     world.pause(run, Some("anna"));
     let record = world.state.run(run).expect("it is live").record();
+    assert_eq!(record.state(), dagmar_common::record::RunState::Paused);
     assert_eq!(record.reason, "paused by anna");
     assert_eq!(world.why(run, None)[0], Reason::RunPaused { by: "anna".into() });
     world.succeed("a", &[]);
