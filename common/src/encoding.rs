@@ -1,7 +1,7 @@
 //! The binary encoding inside envelopes: bincode, derived on the working types.
 //!
 //! The order of the fields and variants of a type that derives `Encode` is its stored form. Golden
-//! files guard it; see "How to change stored data" in `CONTRIBUTING.md`.
+//! files guard it; see "A stored format" in `CONTRIBUTING.md`.
 
 use bincode::config::{self, Configuration};
 use bincode::{BorrowDecode, Encode};
