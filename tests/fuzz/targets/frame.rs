@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use dagmar_supervisor::packed::Packed;
 use dagmar_supervisor::protocol::{
     Cause, Event, EventBatch, Exit, Exited, Frames, ListedTask, OnClose, OutputHead, Request,
-    RequestBatch, Spawn, StartStep, Started, Stream, VERSION, VERSION_MIN,
+    RequestBatch, Spawn, StartStep, Started, Stream, VERSION,
 };
 
 /// The capacity of a socket.
