@@ -94,7 +94,7 @@ install_system_test_tools() {
   if [ -z "${DAGMAR_PYTHON:-}" ]; then
     python3 -m venv "$scratch/python"
     "$scratch/python/bin/pip" install --quiet grpcio grpcio-tools grpcio-reflection mkdocs mlflow \
-      'moto[server]' ipython matplotlib
+      'moto[server]'
     export DAGMAR_PYTHON=$scratch/python/bin/python
   fi
   if [ -z "${DAGMAR_ARGO_VALIDATE:-}" ]; then

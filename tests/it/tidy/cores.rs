@@ -1,5 +1,7 @@
 //! The sans-I/O cores stay deterministic.
 
+use std::path::Path;
+
 use super::assert_none;
 use crate::support::repository;
 
@@ -24,7 +26,7 @@ const BANNED: [(&[&str], &[&str], &str); 3] = [
 fn banned_words(path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (banned, directories, reason) in BANNED {
-        if !directories.iter().any(|directory| path.starts_with(directory)) {
+        if !directories.iter().any(|directory| Path::new(path).starts_with(directory)) {
             continue;
         }
         for (number, line) in (1..).zip(text.lines()) {
