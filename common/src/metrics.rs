@@ -86,8 +86,10 @@ mod tests {
         assert!(!tracked.add("MAGNUS_PRM_x", "1") && !tracked.add("MAGNUS_TRACK_", "1"));
         let outputs: Vec<_> = tracked.outputs().collect();
         assert!(outputs.iter().all(|one| !parameter::is_name(&one.name)));
-        let found: Vec<_> =
-            outputs.iter().map(|one| (name_of(&one.name).unwrap(), one.value.spelled())).collect();
+        let found: Vec<_> = outputs
+            .iter()
+            .map(|one| (OutputKind::Metric.name_in(&one.name).unwrap(), one.value.spelled()))
+            .collect();
         let expected = [
             ("a_step_b", "1"),
             ("answer", "42.0"),
@@ -95,6 +97,6 @@ mod tests {
             ("spam", "{\"0\": \"hello\", \"10\": \"hey\"}"),
         ];
         assert_eq!(found, expected);
-        assert_eq!(name_of("spam"), None);
+        assert_eq!(OutputKind::Metric.name_in("spam"), None);
     }
 }
