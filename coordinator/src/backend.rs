@@ -13,7 +13,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::record::again::Earlier;
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_storage::{Comparison, Given, HandedOn, Sources};
+use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamArtifacts};
 
 use dagmar_common::record::again::RetrySelection;
 
@@ -31,7 +31,7 @@ use dagmar_runs::paging;
 use dagmar_runs::retry::{Differing, Projects};
 use dagmar_runs::{ArchivedRuns, History, blobs, retry, snapshots};
 use dagmar_runs::{Backend, Launch, Recovery};
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 /// How often, and for how long, the archive of an ended run is waited for.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -71,8 +71,8 @@ impl ClusterBackend {
     }
 
     /// The files of a project, by its code snapshot.
-    fn project(&self, snapshot: Option<Digest>) -> Result<Sources, Error> {
-        let Some(blobs) = &self.blobs else { return Ok(Sources::default()) };
+    fn project(&self, snapshot: Option<Digest>) -> Result<InputFingerprints, Error> {
+        let Some(blobs) = &self.blobs else { return Ok(InputFingerprints::default()) };
         let sources = blobs::project(snapshot, &|blob| blobs.read(blob))?;
         Ok(sources.unwrap_or_default())
     }
@@ -203,7 +203,7 @@ impl Backend for ClusterBackend {
         Ok(None)
     }
 
-    fn store_snapshot(&self, _root: &Path, _manifest: &Manifest) -> Result<Digest, Error> {
+    fn store_snapshot(&self, _root: &Path, _manifest: &CodeManifest) -> Result<Digest, Error> {
         Err(Error::new(Code::Forbidden, "a coordinator does not read its clients' directories")
             .with_help("upload the files through BlobService"))
     }
@@ -224,7 +224,7 @@ impl Backend for ClusterBackend {
             true => Some(Archive::draft(
                 &self.history()?,
                 self.with_run(run, |access| access.run_log(run))?,
-                Sources::default(),
+                InputFingerprints::default(),
             )?),
             false => Archive::newest(&self.history()?, run)?,
         };
@@ -241,13 +241,14 @@ impl Backend for ClusterBackend {
         let pipeline = &submission.context.pipeline_file;
         let values = submission.parameters.iter();
         let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
-        let given = Given::new(pipeline, values).through(&graph).with_copies();
+        let given = InputContext::new(pipeline, values).through(&graph).with_copies();
         let text = |_: &str, blob: Option<Digest>| {
             dagmar_storage::text(self.blobs.as_ref()?.read(blob?).ok()?)
         };
-        let comparisons = then.all.iter().map(|then| Comparison::new([then, &now], &given, &text));
+        let comparisons =
+            then.all.iter().map(|then| InputComparison::new([then, &now], &given, &text));
         let comparisons: Vec<_> = comparisons.collect();
-        let handed = HandedOn::kept(&graph, true);
+        let handed = UpstreamArtifacts::kept(&graph, true);
         let images = Images::of_client(&archive, &submission.context)?;
         let read = |path: &str, task: &Task| {
             let is_handed_on = |file: &str| handed.reaches(file, path, task);

@@ -95,10 +95,10 @@ impl Backups {
         let (index, path) = take(&self.driver, &scratch)?;
         let now = clock::now().wall;
         let stored = self.runtime.block_on(async {
-            let last = self.store.names_after(BACKUPS, "").await?.pop();
+            let last = self.store.list_after(BACKUPS, "").await?.pop();
             let name = format!("{BACKUPS}/{}", name(last.as_deref(), index, now));
             self.store.put_files(&[(name, path)]).await?;
-            let names = self.store.names_after(BACKUPS, "").await?;
+            let names = self.store.list_after(BACKUPS, "").await?;
             for old in names.iter().take(names.len().saturating_sub(kept)) {
                 self.store.remove_file(&format!("{BACKUPS}/{old}")).await?;
             }
@@ -120,7 +120,7 @@ fn name(last: Option<&str>, index: LogIndex, now: WallTime) -> String {
 
 /// The name and the time of the newest backup in a store.
 pub async fn newest(store: &SharedStore) -> Result<Option<(String, WallTime)>, Error> {
-    let newest = store.names_after(BACKUPS, "").await?.pop();
+    let newest = store.list_after(BACKUPS, "").await?.pop();
     Ok(newest.map(|name| {
         let time = name.split('-').nth(2);
         let time = time.and_then(|time| time.parse().ok()).unwrap_or_default();

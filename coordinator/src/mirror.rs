@@ -181,7 +181,7 @@ impl Mirror {
         self.runtime.block_on(async {
             self.store.put_files(&all).await?;
             // The mark comes last: whoever sees it finds the whole archive.
-            self.store.put_mark(&format!("{ENDED}/{mark}")).await
+            self.store.put_marker(&format!("{ENDED}/{mark}")).await
         })
     }
 
@@ -203,7 +203,7 @@ impl Mirror {
             ..=0 => String::new(),
             time => format!("{time:020}"),
         };
-        let marks = self.runtime.block_on(self.store.names_after(ENDED, &after))?;
+        let marks = self.runtime.block_on(self.store.list_after(ENDED, &after))?;
         for mark in marks.iter().filter_map(|name| Mark::parse(name)) {
             let is_here = self.history.runs().join(mark.place()).exists();
             if !is_here && !self.quarantine.contains(&mark.run) {
@@ -221,7 +221,7 @@ impl Mirror {
         let from = format!("{RUNS}/{}", mark.place());
         let mut written = Vec::new();
         self.runtime.block_on(async {
-            for name in self.store.names_after(&from, "").await? {
+            for name in self.store.list_after(&from, "").await? {
                 let path = aside.join(&name);
                 let directory = path.parent().unwrap_or(&aside);
                 let made = fs::create_dir_all(directory);
@@ -241,14 +241,14 @@ impl Mirror {
     }
 
     fn marks(&self, folder: &str) -> Result<Vec<Mark>, Error> {
-        let names = self.runtime.block_on(self.store.names_after(folder, ""))?;
+        let names = self.runtime.block_on(self.store.list_after(folder, ""))?;
         Ok(names.iter().filter_map(|name| Mark::parse(name)).collect())
     }
 
     /// Deletes runs from the store, and tells the other coordinators to do the same.
     pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         for mark in self.marks(ENDED)?.iter().filter(|mark| runs.contains(&mark.run)) {
-            self.runtime.block_on(self.store.put_mark(&format!("{REMOVED}/{mark}")))?;
+            self.runtime.block_on(self.store.put_marker(&format!("{REMOVED}/{mark}")))?;
         }
         self.forget(runs)
     }
@@ -269,14 +269,14 @@ impl Mirror {
     pub fn forget(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
         self.output.as_ref().map_or(Ok(()), |output| output.forget(runs))?;
         self.runtime.block_on(async {
-            for name in self.store.names_after(ENDED, "").await? {
+            for name in self.store.list_after(ENDED, "").await? {
                 let Some(mark) = Mark::parse(&name).filter(|mark| runs.contains(&mark.run)) else {
                     continue;
                 };
                 // The mark goes first: nobody looks for half an archive.
                 self.store.remove_file(&format!("{ENDED}/{name}")).await?;
                 let from = format!("{RUNS}/{}", mark.place());
-                for file in self.store.names_after(&from, "").await? {
+                for file in self.store.list_after(&from, "").await? {
                     self.store.remove_file(&format!("{from}/{file}")).await?;
                 }
             }

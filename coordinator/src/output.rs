@@ -114,7 +114,7 @@ impl WorkerLogs {
         if is_late {
             let since = SystemTime::UNIX_EPOCH;
             let blanked =
-                dagmar_storage::segments::blank(&directory, number, &inner.blanked, since);
+                dagmar_storage::segments::redact(&directory, number, &inner.blanked, since);
             blanked.map_err(|error| unreadable(&directory, &error))?;
         }
         let chunks = found
@@ -177,7 +177,7 @@ impl WorkerLogs {
             for number in segments_in(&directory).map_err(fault)? {
                 // No worker adds to the segment meanwhile.
                 let _inner = self.lock();
-                let blanked = dagmar_storage::segments::blank(&directory, number, attempts, since);
+                let blanked = dagmar_storage::segments::redact(&directory, number, attempts, since);
                 blanked.map_err(|error| unreadable(&directory, &error))?;
             }
         }
@@ -420,7 +420,7 @@ fn unreadable(directory: &Path, error: &LogError) -> Error {
 #[cfg(test)]
 mod tests {
     use dagmar_storage::segments::Stream;
-    use dagmar_storage::segments::chunk::Body;
+    use dagmar_storage::segments::chunk::ChunkBuilder;
     use tempfile::TempDir;
 
     use super::*;
@@ -428,7 +428,7 @@ mod tests {
     const WORKER: WorkerId = WorkerId(7);
 
     fn chunk(fence: u64, text: &str) -> Vec<u8> {
-        let (mut body, mut bytes) = (Body::new(Fence(fence)), Vec::new());
+        let (mut body, mut bytes) = (ChunkBuilder::new(Fence(fence)), Vec::new());
         let (stream, bytes_of) = (Stream::Stdout, text.as_bytes());
         body.push(LogText { stream, at: None, omitted: 0, bytes: bytes_of });
         body.seal_into(&mut bytes);

@@ -13,7 +13,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_proto::v1;
 use dagmar_runs::Runs;
-use dagmar_storage::STORED_AGAIN_AFTER;
+use dagmar_storage::REUPLOAD_AFTER;
 
 use crate::backup::Backups;
 use crate::handle::Handle;
@@ -100,7 +100,7 @@ impl Kept {
         let needed = live.fold(back(now, asked.grace_micros), WallTime::min);
         // In a shared store a file that was needed since then can look older by this much.
         let added_micros = match self.blobs.is_shared() && needed < now {
-            true => STORED_AGAIN_AFTER.as_micros() as u64,
+            true => REUPLOAD_AFTER.as_micros() as u64,
             false => 0,
         };
         let before = back(needed, added_micros);

@@ -20,7 +20,8 @@ use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_storage::{
-    Content, Entry, Manifest, Store, check_size, hash, is_left_out, stays_inside,
+    BlobStore, CodeManifest, ManifestContent, ManifestEntry, check_size, hash, is_ignored_dir,
+    stays_inside,
 };
 
 use super::Project;
@@ -35,7 +36,7 @@ const BESIDE: &str = "DAGMAR_PYTHONPATH";
 const UPLOAD_ATTEMPTS: usize = 4;
 
 pub struct CodeSnapshot {
-    pub manifest: Manifest,
+    pub manifest: CodeManifest,
     /// Relative to the project.
     left_out: BTreeSet<PathBuf>,
     /// Well-known credential files, which are left out too.
@@ -65,11 +66,11 @@ impl CodeSnapshot {
             let content = content(root, &path, &metadata);
             let content = content.map_err(|e| Error::storage("read", &root.join(&path), &e))?;
             match content {
-                Some(content) => entries.push(Entry { path, content }),
+                Some(content) => entries.push(ManifestEntry { path, content }),
                 None => _ = left_out.insert(path),
             }
         }
-        Ok(CodeSnapshot { manifest: Manifest::new(entries)?, left_out, credentials })
+        Ok(CodeSnapshot { manifest: CodeManifest::new(entries)?, left_out, credentials })
     }
 
     /// One line about the other files that do not travel; None if there are none.
@@ -113,20 +114,20 @@ pub fn upload(
 }
 
 /// Copies the files of a snapshot into a catalog, and returns the hash of their manifest.
-pub fn store(catalog: &Path, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
-    let store = Store::open(catalog)?;
-    let mut intake = store.intake()?;
-    for Entry { path, content } in manifest.entries() {
-        let Content::File { blob, .. } = content else { continue };
-        if !store.renew(*blob) && intake.take_file(&root.join(path))?.0 != *blob {
+pub fn store(catalog: &Path, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
+    let store = BlobStore::open(catalog)?;
+    let mut writer = store.writer()?;
+    for ManifestEntry { path, content } in manifest.entries() {
+        let ManifestContent::File { blob, .. } = content else { continue };
+        if !store.renew(*blob) && writer.add_file(&root.join(path))?.0 != *blob {
             let message = format!("{} changed while it was copied", path.display());
             return Err(Error::new(Code::BadProject, message).with_help("the same again"));
         }
     }
     let bytes = manifest.encode();
     let code = Digest::of(&bytes);
-    intake.take(code, &bytes, true)?;
-    intake.keep()?;
+    writer.append(code, &bytes, true)?;
+    writer.commit()?;
     Ok(code)
 }
 
@@ -210,10 +211,10 @@ fn no_listing(error: &git2::Error) -> Error {
 }
 
 /// The content of one path; None if it cannot travel: a link out of the project, a socket, a pipe.
-fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<Content>> {
+fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<ManifestContent>> {
     if metadata.is_symlink() {
         let target = fs::read_link(root.join(path))?;
-        return Ok(stays_inside(path, &target).then_some(Content::Link { target }));
+        return Ok(stays_inside(path, &target).then_some(ManifestContent::Link { target }));
     }
     if !metadata.is_file() {
         return Ok(None);
@@ -221,7 +222,7 @@ fn content(root: &Path, path: &Path, metadata: &Metadata) -> io::Result<Option<C
     // A log that grows meanwhile goes with what it has now.
     let blob = hash(File::open(root.join(path))?.take(metadata.len()))?;
     let is_program = metadata.permissions().mode() & 0o100 != 0;
-    Ok(Some(Content::File { blob, size: metadata.len(), is_program }))
+    Ok(Some(ManifestContent::File { blob, size: metadata.len(), is_program }))
 }
 
 /// The paths of a project, relative to it.
@@ -250,7 +251,7 @@ impl Listing<'_> {
             let path = top.join(OsStr::from_bytes(entry.path_bytes()));
             if entry.status().contains(Status::IGNORED) {
                 // Git lists the content of a directory that ignores itself.
-                let parent = path.parent().filter(|it| *it != directory && is_left_out(it));
+                let parent = path.parent().filter(|it| *it != directory && is_ignored_dir(it));
                 self.leave_out(parent.unwrap_or(&path));
             } else if entry.status().contains(Status::WT_NEW) && self.is_private(&path) {
                 self.leave_out(&path);
@@ -276,7 +277,7 @@ impl Listing<'_> {
             let is_hidden = entry.file_name().as_bytes().starts_with(b".");
             if !self.is_private(path) && self.is_credential(path) {
                 self.credentials.extend(self.inside(path));
-            } else if is_hidden || self.is_private(path) || is_dir && is_left_out(path) {
+            } else if is_hidden || self.is_private(path) || is_dir && is_ignored_dir(path) {
                 self.leave_out(path);
             } else if is_dir {
                 continue;

@@ -18,7 +18,7 @@ use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
 use dagmar_runs::archive::Archive;
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::{SharedStore, Store};
+use dagmar_storage::{BlobStore, SharedStore};
 
 use super::{Project, logs};
 
@@ -105,7 +105,7 @@ fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(),
         })?;
     }
     take(&archive.manifest.record.parameters_at_end);
-    let (store, run) = (Store::open(&project.catalog())?, &archive.manifest.record.run_id);
+    let (store, run) = (BlobStore::open(&project.catalog())?, &archive.manifest.record.run_id);
     // A file that a step handed on has its name before a log.
     logs.retain(|(name, _)| !files.contains_key(name.as_str()));
     match place {

@@ -20,7 +20,7 @@ use dagmar_common::time::WallTime;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
 use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs};
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
@@ -276,7 +276,7 @@ impl Backend for Directory {
         foreground::start(self, live, command, detail).map(Some)
     }
 
-    fn store_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+    fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         code::store(&self.project.catalog(), root, manifest)
     }
 

@@ -21,7 +21,7 @@ use dagmar_common::value::Value;
 use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::retry::lost_results;
 use dagmar_runs::{blobs, index, snapshots};
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 use dagmar_worker::logs::segments::Segments;
 
 use super::{Project, logs};
@@ -88,7 +88,7 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
 
 /// Brings the files that the run names. Those that the cluster has removed stay away.
 fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Error> {
-    let store = Store::open(&project.catalog())?;
+    let store = BlobStore::open(&project.catalog())?;
     // The manifests say which files there are.
     cluster.fetch_blobs(&store, &snapshots::projects(&archive.manifest.record.context))?;
     let mut named = BTreeSet::new();
@@ -105,7 +105,7 @@ pub fn bring_for(
     context: &RunContext,
     values: &[(Arc<str>, Value)],
 ) -> Result<(), Error> {
-    let store = Store::open(&project.catalog())?;
+    let store = BlobStore::open(&project.catalog())?;
     let each = values.iter().flat_map(|(name, value)| large::blobs_of(name, value));
     let mut named: BTreeSet<Digest> = each.collect();
     if let Some(manifest) = context.code_snapshot {
@@ -119,7 +119,7 @@ pub fn bring_for(
 /// Brings those of the files that the store does not have.
 pub fn bring_missing(
     cluster: &Client,
-    store: &Store,
+    store: &BlobStore,
     named: &BTreeSet<Digest>,
 ) -> Result<(), Error> {
     let missing: Vec<Digest> = named.iter().copied().filter(|blob| !store.has(*blob)).collect();

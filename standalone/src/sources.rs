@@ -11,7 +11,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use dagmar_storage::files;
-use dagmar_storage::{Given, Sources};
+use dagmar_storage::{InputContext, InputFingerprints};
 use dagmar_worker::task::outside;
 use dagmar_worker::task::vault::SecretCache;
 
@@ -29,24 +29,32 @@ const SALT_BYTES: usize = 32;
 pub fn begin(live: &Live, graph: &Graph, record: &RunRecord) -> Result<(), Error> {
     let earlier = noted(live.dir())?;
     let given = of_record([live.project(), live.dir()], graph, record)?;
-    let mut sources = Sources::read(live.project(), graph.tasks.iter(), &given, &earlier);
+    let mut sources = InputFingerprints::read(live.project(), graph.tasks.iter(), &given, &earlier);
     sources.after(earlier);
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
 /// The files that the steps of a run have read until now; those that changed meanwhile are marked.
 /// Of steps with copies of the project: all that they may have found beside the copies.
-pub fn end([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Sources, Error> {
+pub fn end(
+    [root, live]: [&Path; 2],
+    graph: &Graph,
+    record: &RunRecord,
+) -> Result<InputFingerprints, Error> {
     let given = of_record([root, live], graph, record)?;
     if record.context.code_snapshot.is_some() {
-        return Ok(Sources::default().with_facts(&given));
+        return Ok(InputFingerprints::default().with_facts(&given));
     }
     let began = noted(live)?;
-    let ended = Sources::read(root, graph.tasks.iter(), &given, &began);
+    let ended = InputFingerprints::read(root, graph.tasks.iter(), &given, &began);
     Ok(began.until(ended, graph.tasks.iter()))
 }
 
-fn of_record([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Result<Given, Error> {
+fn of_record(
+    [root, live]: [&Path; 2],
+    graph: &Graph,
+    record: &RunRecord,
+) -> Result<InputContext, Error> {
     let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
     // The state directory has a folder for all live runs.
     let state = live.ancestors().nth(2).unwrap_or(live);
@@ -54,14 +62,14 @@ fn of_record([root, live]: [&Path; 2], graph: &Graph, record: &RunRecord) -> Res
 }
 
 /// Gives the next generation of a run what the last one has noted.
-pub fn hand_on(live: &Live, sources: &Sources) -> Result<(), Error> {
+pub fn hand_on(live: &Live, sources: &InputFingerprints) -> Result<(), Error> {
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
-fn noted(live: &Path) -> Result<Sources, Error> {
+fn noted(live: &Path) -> Result<InputFingerprints, Error> {
     let bytes = files::read_if_exists(&live.join(NOTE))?.unwrap_or_default();
     // Without a note that can be read, no file counts as known.
-    Ok(Sources::decode(&bytes).unwrap_or_default())
+    Ok(InputFingerprints::decode(&bytes).unwrap_or_default())
 }
 
 /// Everything that steps get besides the graph: `values`, the environment of this process, and
@@ -71,12 +79,12 @@ pub fn given<'v>(
     graph: &Graph,
     context: &RunContext,
     values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
-) -> Result<Given, Error> {
+) -> Result<InputContext, Error> {
     // A program is not asked only to compare, so its secrets always count as changed.
     let vault = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
     let facts = outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?);
-    Ok(Given::new(&context.pipeline_file, values).through(graph).beside(facts))
+    Ok(InputContext::new(&context.pipeline_file, values).through(graph).beside(facts))
 }
 
 /// The bytes that are hashed with each secret, so that nobody can guess it from an archive.

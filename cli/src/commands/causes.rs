@@ -11,7 +11,9 @@ use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::files::private_temp_dir;
-use dagmar_storage::{Change, Comparison, Given, Manifest, Sources, Store, writes};
+use dagmar_storage::{
+    BlobStore, CodeManifest, InputChange, InputComparison, InputContext, InputFingerprints, writes,
+};
 use dagmar_worker::virtual_environment;
 use tempfile::TempDir;
 
@@ -23,7 +25,7 @@ const NAMED_MAX: usize = 10;
 /// The files of runs: in the catalog of this directory, or fetched from a cluster.
 struct Files<'s> {
     session: &'s Session,
-    store: Store,
+    store: BlobStore,
     /// Goes with this value.
     _aside: Option<TempDir>,
 }
@@ -32,7 +34,7 @@ impl Files<'_> {
     fn open(session: &Session) -> Result<Files<'_>, Error> {
         let aside = session.cluster.as_ref().map(|_| private_temp_dir()).transpose()?;
         let place = aside.as_ref().map_or_else(|| session.project.catalog(), |it| it.path().into());
-        Ok(Files { session, store: Store::open(&place)?, _aside: aside })
+        Ok(Files { session, store: BlobStore::open(&place)?, _aside: aside })
     }
 
     fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
@@ -48,7 +50,11 @@ impl Files<'_> {
 
     /// The files that a step of a run could read, as far as they are known. Without a step: those
     /// of the last generation.
-    fn of(&self, record: &RunRecord, step: Option<&NodeRecord>) -> Result<Sources, Error> {
+    fn of(
+        &self,
+        record: &RunRecord,
+        step: Option<&NodeRecord>,
+    ) -> Result<InputFingerprints, Error> {
         let own = step.and_then(|step| snapshots::other_project(&record.context, step, None));
         // An imported run may have come without the files of its project.
         let project =
@@ -70,9 +76,9 @@ impl Files<'_> {
     /// in the directory of the project.
     fn compare<T>(
         &self,
-        sources: [&Sources; 2],
-        (given, has_copies): (Given, bool),
-        ask: impl FnOnce(&Comparison<'_>) -> T,
+        sources: [&InputFingerprints; 2],
+        (given, has_copies): (InputContext, bool),
+        ask: impl FnOnce(&InputComparison<'_>) -> T,
     ) -> T {
         let given = if has_copies { given.with_copies() } else { given };
         let root = self.session.project.root();
@@ -80,15 +86,15 @@ impl Files<'_> {
             true => self.text(blob?),
             false => dagmar_storage::text_of(&root.join(path)),
         };
-        ask(&Comparison::new(sources, &given, &text))
+        ask(&InputComparison::new(sources, &given, &text))
     }
 }
 
-fn given(records: &[&RunRecord], graph: &Graph) -> Given {
+fn given(records: &[&RunRecord], graph: &Graph) -> InputContext {
     let values = |it: &&RunRecord| [&it.parameters_at_start, &it.parameters_at_end].map(Vec::clone);
     let values: Vec<_> = records.iter().flat_map(values).flatten().collect();
     let pipeline = records.first().map_or("", |record| &record.context.pipeline_file);
-    Given::new(pipeline, &values).through(graph)
+    InputContext::new(pipeline, &values).through(graph)
 }
 
 /// Adds what the step `first` read that was not the same, in causal order. Parameters that this
@@ -130,12 +136,12 @@ pub fn tell_changed(session: &Session, run_log: RunLog, code: Option<Digest>) ->
     }
     let now = match code {
         Some(code) => project(session, code)?,
-        None => Sources::read(session.project.root(), graph.tasks.iter(), &given, &then),
+        None => InputFingerprints::read(session.project.root(), graph.tasks.iter(), &given, &then),
     };
     let changes = files.compare([&then, &now], (given, code.is_some()), |comparison| {
         let all = graph.tasks.iter().flat_map(|task| comparison.changes(task));
         let all = all.filter_map(|change| Some((change.path.clone()?, change)));
-        all.collect::<BTreeMap<String, Change>>()
+        all.collect::<BTreeMap<String, InputChange>>()
     });
     for change in changes.values().take(NAMED_MAX) {
         session.hint(&format!("  changed since: {}", diff::line(&told(&files, change)).trim()));
@@ -147,8 +153,8 @@ pub fn tell_changed(session: &Session, run_log: RunLog, code: Option<Digest>) ->
 }
 
 /// The files of the project that has this manifest.
-pub fn project(session: &Session, manifest: Digest) -> Result<Sources, Error> {
-    Ok(Sources::of(&Manifest::decode(&Files::open(session)?.content(manifest)?)?))
+pub fn project(session: &Session, manifest: Digest) -> Result<InputFingerprints, Error> {
+    Ok(InputFingerprints::of(&CodeManifest::decode(&Files::open(session)?.content(manifest)?)?))
 }
 
 /// The task at a path, in whatever items it lies.
@@ -163,11 +169,11 @@ pub fn task_at<'g>(graph: &'g Graph, path: &str) -> Option<&'g Task> {
 /// Adds what a task read and what had changed, behind the causes of those files that other tasks
 /// had written.
 fn trace<'g>(
-    comparison: &Comparison<'_>,
+    comparison: &InputComparison<'_>,
     graph: &'g Graph,
     task: &'g Task,
     seen: &mut BTreeSet<&'g Task>,
-    found: &mut Vec<Change>,
+    found: &mut Vec<InputChange>,
 ) {
     if !seen.insert(task) {
         return;
@@ -178,12 +184,12 @@ fn trace<'g>(
             trace(comparison, graph, writer, seen, found);
         }
     }
-    let new: Vec<Change> = own.into_iter().filter(|change| !found.contains(change)).collect();
+    let new: Vec<InputChange> = own.into_iter().filter(|change| !found.contains(change)).collect();
     found.extend(new);
 }
 
 /// Names the first line that is not the same, if the contents of both files are known.
-fn told(files: &Files<'_>, change: &Change) -> Difference {
+fn told(files: &Files<'_>, change: &InputChange) -> Difference {
     let texts = change.blobs().map(|blob| blob.and_then(|blob| files.text(blob)));
     if let [Some(one), Some(other)] = &texts {
         let lines = |text: &str| text.lines().map(str::to_owned).chain([String::new()]).collect();

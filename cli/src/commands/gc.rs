@@ -10,7 +10,7 @@ use dagmar_common::record::words;
 use dagmar_common::time::Span;
 use dagmar_proto::v1::{FileSweep, SweptFiles};
 use dagmar_runs::blobs::check_readable;
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -48,7 +48,7 @@ fn here(session: &Session, older_than: Span, dry_run: bool) -> Result<SweptFiles
         .map_err(|it| it.with_help("dagmar ls --all    names all runs that cannot be read"))?;
     let (mut files, mut bytes) = (0, 0);
     if session.project.catalog().is_dir() {
-        let store = Store::open(&session.project.catalog())?;
+        let store = BlobStore::open(&session.project.catalog())?;
         let grace = Duration::from_micros(older_than.0);
         let before = SystemTime::now().checked_sub(grace).unwrap_or(SystemTime::UNIX_EPOCH);
         // A run that goes on names its files when their steps have ended.

@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::{NodeRecord, RunLogEntry, spread};
 use dagmar_common::value::Value;
-use dagmar_storage::{Store, hash};
+use dagmar_storage::{BlobStore, hash};
 
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -70,7 +70,7 @@ pub fn paths(session: &Session, files: &[String]) -> Done {
     });
     let blobs = blobs.collect::<Result<Vec<Digest>, Error>>()?;
     session.project.prepare()?;
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     if let Some(cluster) = &session.cluster {
         bring_missing(cluster, &store, &blobs.iter().copied().collect())?;
     }

@@ -9,7 +9,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_common::value::Value;
-use dagmar_diagram::{Panel, curves_svg};
+use dagmar_diagram::{MetricPanel, metrics_svg};
 use serde_json::{Value as Json, json};
 
 use crate::arguments::{MetricsArguments, MetricsFormat};
@@ -61,7 +61,7 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
             }
         }
         MetricsFormat::Json => writeln!(out, "{:#}", Json::from_iter(all.iter().map(to_json)))?,
-        MetricsFormat::Svg => out.write_all(curves_svg(&panels(&all)).as_bytes())?,
+        MetricsFormat::Svg => out.write_all(metrics_svg(&panels(&all)).as_bytes())?,
     }
     out.flush()?;
     Ok(Exit::Success)
@@ -154,7 +154,7 @@ fn to_json(one: &Measured) -> Json {
 
 /// A panel for each metric with numbers: a curve for each run, or one over all runs if each has a
 /// single value.
-fn panels(all: &[Measured]) -> Vec<Panel> {
+fn panels(all: &[Measured]) -> Vec<MetricPanel> {
     let numbers = |series: &Series| -> Vec<(f64, f64)> {
         series.iter().filter_map(|(at, value)| Some((*at as f64, value.as_f64()?))).collect()
     };
@@ -164,7 +164,7 @@ fn panels(all: &[Measured]) -> Vec<Panel> {
             Some((one.run.clone(), points))
         });
         let curves: Vec<_> = curves.collect();
-        (!curves.is_empty()).then_some(Panel { title, curves })
+        (!curves.is_empty()).then_some(MetricPanel { title, curves })
     };
     titles(all).into_iter().filter_map(panel).collect()
 }

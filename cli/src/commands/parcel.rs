@@ -17,7 +17,7 @@ use dagmar_runs::retry::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files;
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::{Intake, Store};
+use dagmar_storage::{BlobStore, BlobWriter};
 use tar::{Builder, EntryType, Header};
 
 use crate::arguments::{ExportArguments, ImportArguments};
@@ -80,7 +80,8 @@ fn write(session: &Session, mut newest: Archive, has_files: bool, to: &Path) -> 
     let run = newest.manifest.record.run_id.clone();
     let home = session.project.history().runs().join(run.as_str());
     let mut named = BTreeSet::new();
-    let store = session.project.catalog().is_dir().then(|| Store::open(&session.project.catalog()));
+    let store =
+        session.project.catalog().is_dir().then(|| BlobStore::open(&session.project.catalog()));
     let store = store.transpose()?.filter(|_| has_files);
     for archive in newest.earlier()?.iter().chain([&newest]) {
         let generation = archive.manifest.record.generation.to_string();
@@ -144,7 +145,7 @@ pub fn import(session: &Session, arguments: &ImportArguments) -> Done {
     session.project.prepare()?;
     finish::clean_up(&session.project)?;
     let aside = session.project.live().join(format!(".imported-{}", std::process::id()));
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     let read = read(Some(&store), &arguments.file, &aside).and_then(|()| adopt(session, &aside));
     let _ = fs::remove_dir_all(&aside);
     let mut out = stdout();
@@ -161,10 +162,10 @@ pub fn look_into(session: &Session, file: &Path) -> Result<Vec<RunId>, Error> {
 }
 
 /// Unpacks the archives into `aside`, and the files into the catalog.
-fn read(catalog: Option<&Store>, from: &Path, aside: &Path) -> Result<(), Error> {
+fn read(catalog: Option<&BlobStore>, from: &Path, aside: &Path) -> Result<(), Error> {
     let fault = |error| Error::storage("read", from, &error);
     let mut tar = tar::Archive::new(BufReader::new(File::open(from).map_err(fault)?));
-    let mut intake = catalog.map(Store::intake).transpose()?;
+    let mut writer = catalog.map(BlobStore::writer).transpose()?;
     fs::create_dir_all(aside).map_err(|error| Error::storage("make", aside, &error))?;
     // A pipe cannot be searched, but everything in it is needed.
     let entries = if catalog.is_some() { tar.entries() } else { tar.entries_with_seek() };
@@ -179,18 +180,18 @@ fn read(catalog: Option<&Store>, from: &Path, aside: &Path) -> Result<(), Error>
         }
         if let Ok(blob) = path.strip_prefix(BLOBS) {
             let blob = blob.to_str().and_then(Digest::from_hex);
-            let Some((intake, blob)) = intake.as_mut().zip(blob) else { continue };
-            take(intake, blob, &mut entry, from)?;
+            let Some((writer, blob)) = writer.as_mut().zip(blob) else { continue };
+            take(writer, blob, &mut entry, from)?;
         } else if path.starts_with(RUNS) {
             entry.unpack_in(aside).map_err(|error| Error::storage("write", aside, &error))?;
         }
     }
-    intake.map_or(Ok(()), |intake| intake.keep_durably())
+    writer.map_or(Ok(()), |writer| writer.commit_durably())
 }
 
 /// Adds a file to the catalog, which checks its hash.
 fn take(
-    intake: &mut Intake<'_>,
+    writer: &mut BlobWriter<'_>,
     blob: Digest,
     file: &mut impl Read,
     from: &Path,
@@ -200,7 +201,7 @@ fn take(
         piece.clear();
         let read = file.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut piece);
         let read = read.map_err(|error| Error::storage("read", from, &error))?;
-        intake.take(blob, &piece, read < PIECE_BYTES)?;
+        writer.append(blob, &piece, read < PIECE_BYTES)?;
         if read < PIECE_BYTES {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use dagmar_common::graph::{Graph, decode, encode};
 use dagmar_common::record::follow::LogQuestion;
 use dagmar_common::record::timeline::{Row, TimelineQuestion};
 use dagmar_common::record::{NodeStatus, RunSummary};
-use dagmar_diagram::{Links, States, dot, draw, json, mermaid, timeline_svg};
+use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
 
 use crate::arguments::{GraphArguments, GraphFormat, TimelineArguments, TimelineFormat};
 use crate::exit::Exit;
@@ -60,19 +60,21 @@ fn write(
     arguments: &GraphArguments,
 ) -> Result<(), Failure> {
     match arguments.output {
-        GraphFormat::Svg => out.write_all(draw(graph, entries, Links::None)?.as_bytes())?,
+        GraphFormat::Svg => out.write_all(draw(graph, entries, SvgLinks::None)?.as_bytes())?,
         GraphFormat::Html => {
             report::begin(out, &arguments.what)?;
-            report::picture(out, "Steps", &draw(graph, entries, Links::None)?)?;
+            report::picture(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
             report::end(out)?;
         }
         GraphFormat::Mermaid => {
-            out.write_all(mermaid(graph, &States::read(graph, entries)?).as_bytes())?;
+            out.write_all(mermaid(graph, &StepStates::read(graph, entries)?).as_bytes())?;
         }
         GraphFormat::Dot => {
-            out.write_all(dot(graph, &States::read(graph, entries)?).as_bytes())?;
+            out.write_all(dot(graph, &StepStates::read(graph, entries)?).as_bytes())?;
         }
-        GraphFormat::Json => writeln!(out, "{:#}", json(graph, &States::read(graph, entries)?))?,
+        GraphFormat::Json => {
+            writeln!(out, "{:#}", json(graph, &StepStates::read(graph, entries)?))?
+        }
         GraphFormat::Proto if std::io::stdout().is_terminal() => {
             return Err(Error::new(Code::Usage, "a message is no text for a terminal")
                 .with_help("dagmar graph FILE -o proto > graph.pb")
@@ -151,7 +153,7 @@ fn whole(found: &Found, out: &mut impl Write) -> Result<(), Failure> {
     report::reasons(out, &found.runs.why(&found.run, None)?)?;
     report::picture(out, "Timeline", &timeline_of(found, &summary, "")?)?;
     // Large graphs have no picture; the rest of the page says enough.
-    if let Ok(graph) = draw(&graph, run_log.entries, Links::None) {
+    if let Ok(graph) = draw(&graph, run_log.entries, SvgLinks::None) {
         report::picture(out, "Steps", &graph)?;
     }
     output(found, out)?;

@@ -12,7 +12,8 @@ use dagmar_common::record::{RunStatus, Submission, words};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{blobs, snapshots};
 use dagmar_storage::{
-    Comparison, HandedOn, Manifest, PACKAGE, PYTHON, Sources, Store, WRITTEN_MEANWHILE,
+    BlobStore, CodeManifest, InputComparison, InputFingerprints, PACKAGE, PYTHON,
+    UpstreamArtifacts, WRITTEN_MEANWHILE,
 };
 
 use crate::arguments::ReproduceArguments;
@@ -98,7 +99,7 @@ fn here(session: &Session, asked: Option<RunId>, mut again: Submission) -> Resul
 
 /// Refuses a run whose steps need copies of files that are not here.
 pub fn check_copies(session: &Session, run: &RunId, manifest: Digest) -> Result<(), Error> {
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     let mut missing = 0;
     let mut look = |blob| missing += u32::from(!store.has(blob));
     blobs::each_of_project(manifest, &|blob| store.content(blob), &mut look)?;
@@ -128,17 +129,17 @@ fn check_files(
     let record = &archive.manifest.record;
     let values = again.parameters.iter().chain(&record.parameters_at_end);
     let given = sources::given(places, &graph, &again.context, values)?;
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     let now = match exported {
-        Some(project) => Sources::of(&Manifest::decode(&store.content(project)?)?),
-        None => Sources::read(places[0], graph.tasks.iter(), &given, &then),
+        Some(project) => InputFingerprints::of(&CodeManifest::decode(&store.content(project)?)?),
+        None => InputFingerprints::read(places[0], graph.tasks.iter(), &given, &then),
     };
     let text = |path: &str, blob: Option<Digest>| match exported {
         Some(_) => dagmar_storage::text(store.content(blob?).ok()?),
         None => dagmar_storage::text_of(&places[0].join(path)),
     };
-    let comparison = Comparison::new([&then, &now], &given, &text);
-    let handed = HandedOn::made_again(&graph);
+    let comparison = InputComparison::new([&then, &now], &given, &text);
+    let handed = UpstreamArtifacts::made_again(&graph);
     let changed = graph.steps().flat_map(|(path, task)| {
         comparison.differing(task, &|file| handed.reaches(file, &path, task))
     });

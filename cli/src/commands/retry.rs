@@ -14,7 +14,7 @@ use dagmar_coordinator_core::retry::{NoRetry, Plan};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::{check_files, plan, refusal};
 use dagmar_runs::snapshots;
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 
 use crate::arguments::RetryArguments;
 use crate::exit::Exit;
@@ -124,7 +124,7 @@ pub fn planned(
         NoRetry::NoSuchStep { path } => no_such_step(run, &path),
         why => refusal(record, why),
     })?;
-    check_files(run, &plan, &Store::open(&session.project.catalog())?)?;
+    check_files(run, &plan, &BlobStore::open(&session.project.catalog())?)?;
     Ok(plan)
 }
 

@@ -12,7 +12,7 @@ use dagmar_coordinator_core::retry::Plan;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::blobs;
 use dagmar_runs::retry::{Differing, Projects, check_files, plan_changed};
-use dagmar_storage::{Comparison, HandedOn, Sources, Store};
+use dagmar_storage::{BlobStore, InputComparison, InputFingerprints, UpstreamArtifacts};
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
 
@@ -70,7 +70,7 @@ pub fn plan(
 ) -> Result<Plan, Error> {
     let decoded = graph::decode(&submission.graph);
     let changed = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     // Runs of a cluster have noted nothing but the files of their project.
     let has_noted = !archive.sources()?.is_empty();
     let then = projects(archive, &store)?;
@@ -84,16 +84,16 @@ pub fn plan(
     let given = if own.is_some() { given.with_copies() } else { given };
     let now = match &own {
         Some(copied) => copied,
-        None => &Sources::read(places[0], changed.tasks.iter(), &given, &then.all[0]),
+        None => &InputFingerprints::read(places[0], changed.tasks.iter(), &given, &then.all[0]),
     };
     let text = |path: &str, blob: Option<Digest>| match (&own, blob) {
         (Some(_), blob) => dagmar_storage::text(store.content(blob?).ok()?),
         (None, _) => dagmar_storage::text_of(&places[0].join(path)),
     };
-    let comparisons = then.all.iter().map(|then| Comparison::new([then, now], &given, &text));
+    let comparisons = then.all.iter().map(|then| InputComparison::new([then, now], &given, &text));
     let comparisons: Vec<_> = comparisons.collect();
     let lost = if own.is_some() { Vec::new() } else { comparisons[0].lost(changed.tasks.iter()) };
-    let handed = HandedOn::kept(&changed, own.is_some());
+    let handed = UpstreamArtifacts::kept(&changed, own.is_some());
     let images = images::since(archive, &changed)?;
     let read = |path: &str, task: &Task| {
         let is_handed_on = |file: &str| handed.reaches(file, path, task);
@@ -123,7 +123,7 @@ pub fn plan_to_begin(
 }
 
 /// The files with which the steps of an ended run got their results.
-pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Error> {
+pub fn projects(archive: &Archive, store: &BlobStore) -> Result<Projects, Error> {
     let read = |snapshot| Ok(project(snapshot, store)?.unwrap_or_default());
     let mut then = Projects::of(archive, &read)?;
     // Steps without copies have noted their files themselves, those of all generations.
@@ -131,7 +131,10 @@ pub fn projects(archive: &Archive, store: &Store) -> Result<Projects, Error> {
     Ok(then)
 }
 
-fn project(snapshot: Option<Digest>, store: &Store) -> Result<Option<Sources>, Error> {
+fn project(
+    snapshot: Option<Digest>,
+    store: &BlobStore,
+) -> Result<Option<InputFingerprints>, Error> {
     blobs::project(snapshot, &|blob| store.content(blob))
 }
 
@@ -148,7 +151,7 @@ pub fn begin(
 
 /// Puts the files of kept steps where these have left them, as a fresh run would.
 pub fn restore(session: &Session, submission: &Submission, plan: &Plan) -> Result<(), Error> {
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     let files = restored(session, submission, plan)?;
     if files.is_empty() {
         return Ok(());

@@ -13,7 +13,7 @@ use dagmar_common::record::{RunStatus, RunSummary, words};
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::blobs;
-use dagmar_storage::{Notes, OLD_AFTER, Store};
+use dagmar_storage::{BLOB_RETENTION, BlobStore, ResultCache};
 
 use crate::arguments::RemoveArguments;
 use crate::exit::Exit;
@@ -62,7 +62,7 @@ pub fn remove(session: &Session, known: &Known, chosen: &BTreeSet<RunId>) -> Res
     let left = Left::of(session, known, chosen);
     session.project.history().remove(chosen)?;
     chosen.iter().for_each(|run| live::forget_kept(&session.project, run));
-    let results = Notes::beside(&session.project.catalog());
+    let results = ResultCache::beside(&session.project.catalog());
     results
         .forget(|run| chosen.contains(run))
         .map_err(|error| Error::storage("remove results in", &results.path(""), &error))?;
@@ -133,7 +133,7 @@ fn how_many_fit(
     if let Some(cluster) = &session.cluster {
         return cluster.how_many_fit(runs, most);
     }
-    let store = Store::open(&session.project.catalog())?;
+    let store = BlobStore::open(&session.project.catalog())?;
     let (mut seen, mut bytes) = (HashSet::new(), 0);
     for (place, run) in runs.iter().enumerate() {
         bytes += session.project.history().bytes_of(&run.run_id)?;
@@ -173,8 +173,8 @@ impl Left {
         if !session.project.catalog().is_dir() {
             return Ok(left);
         }
-        let store = Store::open(&session.project.catalog())?;
-        left.blobs.extend(store.older_than(SystemTime::now() - OLD_AFTER)?);
+        let store = BlobStore::open(&session.project.catalog())?;
+        left.blobs.extend(store.older_than(SystemTime::now() - BLOB_RETENTION)?);
         let (read, mut times) = (|blob| store.content(blob), Vec::new());
         for run in chosen {
             for archive in Archive::all(&session.project.history(), run)? {
@@ -206,7 +206,7 @@ impl Left {
         if self.blobs.is_empty() {
             return Ok(0);
         }
-        let store = Store::open(&session.project.catalog())?;
+        let store = BlobStore::open(&session.project.catalog())?;
         let mut blobs = store.older_than(self.before)?;
         blobs.retain(|blob| self.blobs.contains(blob));
         store.remove(&blobs)?;
@@ -231,7 +231,7 @@ fn tell_spared(session: &Session, files: u64) {
 pub fn each_blob(
     session: &Session,
     known: &Known,
-    store: &Store,
+    store: &BlobStore,
     run: &RunId,
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Error> {
@@ -247,7 +247,7 @@ pub fn each_blob(
 /// Visits the files that the steps of a run keep for their next attempts.
 fn each_kept(
     session: &Session,
-    store: &Store,
+    store: &BlobStore,
     run: &RunId,
     visit: &mut dyn FnMut(Digest),
 ) -> Result<(), Error> {

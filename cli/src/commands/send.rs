@@ -13,7 +13,7 @@ use dagmar_common::record::again::Taken;
 use dagmar_common::record::{NodeStatus, RunLogEntry, RunRecord, RunStatus, Submission, spread};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::retry::taken;
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 use dagmar_worker::stages::{key_of_sent, store_kept};
 
 use crate::arguments::SendArguments;
@@ -95,7 +95,7 @@ fn prepare(
     let context = &mut submission.context;
     let (code, store) = (
         run::copy_project(session, &archive.graph()?, verbosity)?,
-        Store::open(&here.project.catalog())?,
+        BlobStore::open(&here.project.catalog())?,
     );
     context.code_snapshot = Some(code);
     context.code_identities =
@@ -120,7 +120,7 @@ fn prepare(
 /// worker asks for. The run goes on with the project `code`.
 fn kept_folders(
     project: &Project,
-    store: &Store,
+    store: &BlobStore,
     archive: &Archive,
     code: Digest,
 ) -> Result<Vec<(Digest, Digest)>, Error> {

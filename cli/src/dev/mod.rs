@@ -11,7 +11,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_coordinator::authority::{self, Authority};
 use dagmar_coordinator::daemon::access;
 use dagmar_storage::files;
-use dagmar_storage::leave_out;
+use dagmar_storage::ignore_if_empty;
 use dagmar_worker::daemon::end_tasks;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ pub struct Home(PathBuf);
 impl Home {
     pub fn at(directory: &Path) -> Result<Home, Error> {
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        leave_out(directory).map_err(|e| Error::storage("write into", directory, &e))?;
+        ignore_if_empty(directory).map_err(|e| Error::storage("write into", directory, &e))?;
         let full = directory.canonicalize();
         Ok(Home(full.map_err(|error| Error::storage("find", directory, &error))?))
     }

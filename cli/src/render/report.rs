@@ -7,7 +7,7 @@ use dagmar_common::record::follow::Reason;
 use dagmar_common::record::words::{format_span_short, format_time, run_status_spoken};
 use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::time::Span;
-use dagmar_diagram::escaped;
+use dagmar_diagram::escape_xml;
 
 /// The output in one page, which should still go into a mail.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;
@@ -23,7 +23,7 @@ pre, code { font-family: ui-monospace, monospace; white-space: pre-wrap; overflo
 
 /// Begins a page. `title` is text, not HTML.
 pub fn begin(out: &mut impl Write, title: &str) -> io::Result<()> {
-    let title = escaped(title);
+    let title = escape_xml(title);
     write!(
         out,
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
@@ -57,7 +57,7 @@ pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::
     rows.extend(parameters.map(|(name, value)| (name.to_string(), value.spelled().to_owned())));
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
-        let (name, value) = (escaped(name), escaped(value));
+        let (name, value) = (escape_xml(name), escape_xml(value));
         writeln!(out, "<tr><th>{name}</th><td><code>{value}</code></td></tr>")?;
     }
     out.write_all(b"</table>\n")
@@ -69,7 +69,7 @@ pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
     for Reason { path, sentence, details, .. } in reasons {
         let place = if path.is_empty() { String::new() } else { format!("{path}: ") };
         let lines = std::iter::once(format!("{place}{sentence}")).chain(details.iter().cloned());
-        let lines: Vec<String> = lines.map(|line| escaped(&line)).collect();
+        let lines: Vec<String> = lines.map(|line| escape_xml(&line)).collect();
         writeln!(out, "<li>{}</li>", lines.join("<br>"))?;
     }
     out.write_all(b"</ul>\n")
@@ -77,7 +77,7 @@ pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
 
 /// Says where the output is that a page has no room for.
 pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
-    let run = escaped(run.as_str());
+    let run = escape_xml(run.as_str());
     writeln!(out, "<p>There is more: <code>dagmar logs {run}</code></p>")
 }
 

@@ -21,7 +21,7 @@ use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progr
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
 use dagmar_common::record::{CodeIdentity, RunSummary};
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 pub use notices::{NoticeLevel, Notices};
 pub use run_log::{Entries, RunLog};
@@ -61,7 +61,7 @@ pub trait RunService: RunAccess {
     fn shares_working_tree(&self) -> bool;
 
     /// Stores the files below `root` that a manifest lists, and returns the manifest's hash.
-    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error>;
+    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
 }
 
 /// Queries and commands for a run that exists: live, interrupted or archived.

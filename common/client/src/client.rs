@@ -40,7 +40,7 @@ use dagmar_proto::convert::{
 };
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 use super::socket::Address;
 use follow::{Changes, Output};
@@ -365,7 +365,7 @@ impl RunService for Client {
         false
     }
 
-    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         self.send_code(root, manifest)
     }
 

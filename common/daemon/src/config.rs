@@ -20,51 +20,51 @@ const FLAG: &str = "--config";
 
 /// Parses a command line. A daemon's file adds the flags that neither the command line nor the
 /// environment gives.
-pub fn parse<P: Parser>(words: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
-    let mut words: Vec<OsString> = words.into_iter().collect();
-    let Some((daemon, path)) = configured::<P>(&words) else { return P::try_parse_from(words) };
+pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
+    let mut args: Vec<OsString> = args.into_iter().collect();
+    let Some((daemon, path)) = configured::<P>(&args) else { return P::try_parse_from(args) };
     let settings = daemon.read(&path)?;
     // Flags belong directly behind the name of the daemon, before any action such as `join`.
-    let behind_name = (1..words.len()).find(|end| Daemon::find::<P>(&words[..*end]).is_some());
-    let place = behind_name.unwrap_or(words.len());
-    let added = settings.iter().flat_map(|setting| &setting.words).map(OsString::from);
-    words.splice(place..place, added);
-    P::try_parse_from(words).map_err(|error| blame(error, &path, &settings))
+    let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
+    let position = after_name.unwrap_or(args.len());
+    let added = settings.iter().flat_map(|setting| &setting.args).map(OsString::from);
+    args.splice(position..position, added);
+    P::try_parse_from(args).map_err(|error| attribute_to_file(error, &path, &settings))
 }
 
-fn configured<P: Parser>(words: &[OsString]) -> Option<(Daemon, PathBuf)> {
+fn configured<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
     // Spares all other commands a second pass over their arguments.
-    words.iter().find(|word| word.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
-    let daemon = Daemon::find::<P>(words)?;
-    let path = daemon.given.get_one::<PathBuf>(ARGUMENT)?.clone();
+    args.iter().find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
+    let daemon = Daemon::find::<P>(args)?;
+    let path = daemon.matches.get_one::<PathBuf>(ARGUMENT)?.clone();
     Some((daemon, path))
 }
 
 /// The flags of a daemon, and those of them that were given.
 struct Daemon {
     command: Command,
-    given: ArgMatches,
+    matches: ArgMatches,
 }
 
 /// One key of the file, as words of a command line.
 struct Setting {
     key: String,
     flag: String,
-    words: Vec<String>,
+    args: Vec<String>,
 }
 
 impl Daemon {
     /// The command or subcommand with a configuration file that these words select.
-    fn find<P: Parser>(words: &[OsString]) -> Option<Daemon> {
+    fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
         // Required flags may still be missing.
-        let all = P::command().ignore_errors(true).try_get_matches_from(words).ok()?;
+        let all = P::command().ignore_errors(true).try_get_matches_from(args).ok()?;
         let root = P::command();
-        let (mut command, mut given) = (&root, &all);
+        let (mut command, mut matches) = (&root, &all);
         while !command.get_arguments().any(|argument| argument.get_id() == ARGUMENT) {
-            let (name, inner) = given.subcommand()?;
-            (command, given) = (command.find_subcommand(name)?, inner);
+            let (name, inner) = matches.subcommand()?;
+            (command, matches) = (command.find_subcommand(name)?, inner);
         }
-        Some(Daemon { command: command.clone(), given: given.clone() })
+        Some(Daemon { command: command.clone(), matches: matches.clone() })
     }
 
     fn read(&self, path: &Path) -> Result<Vec<Setting>, Error> {
@@ -81,15 +81,17 @@ impl Daemon {
             let mut flags = self.command.get_arguments().filter(|it| it.get_id() != ARGUMENT);
             let Some(argument) = flags.find(|it| it.get_long() == Some(&long)) else {
                 let name = self.command.get_name();
-                let why = format!("unknown key `{key}`; the keys are the flags in `{name} --help`");
-                return Err(invalid(path, why));
+                let reason =
+                    format!("unknown key `{key}`; the keys are the flags in `{name} --help`");
+                return Err(invalid(path, reason));
             };
             let flag = format!("--{long}");
-            let words = words(argument, &flag, &value)
-                .ok_or_else(|| invalid(path, format_args!("`{key}` takes {}", shape(argument))))?;
-            let source = self.given.value_source(argument.get_id().as_str());
+            let args = to_args(argument, &flag, &value).ok_or_else(|| {
+                invalid(path, format_args!("`{key}` takes {}", expected_type(argument)))
+            })?;
+            let source = self.matches.value_source(argument.get_id().as_str());
             if source.is_none_or(|source| source == ValueSource::DefaultValue) {
-                settings.push(Setting { key, flag, words });
+                settings.push(Setting { key, flag, args });
             }
         }
         Ok(settings)
@@ -97,14 +99,14 @@ impl Daemon {
 }
 
 /// None if the value has the wrong shape for its flag.
-fn words(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
-    let word = |prefix: &str, value: &Value| Some(format!("{flag}={prefix}{}", scalar(value)?));
+fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
+    let arg = |prefix: &str, value: &Value| Some(format!("{flag}={prefix}{}", scalar(value)?));
     match (argument.get_action(), value) {
-        (ArgAction::Append, Value::Array(all)) => all.iter().map(|one| word("", one)).collect(),
+        (ArgAction::Append, Value::Array(all)) => all.iter().map(|one| arg("", one)).collect(),
         (ArgAction::Append, Value::Table(all)) => {
-            all.iter().map(|(name, one)| word(&format!("{name}="), one)).collect()
+            all.iter().map(|(name, one)| arg(&format!("{name}="), one)).collect()
         }
-        (ArgAction::Append | ArgAction::Set, one) => Some(vec![word("", one)?]),
+        (ArgAction::Append | ArgAction::Set, one) => Some(vec![arg("", one)?]),
         (_, Value::Boolean(is_set)) => Some(Vec::from_iter(is_set.then(|| flag.to_owned()))),
         _ => None,
     }
@@ -120,7 +122,7 @@ fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-fn shape(argument: &Arg) -> &'static str {
+fn expected_type(argument: &Arg) -> &'static str {
     match argument.get_action() {
         ArgAction::Append => "a list or a table of strings or numbers",
         ArgAction::Set => "one string or number",
@@ -129,19 +131,19 @@ fn shape(argument: &Arg) -> &'static str {
 }
 
 /// Names the file and the key in an error about a flag that came from the file.
-fn blame(error: Error, path: &Path, settings: &[Setting]) -> Error {
+fn attribute_to_file(error: Error, path: &Path, settings: &[Setting]) -> Error {
     let usage = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let flag = usage.split([' ', '=', '[']).next().unwrap_or_default();
-    let is_source = |setting: &&Setting| setting.flag == flag && !setting.words.is_empty();
+    let is_source = |setting: &&Setting| setting.flag == flag && !setting.args.is_empty();
     let Some(setting) = settings.iter().find(is_source) else { return error };
-    let why = match (error.source(), error.get(ContextKind::ValidValue)) {
+    let reason = match (error.source(), error.get(ContextKind::ValidValue)) {
         (Some(source), _) => source.to_string(),
         (None, Some(valid)) => format!("one of {valid}"),
         (None, None) => error.kind().to_string(),
     };
-    invalid(path, format_args!("invalid `{}`: {why}", setting.key))
+    invalid(path, format_args!("invalid `{}`: {reason}", setting.key))
 }
 
-fn invalid(path: &Path, why: impl Display) -> Error {
-    Error::raw(ErrorKind::InvalidValue, format!("{}: {why}\n", path.display()))
+fn invalid(path: &Path, reason: impl Display) -> Error {
+    Error::raw(ErrorKind::InvalidValue, format!("{}: {reason}\n", path.display()))
 }

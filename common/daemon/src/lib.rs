@@ -4,9 +4,9 @@
 pub mod clock;
 pub mod config;
 pub mod log;
-pub mod manager;
 pub mod panics;
 pub mod program;
+pub mod systemd;
 pub mod user;
 
 use dagmar_common::error::{Code, Error};
@@ -14,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Raises the number of files that this process may open to the most that the system allows.
 /// Systems allow 1,024 at first, for old programs; a coordinator needs one for each connection.
-pub fn open_more_files() {
+pub fn raise_open_file_limit() {
     let allowed = getrlimit(Resource::Nofile);
     if allowed.current == allowed.maximum {
         return;

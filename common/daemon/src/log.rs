@@ -34,7 +34,7 @@ pub enum LogFormat {
 
 impl LogArguments {
     /// Logs to stderr from now on, unless this process logs already.
-    pub fn begin(self) {
+    pub fn init(self) {
         let filter = std::env::var("DAGMAR_LOG").unwrap_or_else(|_| "info".to_owned());
         let filter = EnvFilter::new(format!("{LIBRARIES},{filter}"));
         let logger = tracing_subscriber::fmt()

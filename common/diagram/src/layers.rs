@@ -6,7 +6,7 @@ use rust_sugiyama::configure::{Config, RankingType};
 use rust_sugiyama::from_vertices_and_edges;
 
 /// A vertex, and the position of its centre.
-type Place = (usize, (f64, f64));
+type Position = (usize, (f64, f64));
 
 /// The room between neighbours, and the additional room between layers for their links.
 const GAP: f64 = 14.0;
@@ -14,7 +14,7 @@ const BETWEEN_LAYERS: f64 = 26.0;
 /// The room that a link takes where it crosses a layer.
 const LANE: f64 = 4.0;
 /// A picture that is this much higher than its fullest layer is drawn together, in so many rounds.
-const LOOSE: f64 = 1.5;
+const MAX_SPREAD: f64 = 1.5;
 const ROUNDS: usize = 6;
 
 #[derive(Clone, Copy, Debug)]
@@ -24,7 +24,7 @@ pub struct Vertex {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Link<K> {
+pub struct Edge<K> {
     pub from: usize,
     pub to: usize,
     pub kind: K,
@@ -34,13 +34,13 @@ pub struct Arranged {
     pub width: f64,
     pub height: f64,
     /// The upper left corner of each vertex.
-    pub places: Vec<(f64, f64)>,
+    pub positions: Vec<(f64, f64)>,
     /// The points of each link.
     pub lines: Vec<Vec<(f64, f64)>>,
 }
 
 /// Arranges a graph without cycles from left to right.
-pub fn arrange<K>(vertices: &[Vertex], links: &[Link<K>]) -> Arranged {
+pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>]) -> Arranged {
     let layers = layers(vertices.len(), links);
     // Where a link crosses a layer it is a small vertex of its own, so that others make room.
     let mut sizes: Vec<(u32, (f64, f64))> = Vec::new();
@@ -52,15 +52,15 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Link<K>]) -> Arranged {
     for vertex in vertices {
         add(vertex.height, vertex.width);
     }
-    let (mut edges, mut ways) = (Vec::new(), Vec::with_capacity(links.len()));
+    let (mut edges, mut routes) = (Vec::new(), Vec::with_capacity(links.len()));
     for link in links {
-        let mut way = vec![link.from as u32];
-        way.extend((layers[link.from] + 1..layers[link.to]).map(|_| add(LANE, 0.0)));
-        way.push(link.to as u32);
-        edges.extend(way.windows(2).map(|pair| (pair[0], pair[1])));
-        ways.push(way);
+        let mut route = vec![link.from as u32];
+        route.extend((layers[link.from] + 1..layers[link.to]).map(|_| add(LANE, 0.0)));
+        route.push(link.to as u32);
+        edges.extend(route.windows(2).map(|pair| (pair[0], pair[1])));
+        routes.push(route);
     }
-    let centres = centres(&sizes, &edges);
+    let centers = centers(&sizes, &edges);
     let mut columns = vec![0.0_f64; layers.iter().max().map_or(0, |last| last + 1)];
     for (vertex, layer) in vertices.iter().zip(&layers) {
         columns[*layer] = columns[*layer].max(vertex.width);
@@ -68,27 +68,27 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Link<K>]) -> Arranged {
     let place = |(vertex, (x, y)): (&Vertex, &(f64, f64))| {
         (x - vertex.width / 2.0, y - vertex.height / 2.0)
     };
-    let places: Vec<(f64, f64)> = vertices.iter().zip(&centres).map(place).collect();
-    let line = |(link, way): (&Link<K>, &Vec<u32>)| {
-        let (from, to) = (centres[link.from], centres[link.to]);
+    let positions: Vec<(f64, f64)> = vertices.iter().zip(&centers).map(place).collect();
+    let line = |(link, route): (&Edge<K>, &Vec<u32>)| {
+        let (from, to) = (centers[link.from], centers[link.to]);
         let mut points = vec![(from.0 + vertices[link.from].width / 2.0, from.1)];
-        for (layer, crossed) in (layers[link.from] + 1..).zip(&way[1..way.len() - 1]) {
-            let ((x, y), half) = (centres[*crossed as usize], columns[layer] / 2.0);
+        for (layer, crossed) in (layers[link.from] + 1..).zip(&route[1..route.len() - 1]) {
+            let ((x, y), half) = (centers[*crossed as usize], columns[layer] / 2.0);
             points.extend([(x - half, y), (x + half, y)]);
         }
         points.push((to.0 - vertices[link.to].width / 2.0, to.1));
         points
     };
-    let lines = links.iter().zip(&ways).map(line).collect();
+    let lines = links.iter().zip(&routes).map(line).collect();
     let far = |side: fn(&Vertex) -> f64, corner: fn(&(f64, f64)) -> f64| {
-        vertices.iter().zip(&places).map(|(it, at)| corner(at) + side(it)).fold(0.0, f64::max)
+        vertices.iter().zip(&positions).map(|(it, at)| corner(at) + side(it)).fold(0.0, f64::max)
     };
     let (width, height) = (far(|it| it.width, |at| at.0), far(|it| it.height, |at| at.1));
-    Arranged { width, height, places, lines }
+    Arranged { width, height, positions, lines }
 }
 
 /// The layer of each vertex: one more than that of the last one before it.
-pub fn layers<K>(count: usize, links: &[Link<K>]) -> Vec<usize> {
+pub fn layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
     let (mut layers, mut open) = (vec![0; count], vec![0; count]);
     let mut targets = vec![Vec::new(); count];
     for link in links {
@@ -109,58 +109,59 @@ pub fn layers<K>(count: usize, links: &[Link<K>]) -> Vec<usize> {
 }
 
 /// The centre of each vertex. Parts that are not connected stand below each other.
-fn centres(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)> {
+fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)> {
     let config = Config { vertex_spacing: GAP, ranking_type: RankingType::Up, ..Config::default() };
     let mut parts = from_vertices_and_edges(sizes, edges, &config);
-    parts.sort_by_key(|(places, ..)| places.iter().map(|(vertex, _)| *vertex).min());
-    let (mut centres, mut top) = (vec![(0.0, 0.0); sizes.len()], 0.0);
-    let mut neighbours = vec![Vec::new(); sizes.len()];
+    parts.sort_by_key(|(positions, ..)| positions.iter().map(|(vertex, _)| *vertex).min());
+    let (mut centers, mut top) = (vec![(0.0, 0.0); sizes.len()], 0.0);
+    let mut neighbors = vec![Vec::new(); sizes.len()];
     for (from, to) in edges {
-        neighbours[*from as usize].push(*to as usize);
-        neighbours[*to as usize].push(*from as usize);
+        neighbors[*from as usize].push(*to as usize);
+        neighbors[*to as usize].push(*from as usize);
     }
-    for (mut places, ..) in parts {
-        tighten(&mut places, &|vertex| sizes[vertex].1.0 + GAP, &neighbours);
+    for (mut positions, ..) in parts {
+        compact(&mut positions, &|vertex| sizes[vertex].1.0 + GAP, &neighbors);
         // The library draws downwards, so both directions change places.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
-        let edge =
-            |first: &dyn Fn(&Place) -> f64| places.iter().map(first).fold(f64::INFINITY, f64::min);
+        let edge = |first: &dyn Fn(&Position) -> f64| {
+            positions.iter().map(first).fold(f64::INFINITY, f64::min)
+        };
         let left = edge(&|(vertex, (_, y))| y - half(*vertex).0);
         let upper = edge(&|(vertex, (x, _))| x - half(*vertex).1);
         let mut lowest = top;
-        for (vertex, (x, y)) in &places {
-            let centre = (y - left - BETWEEN_LAYERS / 2.0, x - upper + top);
-            lowest = f64::max(lowest, centre.1 + half(*vertex).1);
-            centres[*vertex] = centre;
+        for (vertex, (x, y)) in &positions {
+            let center = (y - left - BETWEEN_LAYERS / 2.0, x - upper + top);
+            lowest = f64::max(lowest, center.1 + half(*vertex).1);
+            centers[*vertex] = center;
         }
         top = lowest + GAP;
     }
-    centres
+    centers
 }
 
 /// Draws a loose part together, and keeps the order in each layer. The library makes long links
 /// straight at any cost in room.
-fn tighten(places: &mut [Place], room: &dyn Fn(usize) -> f64, neighbours: &[Vec<usize>]) {
-    places
+fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors: &[Vec<usize>]) {
+    positions
         .sort_by(|(_, one), (_, other)| one.1.total_cmp(&other.1).then(one.0.total_cmp(&other.0)));
-    let layers = places.chunk_by(|(_, one), (_, next)| next.1 - one.1 < 1.0);
+    let layers = positions.chunk_by(|(_, one), (_, next)| next.1 - one.1 < 1.0);
     let layers: Vec<Vec<usize>> = layers.map(|it| it.iter().map(|it| it.0).collect()).collect();
-    let filled = layers.iter().map(|layer| layer.iter().map(|it| room(*it)).sum::<f64>());
-    let across = || places.iter().map(|(_, (across, _))| *across);
+    let filled = layers.iter().map(|layer| layer.iter().map(|it| extent(*it)).sum::<f64>());
+    let across = || positions.iter().map(|(_, (across, _))| *across);
     let taken = across().fold(f64::MIN, f64::max) - across().fold(f64::MAX, f64::min);
-    if taken <= LOOSE * filled.fold(0.0, f64::max) {
+    if taken <= MAX_SPREAD * filled.fold(0.0, f64::max) {
         return;
     }
-    let mut at: HashMap<usize, f64> = places.iter().map(|(vertex, _)| (*vertex, 0.0)).collect();
+    let mut at: HashMap<usize, f64> = positions.iter().map(|(vertex, _)| (*vertex, 0.0)).collect();
     for layer in std::iter::repeat_n(&layers, ROUNDS).flatten() {
         let middle = |vertex: &usize| {
-            let others = &neighbours[*vertex];
+            let others = &neighbors[*vertex];
             others.iter().map(|other| at[other]).sum::<f64>() / others.len().max(1) as f64
         };
         // Vertices that are too near give way downwards or upwards; the mean of both fits, too.
         let mut down: Vec<f64> = layer.iter().map(middle).collect();
         let mut up = down.clone();
-        let apart = |place: usize| f64::midpoint(room(layer[place - 1]), room(layer[place]));
+        let apart = |place: usize| f64::midpoint(extent(layer[place - 1]), extent(layer[place]));
         for place in 1..layer.len() {
             let back = layer.len() - place;
             down[place] = down[place].max(down[place - 1] + apart(place));
@@ -169,7 +170,7 @@ fn tighten(places: &mut [Place], room: &dyn Fn(usize) -> f64, neighbours: &[Vec<
         let means = down.into_iter().zip(up).map(|(down, up)| f64::midpoint(down, up).round());
         at.extend(layer.iter().copied().zip(means));
     }
-    for (vertex, (across, _)) in places {
+    for (vertex, (across, _)) in positions {
         *across = at[vertex];
     }
 }

@@ -3,21 +3,21 @@
 use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
-use crate::layers::{Link, Vertex, arrange, layers};
+use crate::layers::{Edge, Vertex, arrange, layers};
 
 /// The width of a letter, the room in a step for its symbol and its sides, and that around the
 /// content of a box.
-pub const LETTER: f64 = 7.85;
+pub const CHAR_WIDTH: f64 = 7.85;
 const STEP_HEIGHT: f64 = 28.0;
 const STEP_MARGIN: f64 = 34.0;
 const HEAD: f64 = 30.0;
 const PADDING: f64 = 12.0;
 /// A longer condition is cut.
-const CONDITION_LETTERS_MAX: usize = 24;
+const CONDITION_CHARS_MAX: usize = 24;
 
 /// A graph with a place for everything, in pixels.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Picture {
+pub struct Diagram {
     pub width: f64,
     pub height: f64,
     /// Boxes stand before their content.
@@ -56,23 +56,23 @@ pub struct Line {
 }
 
 /// Places a whole graph. Terminals are left out: every pipeline has them.
-pub fn picture(graph: &Graph) -> Picture {
+pub fn diagram(graph: &Graph) -> Diagram {
     section(graph, SectionNo(0))
 }
 
-fn section(graph: &Graph, number: SectionNo) -> Picture {
+fn section(graph: &Graph, number: SectionNo) -> Diagram {
     let section = graph.section(number);
     let is_step = |node: &NodeNo| !section.kind(*node).is_terminal();
     let nodes: Vec<NodeNo> = section.nodes().filter(is_step).collect();
     let place = |node: NodeNo| nodes.binary_search(&node).ok();
-    let inner: Vec<Picture> = nodes.iter().map(|node| step(graph, number, *node)).collect();
+    let inner: Vec<Diagram> = nodes.iter().map(|node| step(graph, number, *node)).collect();
     let mut links = Vec::new();
     for (from, node) in nodes.iter().enumerate() {
         for (kind, target) in section.edges(*node).iter() {
             let Some(to) = place(target) else { continue };
             // A condition that names a step that is needed anyway adds no second line.
-            if !links.iter().rev().any(|link: &Link<_>| (link.from, link.to) == (from, to)) {
-                links.push(Link { from, to, kind });
+            if !links.iter().rev().any(|link: &Edge<_>| (link.from, link.to) == (from, to)) {
+                links.push(Edge { from, to, kind });
             }
         }
     }
@@ -84,12 +84,12 @@ fn section(graph: &Graph, number: SectionNo) -> Picture {
     let others = (0..nodes.len()).filter(|it| condition(it).is_none_or(|it| it.closing.is_none()));
     if let Some(from) = others.max_by_key(|place| layers[*place]) {
         let last = (0..nodes.len()).filter(|it| condition(it).is_some_and(|it| it.ends_section));
-        links.extend(last.map(|to| Link { from, to, kind: EdgeKind::State }));
+        links.extend(last.map(|to| Edge { from, to, kind: EdgeKind::State }));
     }
     let arranged = arrange(&vertices, &links);
-    let mut whole = Picture { width: arranged.width, height: arranged.height, ..<_>::default() };
-    for (picture, (x, y)) in inner.into_iter().zip(arranged.places) {
-        whole.take(picture, x, y);
+    let mut whole = Diagram { width: arranged.width, height: arranged.height, ..<_>::default() };
+    for (diagram, (x, y)) in inner.into_iter().zip(arranged.positions) {
+        whole.insert(diagram, x, y);
     }
     let lines = arranged.lines.into_iter().zip(links).take(drawn);
     whole.lines.extend(lines.map(|(points, link)| Line { kind: link.kind, points }));
@@ -97,7 +97,7 @@ fn section(graph: &Graph, number: SectionNo) -> Picture {
 }
 
 /// One node alone, at the origin.
-fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Picture {
+fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
     let name = graph.section(section).name(node).to_owned();
     let path = graph.path(section, node, &[]);
     let mut when = graph.condition(section, node).map(when).unwrap_or_default();
@@ -132,15 +132,15 @@ fn boxed(
     name: String,
     note: String,
     kind: ShapeKind,
-    parts: Vec<Picture>,
-) -> Picture {
+    parts: Vec<Diagram>,
+) -> Diagram {
     let inner = parts.iter().map(|part| part.width).fold(0.0, f64::max);
     let heading = width_of(&name) + width_of(&note) + STEP_MARGIN;
     let width = f64::max(inner, heading) + 2.0 * PADDING;
     let mut whole = shape(Shape { path, name, note, kind, ..at_origin(width, HEAD) });
     for part in parts {
         let (top, height) = (whole.height, part.height);
-        whole.take(part, PADDING, top);
+        whole.insert(part, PADDING, top);
         whole.height = top + height + PADDING;
     }
     whole.shapes[0].height = whole.height;
@@ -152,13 +152,13 @@ fn at_origin(width: f64, height: f64) -> Shape {
     Shape { path, name, note, kind: ShapeKind::Step, x: 0.0, y: 0.0, width, height }
 }
 
-fn shape(shape: Shape) -> Picture {
+fn shape(shape: Shape) -> Diagram {
     let (width, height) = (shape.width, shape.height);
-    Picture { width, height, shapes: vec![shape], lines: Vec::new() }
+    Diagram { width, height, shapes: vec![shape], lines: Vec::new() }
 }
 
-impl Picture {
-    fn take(&mut self, other: Picture, x: f64, y: f64) {
+impl Diagram {
+    fn insert(&mut self, other: Diagram, x: f64, y: f64) {
         let moved = |shape: Shape| Shape { x: shape.x + x, y: shape.y + y, ..shape };
         self.shapes.extend(other.shapes.into_iter().map(moved));
         self.lines.extend(other.lines.into_iter().map(|line| Line {
@@ -169,14 +169,14 @@ impl Picture {
 }
 
 pub fn width_of(text: &str) -> f64 {
-    text.chars().count() as f64 * LETTER
+    text.chars().count() as f64 * CHAR_WIDTH
 }
 
 fn when(condition: &Condition) -> String {
     match condition.when.as_deref() {
         None => "switched off".to_owned(),
-        Some(when) if when.chars().count() <= CONDITION_LETTERS_MAX => format!("when {when}"),
-        Some(when) => format!("when {when:.CONDITION_LETTERS_MAX$}…"),
+        Some(when) if when.chars().count() <= CONDITION_CHARS_MAX => format!("when {when}"),
+        Some(when) => format!("when {when:.CONDITION_CHARS_MAX$}…"),
     }
 }
 

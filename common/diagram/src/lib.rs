@@ -1,20 +1,20 @@
 //! Pictures of graphs and runs: where each step stands, and the formats in which it is drawn.
 
-mod curves;
+mod formats;
 mod layers;
 mod layout;
+mod metrics;
 mod states;
 mod svg;
-mod text;
 mod timeline;
 
-use layout::{Line, Picture, Shape, ShapeKind, picture};
+use layout::{Diagram, Line, Shape, ShapeKind, diagram};
 use svg::svg;
 
-pub use curves::{Panel, curves_svg};
-pub use states::States;
-pub use svg::{Links, STYLE, escaped};
-pub use text::{dot, json, mermaid};
+pub use formats::{dot, json, mermaid};
+pub use metrics::{MetricPanel, metrics_svg};
+pub use states::StepStates;
+pub use svg::{DIAGRAM_CSS, SvgLinks, escape_xml};
 pub use timeline::timeline_svg;
 
 use dagmar_common::error::{Code, Error};
@@ -28,7 +28,7 @@ const STEPS_MAX: usize = 5_000;
 pub fn draw(
     graph: &Graph,
     entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
-    links: Links<'_>,
+    links: SvgLinks<'_>,
 ) -> Result<String, Error> {
     let steps = graph.step_count();
     if steps > STEPS_MAX {
@@ -37,12 +37,12 @@ pub fn draw(
             .with_detail(format!("pictures have at most {STEPS_MAX}"))
             .with_help("dagmar graph -o dot    for other programs"));
     }
-    let picture = picture(graph);
-    let mut states = States::of(&picture);
+    let diagram = diagram(graph);
+    let mut states = StepStates::of(&diagram);
     for entry in entries {
         states.add(&entry?);
     }
-    Ok(svg(&picture, &states, links))
+    Ok(svg(&diagram, &states, links))
 }
 
 #[cfg(test)]

@@ -8,11 +8,11 @@ use dagmar_common::ids::SectionNo;
 use dagmar_common::record::words::exit_reason;
 use dagmar_common::record::{Counts, NodeRecord, NodeStatus, RunLogEntry};
 
-use crate::Picture;
+use crate::Diagram;
 
 /// How often each shape of a picture has which status.
 #[derive(Clone, Debug, Default)]
-pub struct States {
+pub struct StepStates {
     counts: HashMap<String, Counts>,
     /// The first failure of each shape, as its picture tells it.
     failures: HashMap<String, String>,
@@ -20,28 +20,28 @@ pub struct States {
     known: HashSet<String>,
 }
 
-impl States {
-    pub fn of(picture: &Picture) -> States {
-        States::of_paths(picture.shapes.iter().map(|shape| &*shape.path))
+impl StepStates {
+    pub fn of(diagram: &Diagram) -> StepStates {
+        StepStates::of_paths(diagram.shapes.iter().map(|shape| &*shape.path))
     }
 
     /// The states of a run for pictures in other languages; without entries, there are none.
     pub fn read(
         graph: &Graph,
         entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
-    ) -> Result<States, Error> {
+    ) -> Result<StepStates, Error> {
         let sections = (0..).map(SectionNo).zip(&graph.sections);
         let paths = sections.flat_map(|(number, section)| {
             section.nodes().map(move |node| graph.path(number, node, &[]))
         });
-        let mut states = States::of_paths(paths);
+        let mut states = StepStates::of_paths(paths);
         for entry in entries {
             states.add(&entry?);
         }
         Ok(states)
     }
 
-    fn of_paths(paths: impl Iterator<Item = impl AsRef<str>>) -> States {
+    fn of_paths(paths: impl Iterator<Item = impl AsRef<str>>) -> StepStates {
         let mut known = HashSet::new();
         for path in paths {
             let path = path.as_ref();
@@ -49,7 +49,7 @@ impl States {
             // Names of steps and keys of frames take turns.
             known.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
-        States { known, ..States::default() }
+        StepStates { known, ..StepStates::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -57,7 +57,7 @@ impl States {
     }
 
     /// The state of a shape in one word; empty if nothing of it is known.
-    pub fn word(&self, path: &str) -> &'static str {
+    pub fn label(&self, path: &str) -> &'static str {
         self.get(path).map_or("", |counts| class(counts).0)
     }
 

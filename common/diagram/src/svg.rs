@@ -5,32 +5,32 @@ use std::fmt::Write;
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::record::Counts;
 
-use crate::layout::{LETTER, width_of};
+use crate::layout::{CHAR_WIDTH, width_of};
 use crate::states::class;
-use crate::{Line, Picture, Shape, ShapeKind, States};
+use crate::{Diagram, Line, Shape, ShapeKind, StepStates};
 
 /// The colours of pictures, for light and for dark screens.
-pub const STYLE: &str = include_str!("style.css");
+pub const DIAGRAM_CSS: &str = include_str!("style.css");
 
 const MARGIN: f64 = 10.0;
 
 /// The surroundings of a picture.
 #[derive(Clone, Copy, Debug)]
-pub enum Links<'a> {
+pub enum SvgLinks<'a> {
     /// A file by itself, which brings its style.
     None,
     /// A part of a page: a step leads to this address and its path.
     To(&'a str),
 }
 
-pub fn svg(picture: &Picture, states: &States, links: Links<'_>) -> String {
-    let (width, height) = (picture.width + 2.0 * MARGIN, picture.height + 2.0 * MARGIN);
-    let mut out = begin(width, height, links);
-    for shape in &picture.shapes {
+pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> String {
+    let (width, height) = (diagram.width + 2.0 * MARGIN, diagram.height + 2.0 * MARGIN);
+    let mut out = open_svg(width, height, links);
+    for shape in &diagram.shapes {
         draw(&mut out, shape, states, links);
     }
     // Lines come last: those inside of a box would disappear behind it.
-    for line in &picture.lines {
+    for line in &diagram.lines {
         draw_line(&mut out, line);
     }
     out.push_str("</g></svg>\n");
@@ -38,10 +38,10 @@ pub fn svg(picture: &Picture, states: &States, links: Links<'_>) -> String {
 }
 
 /// The head of every picture, with the mark at the end of its lines.
-pub fn begin(width: f64, height: f64, links: Links<'_>) -> String {
+pub fn open_svg(width: f64, height: f64, links: SvgLinks<'_>) -> String {
     let style = match links {
-        Links::None => format!("<style>{STYLE}</style>"),
-        Links::To(_) => String::new(),
+        SvgLinks::None => format!("<style>{DIAGRAM_CSS}</style>"),
+        SvgLinks::To(_) => String::new(),
     };
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"picture\" width=\"{width:.0}\" \
@@ -52,43 +52,43 @@ pub fn begin(width: f64, height: f64, links: Links<'_>) -> String {
     )
 }
 
-fn draw(out: &mut String, shape: &Shape, states: &States, links: Links<'_>) {
+fn draw(out: &mut String, shape: &Shape, states: &StepStates, links: SvgLinks<'_>) {
     let Shape { x, y, width, height, .. } = *shape;
     let (state, symbol, word) = state(states.get(&shape.path));
     let failure = match states.failure(&shape.path) {
         "" => String::new(),
-        failure => format!("\n{}", escaped(failure)),
+        failure => format!("\n{}", escape_xml(failure)),
     };
     let kind = match shape.kind {
         ShapeKind::Step => "step",
         ShapeKind::Box => "box",
         ShapeKind::Branch => "branch",
     };
-    let name = escaped(&shape.name);
-    if let Links::To(base) = links {
+    let name = escape_xml(&shape.name);
+    if let SvgLinks::To(base) = links {
         // A step in a map has no single page, so the link leads to the map.
         let path = shape.path.split(".*").next().unwrap_or_default();
-        let _ = write!(out, "<a href=\"{}{}\">", escaped(base), encoded(path));
+        let _ = write!(out, "<a href=\"{}{}\">", escape_xml(base), percent_encode(path));
     }
     let _ = write!(
         out,
         "<g class=\"{kind} {state}\"><title>{}{word}{failure}</title>\
          <rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" rx=\"5\"/>\
          <text x=\"{:.1}\" y=\"{:.1}\">{symbol}{name}</text>",
-        escaped(&shape.path),
+        escape_xml(&shape.path),
         x + 9.0,
         y + 18.5,
     );
     if !shape.note.is_empty() {
-        let after = x + 9.0 + width_of(&shape.name) + 3.5 * LETTER;
-        let note = escaped(&shape.note);
+        let after = x + 9.0 + width_of(&shape.name) + 3.5 * CHAR_WIDTH;
+        let note = escape_xml(&shape.note);
         let _ = write!(
             out,
             "<text class=\"note\" x=\"{after:.1}\" y=\"{:.1}\">{note}</text>",
             y + 18.5
         );
     }
-    out.push_str(if matches!(links, Links::To(_)) { "</g></a>\n" } else { "</g>\n" });
+    out.push_str(if matches!(links, SvgLinks::To(_)) { "</g></a>\n" } else { "</g>\n" });
 }
 
 fn draw_line(out: &mut String, line: &Line) {
@@ -130,23 +130,23 @@ fn state(counts: Option<&Counts>) -> (&'static str, &'static str, String) {
 }
 
 /// Text that can stand between tags and in attributes. Control characters are not allowed in XML.
-pub fn escaped(text: &str) -> String {
+pub fn escape_xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        match letter {
+    for character in text.chars() {
+        match character {
             '&' => out.push_str("&amp;"),
             '<' => out.push_str("&lt;"),
             '>' => out.push_str("&gt;"),
             '"' => out.push_str("&quot;"),
-            letter if letter.is_control() => out.push('\u{fffd}'),
-            letter => out.push(letter),
+            character if character.is_control() => out.push('\u{fffd}'),
+            character => out.push(character),
         }
     }
     out
 }
 
 /// A path as one part of an address.
-fn encoded(path: &str) -> String {
+fn percent_encode(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
         match byte {

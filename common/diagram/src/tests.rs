@@ -68,26 +68,26 @@ fn overlap(one: &Shape, other: &Shape) -> bool {
 }
 
 #[track_caller]
-fn check(graph: &Graph) -> Picture {
-    let picture = picture(graph);
-    for (place, shape) in picture.shapes.iter().enumerate() {
+fn check(graph: &Graph) -> Diagram {
+    let diagram = diagram(graph);
+    for (place, shape) in diagram.shapes.iter().enumerate() {
         let whole =
-            Shape { x: 0.0, y: 0.0, width: picture.width, height: picture.height, ..shape.clone() };
+            Shape { x: 0.0, y: 0.0, width: diagram.width, height: diagram.height, ..shape.clone() };
         assert!(is_inside(shape, &whole), "{shape:?} leaves the picture");
-        for other in &picture.shapes[..place] {
+        for other in &diagram.shapes[..place] {
             let is_part = shape.path.starts_with(&format!("{}.", other.path));
             assert_eq!(is_part, is_inside(shape, other), "{shape:?} and {other:?}");
             assert!(is_part || !overlap(shape, other), "{shape:?} is over {other:?}");
         }
     }
-    picture
+    diagram
 }
 
 #[test]
 fn steps_stand_apart_and_inner_ones_in_their_boxes() {
-    let picture = check(&nested());
-    assert_eq!(picture.shapes.len(), 2 + 1 + 2 * (1 + 1 + 3));
-    assert!(picture.shapes.iter().any(|shape| shape.path == "<both>.a.each.*.step-2"));
+    let diagram = check(&nested());
+    assert_eq!(diagram.shapes.len(), 2 + 1 + 2 * (1 + 1 + 3));
+    assert!(diagram.shapes.iter().any(|shape| shape.path == "<both>.a.each.*.step-2"));
     let layers: Vec<(u32, u32)> =
         (20..200).flat_map(|to| [(to - 20, to), ((to - 20) / 20 * 20, to)]).collect();
     check(&graph(vec![stubs(200, &layers).finish()], Vec::new()));
@@ -100,15 +100,15 @@ fn a_tangled_graph_is_drawn_together() {
     let back =
         |to: u32| [to * to % 13, to * to * to % 29].map(|by| (to.saturating_sub(by + 1), to));
     let edges: Vec<(u32, u32)> = (1..200).flat_map(back).collect();
-    let picture = check(&graph(vec![stubs(200, &edges).finish()], Vec::new()));
-    assert!(picture.height < 1_800.0, "{}", picture.height);
+    let diagram = check(&graph(vec![stubs(200, &edges).finish()], Vec::new()));
+    assert!(diagram.height < 1_800.0, "{}", diagram.height);
 }
 
 #[test]
 fn a_long_line_goes_around_the_steps_that_it_passes() {
-    let picture =
+    let diagram =
         check(&graph(vec![stubs(4, &[(0, 1), (1, 2), (2, 3), (0, 3)]).finish()], Vec::new()));
-    for line in &picture.lines {
+    for line in &diagram.lines {
         for pair in line.points.windows(2) {
             // Curves are flat at their ends; only level parts lie beside steps.
             let ((from, y), (to, to_y)) = (pair[0], pair[1]);
@@ -118,10 +118,10 @@ fn a_long_line_goes_around_the_steps_that_it_passes() {
                     && step.x + 1.0 < to
                     && (step.y..step.y + step.height).contains(&y)
             };
-            assert!(!picture.shapes.iter().any(hits), "{line:?}");
+            assert!(!diagram.shapes.iter().any(hits), "{line:?}");
         }
     }
-    assert!(picture.lines.iter().any(|line| line.points.len() == 6), "{:?}", picture.lines);
+    assert!(diagram.lines.iter().any(|line| line.points.len() == 6), "{:?}", diagram.lines);
 }
 
 fn node(path: &str, status: NodeStatus) -> RunLogEntry {
@@ -147,7 +147,7 @@ fn all_items_of_a_map_share_one_step() {
         node("<both>.a.each.0.step-1", NodeStatus::Succeeded),
         node("<both>.a.each.7.step-1", NodeStatus::Failed),
     ];
-    let svg = draw(&nested(), entries.map(Ok), Links::To("#/run/r/")).unwrap();
+    let svg = draw(&nested(), entries.map(Ok), SvgLinks::To("#/run/r/")).unwrap();
     for part in [
         "<title>step-0: done</title>",
         "<title>&lt;both&gt;.a.each.*.step-1: 1 failed, 1 done</title>",
@@ -164,13 +164,13 @@ fn all_items_of_a_map_share_one_step() {
 fn other_programs_read_the_same_graph() {
     let graph = nested();
     let ends = [("step-0", NodeStatus::Succeeded), ("<both>.a.each.7.step-1", NodeStatus::Failed)];
-    let states = States::read(&graph, ends.map(|(path, status)| Ok(node(path, status))));
+    let states = StepStates::read(&graph, ends.map(|(path, status)| Ok(node(path, status))));
     let states = states.expect("nothing is damaged");
     let colored = mermaid(&graph, &states);
     assert!(colored.contains("s0_0[\"step-0\"]:::done"), "{colored}");
     assert!(colored.contains("s3_1[\"step-1\"]:::failed"), "{colored}");
     assert_eq!(json(&graph, &states)["steps"][0]["state"], "done");
-    let states = States::default();
+    let states = StepStates::default();
     let mermaid = mermaid(&graph, &states);
     assert!(!mermaid.contains(":::"), "{mermaid}");
     assert!(mermaid.contains("subgraph s0_2[\"<both>\"]"), "{mermaid}");

@@ -8,7 +8,7 @@ use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, words};
 use dagmar_common::time::{Span, WallTime};
 
 use crate::layout::width_of;
-use crate::svg::{Links, begin, escaped};
+use crate::svg::{SvgLinks, escape_xml, open_svg};
 
 const ROW: f64 = 24.0;
 const AXIS: f64 = 24.0;
@@ -21,7 +21,7 @@ struct Bar {
     class: &'static str,
     from: WallTime,
     to: WallTime,
-    says: String,
+    tooltip: String,
 }
 
 /// Draws rows on an axis from `start` to `end`; running steps reach to its end.
@@ -38,7 +38,7 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
     let length = end.0.saturating_sub(start.0).max(1) as f64;
     let place = |at: WallTime| left + LANE * (at.0 - start.0) as f64 / length;
     let height = AXIS + ROW * rows.len() as f64;
-    let mut out = begin(left + LANE + TOOK + 20.0, height + 20.0, Links::None);
+    let mut out = open_svg(left + LANE + TOOK + 20.0, height + 20.0, SvgLinks::None);
     out.push_str("<g class=\"axis\">\n");
     for tick in 0..=TICKS {
         let x = left + LANE * tick as f64 / TICKS as f64;
@@ -53,7 +53,7 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
     for ((row, name), line) in rows.iter().zip(&names).zip(0_u32..) {
         let top = AXIS + ROW * f64::from(line);
         let symbol = symbol(row.status);
-        let (path, name) = (escaped(&row.path), escaped(name));
+        let (path, name) = (escape_xml(&row.path), escape_xml(name));
         let spoken = words::node_status_spoken(row.status);
         let _ = write!(
             out,
@@ -72,7 +72,7 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
                 top + thin,
                 f64::max(to - x, if bar.class == "before" { 8.0 } else { 1.5 }),
                 ROW - 2.0 * thin,
-                escaped(&bar.says)
+                escape_xml(&bar.tooltip)
             );
         }
         if let Some(began) = row.began {
@@ -99,15 +99,15 @@ fn took(from: WallTime, to: WallTime) -> String {
 fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
     let (mut bars, mut before) = (Vec::new(), Vec::new());
     let mut last = row.ready;
-    let mut add = |class, from: WallTime, to: WallTime, says: String| {
+    let mut add = |class, from: WallTime, to: WallTime, tooltip: String| {
         if let Some(last) = last.filter(|last| *last < from) {
-            let says = format!("waited {}", took(last, from));
-            bars.push(Bar { class: "ready", from: last, to: from, says });
+            let tooltip = format!("waited {}", took(last, from));
+            bars.push(Bar { class: "ready", from: last, to: from, tooltip });
         }
-        bars.push(Bar { class, from, to, says: format!("{says} {}", took(from, to)) });
+        bars.push(Bar { class, from, to, tooltip: format!("{tooltip} {}", took(from, to)) });
         last = Some(to);
     };
-    let is_ours =
+    let is_current_generation =
         |it: &AttemptRecord| it.status == AttemptStatus::Running || it.began.plus(it.took) >= start;
     for attempt in &row.attempts {
         let (class, to) = match attempt.status {
@@ -118,10 +118,11 @@ fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
         };
         let reason = attempt.reason.map(exit_reason).unwrap_or_default();
         let status = attempt_status_spoken(attempt.status);
-        let says = format!("attempt {}: {status} {reason}", attempt.number);
-        match is_ours(attempt) {
-            true => add(class, attempt.began, to, says.trim_end().to_owned()),
-            false => before.push(format!("{} {}", says.trim_end(), took(attempt.began, to))),
+        let tooltip = format!("attempt {}: {status} {reason}", attempt.number);
+        if is_current_generation(attempt) {
+            add(class, attempt.began, to, tooltip.trim_end().to_owned());
+        } else {
+            before.push(format!("{} {}", tooltip.trim_end(), took(attempt.began, to)));
         }
     }
     if let (true, Some(began)) = (row.attempts.is_empty(), row.began) {
@@ -133,12 +134,12 @@ fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
             class: "ready",
             from,
             to: now,
-            says: format!("waits for {}", took(from, now)),
+            tooltip: format!("waits for {}", took(from, now)),
         });
     }
     if !before.is_empty() {
-        let says = format!("before the run was retried: {}", before.join(", "));
-        bars.insert(0, Bar { class: "before", from: start, to: start, says });
+        let tooltip = format!("before the run was retried: {}", before.join(", "));
+        bars.insert(0, Bar { class: "before", from: start, to: start, tooltip });
     }
     bars
 }

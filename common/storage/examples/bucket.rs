@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Digest;
-use dagmar_storage::{SharedStore, Store};
+use dagmar_storage::{BlobStore, SharedStore};
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path as Key;
 use object_store::{ObjectStore, ObjectStoreExt};
@@ -50,7 +50,7 @@ async fn measure(root: &Path, bucket: &str, files: u32) -> Done {
         at_once(work, put_bare).await?;
         let bare_put = began.elapsed();
 
-        let there = Store::open(&directory(root, &format!("there-{round}"))?)?;
+        let there = BlobStore::open(&directory(root, &format!("there-{round}"))?)?;
         let began = Instant::now();
         shared.fetch(&there, blobs).await?;
         let get = began.elapsed();
@@ -85,19 +85,19 @@ fn made(
     place: &Path,
     files: u32,
     round: u32,
-) -> Result<(Store, Vec<Digest>), Box<dyn Error + Send + Sync>> {
+) -> Result<(BlobStore, Vec<Digest>), Box<dyn Error + Send + Sync>> {
     std::fs::create_dir_all(place)?;
-    let store = Store::open(place)?;
-    let mut intake = store.intake()?;
+    let store = BlobStore::open(place)?;
+    let mut writer = store.writer()?;
     let mut blobs = Vec::new();
     for number in 0..files {
         let mut bytes = format!("{round} {number} ").into_bytes();
         bytes.resize(FILE_BYTES, b'.');
         let blob = Digest::of(&bytes);
-        intake.take(blob, &bytes, true)?;
+        writer.append(blob, &bytes, true)?;
         blobs.push(blob);
     }
-    intake.keep()?;
+    writer.commit()?;
     Ok((store, blobs))
 }
 

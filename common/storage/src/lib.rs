@@ -7,27 +7,28 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod comparison;
+mod blob_store;
 pub mod files;
-mod handed;
+mod gitignore;
+mod inputs;
 mod manifest;
-mod named;
-mod notes;
-mod outside;
 pub mod prerelease;
 pub mod regular;
+mod result_cache;
 pub mod segments;
 mod shared;
-mod sources;
-mod spelled;
-mod store;
 
-pub use comparison::{Change, Comparison, WRITTEN_MEANWHILE, concerns, interpreter};
-pub use handed::{HandedOn, writes};
-pub use manifest::{Content, Entry, Manifest, check_size, mark_got, stays_inside, was_found};
-pub use named::{Given, Named, text, text_of};
-pub use notes::{Notes, SALT, can_be_note};
-pub use outside::{is_left_out, leave_out};
-pub use shared::{STORED_AGAIN_AFTER, SharedStore};
-pub use sources::{PACKAGE, PYTHON, SECRET, Sources, VARIABLE};
-pub use store::{Intake, OLD_AFTER, Store, hash};
+pub use blob_store::{BLOB_RETENTION, BlobStore, BlobWriter, hash};
+pub use gitignore::{ignore_if_empty, is_ignored_dir};
+pub use inputs::comparison::{
+    InputChange, InputComparison, WRITTEN_MEANWHILE, concerns, interpreter,
+};
+pub use inputs::fingerprints::{InputFingerprints, PACKAGE, PYTHON, SECRET, VARIABLE};
+pub use inputs::references::{InputContext, InputReferences, text, text_of};
+pub use inputs::upstream::{UpstreamArtifacts, writes};
+pub use manifest::{
+    CodeManifest, ManifestContent, ManifestEntry, check_size, is_unmodified_input, mark_as_input,
+    stays_inside,
+};
+pub use result_cache::{ResultCache, SALT, is_valid_entry_name};
+pub use shared::{REUPLOAD_AFTER, SharedStore};

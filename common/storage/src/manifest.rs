@@ -20,61 +20,61 @@ use dagmar_common::ids::Digest;
 use dagmar_common::limits::{PROJECT_BYTES_MAX, PROJECT_FILES_MAX};
 use dagmar_common::record::words;
 
-use crate::store::{Store, hash, hash_into};
+use crate::blob_store::{BlobStore, hash, hash_into};
 
 const VERSION: u16 = 1;
 const FILE: u8 = 0;
-const PROGRAM: u8 = 1;
+const EXECUTABLE: u8 = 1;
 const LINK: u8 = 2;
 /// Permissions of files that can be executed.
-const PROGRAM_MODE: u32 = 0o755;
+const EXECUTABLE_MODE: u32 = 0o755;
 /// The time of change of all files that a step finds in its workspace, in seconds: the year 2000.
-const FOUND_AT: u64 = 946_684_800;
+const PROJECT_FILE_MTIME: u64 = 946_684_800;
 /// The same for files that earlier steps have handed on.
-const GOT_AT: u64 = FOUND_AT + 1;
+const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
 /// Files named in the error about a project that is too large.
-const LARGEST_NAMED: usize = 3;
+const LARGEST_FILES_SHOWN: usize = 3;
 
 /// The files and links of a project. No path and no link leads out of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Manifest {
-    entries: Vec<Entry>,
+pub struct CodeManifest {
+    entries: Vec<ManifestEntry>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct ManifestEntry {
     /// Relative to the project.
     pub path: PathBuf,
-    pub content: Content,
+    pub content: ManifestContent,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum ManifestContent {
     File { blob: Digest, size: u64, is_program: bool },
     Link { target: PathBuf },
 }
 
-impl Manifest {
-    pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, Error> {
+impl CodeManifest {
+    pub fn new(mut entries: Vec<ManifestEntry>) -> Result<CodeManifest, Error> {
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         if let Some(entry) = entries.iter().find(|entry| !entry.is_inside()) {
-            return Err(bad(&format!("{} leads out of the project", entry.path.display())));
+            return Err(invalid(&format!("{} leads out of the project", entry.path.display())));
         }
         // In this order a path stands right before everything that lies below it. Without this rule
         // a file could be written through a link.
-        let is_below = |pair: &&[Entry]| pair[1].path.starts_with(&pair[0].path);
+        let is_below = |pair: &&[ManifestEntry]| pair[1].path.starts_with(&pair[0].path);
         if let Some(pair) = entries.windows(2).find(is_below) {
             let (upper, lower) = (pair[0].path.display(), pair[1].path.display());
-            return Err(bad(&format!("{upper} is no directory, and {lower} lies in it")));
+            return Err(invalid(&format!("{upper} is no directory, and {lower} lies in it")));
         }
         check_size(entries.iter().map(|entry| match &entry.content {
-            Content::File { size, .. } => (&*entry.path, *size),
-            Content::Link { .. } => (&*entry.path, 0),
+            ManifestContent::File { size, .. } => (&*entry.path, *size),
+            ManifestContent::Link { .. } => (&*entry.path, 0),
         }))?;
-        Ok(Manifest { entries })
+        Ok(CodeManifest { entries })
     }
 
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[ManifestEntry] {
         &self.entries
     }
 
@@ -82,36 +82,37 @@ impl Manifest {
     /// that a step makes of such files may have their times, but have other names.
     pub fn has(&self, path: &Path, copy: &Path) -> bool {
         let found = self.entries.binary_search_by(|entry| (*entry.path).cmp(path));
-        let Some(Content::File { blob, .. }) = found.ok().map(|at| &self.entries[at].content)
+        let Some(ManifestContent::File { blob, .. }) =
+            found.ok().map(|at| &self.entries[at].content)
         else {
             return false;
         };
-        fs::metadata(copy).is_ok_and(|metadata| is_marked(&metadata, FOUND_AT))
+        fs::metadata(copy).is_ok_and(|metadata| has_mtime(&metadata, PROJECT_FILE_MTIME))
             && crate::regular::open(copy).and_then(hash).is_ok_and(|found| found == *blob)
     }
 
     /// The blobs of all files.
     pub fn blobs(&self) -> BTreeSet<Digest> {
-        let blob = |entry: &Entry| match entry.content {
-            Content::File { blob, .. } => Some(blob),
-            Content::Link { .. } => None,
+        let blob = |entry: &ManifestEntry| match entry.content {
+            ManifestContent::File { blob, .. } => Some(blob),
+            ManifestContent::Link { .. } => None,
         };
         self.entries.iter().filter_map(blob).collect()
     }
 
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
-        for Entry { path, content } in &self.entries {
+        for ManifestEntry { path, content } in &self.entries {
             let path = path.as_os_str().as_bytes();
             match content {
-                Content::File { blob, size, is_program } => {
-                    body.push(if *is_program { PROGRAM } else { FILE });
+                ManifestContent::File { blob, size, is_program } => {
+                    body.push(if *is_program { EXECUTABLE } else { FILE });
                     body.extend_from_slice(path);
                     body.push(0);
                     body.extend_from_slice(&size.to_le_bytes());
                     body.extend_from_slice(&blob.0);
                 }
-                Content::Link { target } => {
+                ManifestContent::Link { target } => {
                     body.push(LINK);
                     body.extend_from_slice(path);
                     body.push(0);
@@ -123,36 +124,36 @@ impl Manifest {
         envelope::seal(Kind::CodeSnapshot, VERSION, &body)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Manifest, Error> {
+    pub fn decode(bytes: &[u8]) -> Result<CodeManifest, Error> {
         let opened = envelope::open(Kind::CodeSnapshot, VERSION, bytes);
-        let (_, mut rest) = opened.map_err(|error| bad(&format!("its manifest {error}")))?;
+        let (_, mut rest) = opened.map_err(|error| invalid(&format!("its manifest {error}")))?;
         let mut entries = Vec::new();
         while !rest.is_empty() {
-            entries.push(entry(&mut rest).ok_or_else(|| bad("its manifest cannot be read"))?);
+            entries.push(entry(&mut rest).ok_or_else(|| invalid("its manifest cannot be read"))?);
         }
-        Manifest::new(entries)
+        CodeManifest::new(entries)
     }
 
     /// Writes a copy of the project into a directory. Blobs that were changed after `checked` are
     /// checked anew.
-    pub fn unpack(&self, store: &Store, into: &Path, checked: SystemTime) -> Result<(), Error> {
+    pub fn unpack(&self, store: &BlobStore, into: &Path, checked: SystemTime) -> Result<(), Error> {
         let make = |directory: &Path| {
             let made = fs::create_dir_all(directory);
             made.map_err(|error| Error::storage("make", directory, &error))
         };
         make(into)?;
         let mut last = into.to_owned();
-        for Entry { path, content } in &self.entries {
+        for ManifestEntry { path, content } in &self.entries {
             let path = into.join(path);
             if let Some(parent) = path.parent().filter(|parent| *parent != last) {
                 make(parent)?;
                 last = parent.to_owned();
             }
             let written = match content {
-                Content::File { blob, is_program, .. } => {
+                ManifestContent::File { blob, is_program, .. } => {
                     copy(store, (*blob, checked), &path, *is_program)
                 }
-                Content::Link { target } => symlink(target, &path),
+                ManifestContent::Link { target } => symlink(target, &path),
             };
             written.map_err(|error| Error::storage("write", &path, &error))?;
         }
@@ -160,14 +161,14 @@ impl Manifest {
     }
 }
 
-impl Entry {
+impl ManifestEntry {
     fn is_inside(&self) -> bool {
         let is_plain = |component| matches!(component, Component::Normal(_));
         let is_path = !self.path.as_os_str().is_empty() && self.path.components().all(is_plain);
         is_path
             && match &self.content {
-                Content::File { .. } => true,
-                Content::Link { target } => stays_inside(&self.path, target),
+                ManifestContent::File { .. } => true,
+                ManifestContent::Link { target } => stays_inside(&self.path, target),
             }
     }
 }
@@ -191,46 +192,47 @@ pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<()
     if files.len() <= PROJECT_FILES_MAX && bytes <= PROJECT_BYTES_MAX {
         return Ok(());
     }
-    let said = |files: usize, bytes| {
+    let describe = |files: usize, bytes| {
         let files = words::format_count(files as u64, "file");
         format!("{files} and {}", words::format_bytes(bytes))
     };
-    let message = format!("this project is too large for a cluster: {}", said(files.len(), bytes));
-    let most = said(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
+    let message =
+        format!("this project is too large for a cluster: {}", describe(files.len(), bytes));
+    let limit = describe(PROJECT_FILES_MAX, PROJECT_BYTES_MAX);
     let error = Error::new(Code::BadProject, message)
-        .with_detail(format!("every step gets a copy of the project, of at most {most}"))
+        .with_detail(format!("every step gets a copy of the project, of at most {limit}"))
         .with_help(".gitignore with the names of what no step needs")
         .with_help(
             "outside of git: a .gitignore with the line * in a directory that no step needs",
         );
     files.sort_by_key(|(_, size)| Reverse(*size));
-    let largest = files.iter().take(LARGEST_NAMED);
+    let largest = files.iter().take(LARGEST_FILES_SHOWN);
     let largest = largest
         .map(|(path, size)| format!("{} has {}", path.display(), words::format_bytes(*size)));
     Err(largest.fold(error, Error::with_detail))
 }
 
-fn bad(why: &str) -> Error {
+fn invalid(why: &str) -> Error {
     Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(why)
 }
 
 /// Takes the first entry; None if it is malformed.
-fn entry(rest: &mut &[u8]) -> Option<Entry> {
+fn entry(rest: &mut &[u8]) -> Option<ManifestEntry> {
     let (kind, after) = rest.split_first()?;
     *rest = after;
     let path = path(rest)?;
     let content = match *kind {
-        FILE | PROGRAM => {
+        FILE | EXECUTABLE => {
             let (size, after) = rest.split_first_chunk()?;
             let (blob, after) = after.split_first_chunk()?;
             *rest = after;
             let (blob, size) = (Digest(*blob), u64::from_le_bytes(*size));
-            Content::File { blob, size, is_program: *kind == PROGRAM }
+            ManifestContent::File { blob, size, is_program: *kind == EXECUTABLE }
         }
-        LINK => Content::Link { target: self::path(rest)? },
+        LINK => ManifestContent::Link { target: self::path(rest)? },
         _ => return None,
     };
-    Some(Entry { path, content })
+    Some(ManifestEntry { path, content })
 }
 
 fn path(rest: &mut &[u8]) -> Option<PathBuf> {
@@ -241,27 +243,27 @@ fn path(rest: &mut &[u8]) -> Option<PathBuf> {
 }
 
 /// Marks a file as one that a step finds in its workspace, and that an earlier step has handed on.
-pub fn mark_got(file: &File) -> io::Result<()> {
-    mark(file, GOT_AT)
+pub fn mark_as_input(file: &File) -> io::Result<()> {
+    set_mtime(file, ARTIFACT_MTIME)
 }
 
-fn mark(file: &File, time: u64) -> io::Result<()> {
+fn set_mtime(file: &File, time: u64) -> io::Result<()> {
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time))
 }
 
 /// Whether a step found the file in its workspace as it is now, and has not written it.
-pub fn was_found(metadata: &fs::Metadata) -> bool {
-    is_marked(metadata, GOT_AT) || is_marked(metadata, FOUND_AT)
+pub fn is_unmodified_input(metadata: &fs::Metadata) -> bool {
+    has_mtime(metadata, ARTIFACT_MTIME) || has_mtime(metadata, PROJECT_FILE_MTIME)
 }
 
-fn is_marked(metadata: &fs::Metadata, time: u64) -> bool {
+fn has_mtime(metadata: &fs::Metadata, time: u64) -> bool {
     let at = SystemTime::UNIX_EPOCH + Duration::from_secs(time);
     metadata.modified().is_ok_and(|modified| modified == at)
 }
 
 /// Copies a file; the system shares its blocks until one copy changes, if it can.
 fn copy(
-    store: &Store,
+    store: &BlobStore,
     (blob, checked): (Digest, SystemTime),
     to: &Path,
     is_program: bool,
@@ -274,8 +276,12 @@ fn copy(
     } else if hash_into(source, &mut copy)? != blob {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "its blob is damaged"));
     }
-    mark(&copy, FOUND_AT)?;
-    if is_program { fs::set_permissions(to, Permissions::from_mode(PROGRAM_MODE)) } else { Ok(()) }
+    set_mtime(&copy, PROJECT_FILE_MTIME)?;
+    if is_program {
+        fs::set_permissions(to, Permissions::from_mode(EXECUTABLE_MODE))
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -284,31 +290,37 @@ mod tests {
 
     use super::*;
 
-    fn file(path: &str, text: &str, is_program: bool) -> Entry {
+    fn file(path: &str, text: &str, is_program: bool) -> ManifestEntry {
         let (blob, size) = (Digest::of(text.as_bytes()), text.len() as u64);
-        Entry { path: path.into(), content: Content::File { blob, size, is_program } }
+        ManifestEntry {
+            path: path.into(),
+            content: ManifestContent::File { blob, size, is_program },
+        }
     }
 
-    fn link(path: &str, target: &str) -> Entry {
-        Entry { path: path.into(), content: Content::Link { target: target.into() } }
+    fn link(path: &str, target: &str) -> ManifestEntry {
+        ManifestEntry {
+            path: path.into(),
+            content: ManifestContent::Link { target: target.into() },
+        }
     }
 
     #[test]
     fn a_project_comes_back_as_it_was() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(&dir.path().join("blobs")).unwrap();
-        let mut intake = store.intake().unwrap();
+        let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
+        let mut writer = store.writer().unwrap();
         for text in ["echo hello\n", "1,2\n"] {
-            intake.take(Digest::of(text.as_bytes()), text.as_bytes(), true).unwrap();
+            writer.append(Digest::of(text.as_bytes()), text.as_bytes(), true).unwrap();
         }
-        intake.keep().unwrap();
+        writer.commit().unwrap();
         let entries = vec![
             file("data/a b/table.csv", "1,2\n", false),
             file("run.sh", "echo hello\n", true),
             link("data/latest", "a b/table.csv"),
         ];
-        let manifest = Manifest::new(entries).unwrap();
-        let read = Manifest::decode(&manifest.encode()).unwrap();
+        let manifest = CodeManifest::new(entries).unwrap();
+        let read = CodeManifest::decode(&manifest.encode()).unwrap();
         assert_eq!((&read, read.blobs().len()), (&manifest, 2));
         let project = dir.path().join("project");
         read.unpack(&store, &project, SystemTime::now()).unwrap();
@@ -316,7 +328,7 @@ mod tests {
         let mode = |name: &str| fs::metadata(project.join(name)).unwrap().permissions().mode();
         assert_eq!((mode("run.sh") & 0o777, mode("data/a b/table.csv") & 0o111), (0o755, 0));
         // A change of the copy stays in the copy, and is noticed.
-        let is_found = || was_found(&fs::metadata(project.join("run.sh")).unwrap());
+        let is_found = || is_unmodified_input(&fs::metadata(project.join("run.sh")).unwrap());
         assert!(is_found());
         fs::write(project.join("run.sh"), "changed").unwrap();
         assert!(!is_found());
@@ -326,12 +338,12 @@ mod tests {
     #[test]
     fn a_blob_that_was_changed_since_its_check_is_checked_again() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(&dir.path().join("blobs")).unwrap();
-        let mut intake = store.intake().unwrap();
+        let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
+        let mut writer = store.writer().unwrap();
         let blob = Digest::of(b"1,2\n");
-        intake.take(blob, b"1,2\n", true).unwrap();
-        intake.keep().unwrap();
-        let manifest = Manifest::new(vec![file("a.csv", "1,2\n", false)]).unwrap();
+        writer.append(blob, b"1,2\n", true).unwrap();
+        writer.commit().unwrap();
+        let manifest = CodeManifest::new(vec![file("a.csv", "1,2\n", false)]).unwrap();
         let long_ago = SystemTime::UNIX_EPOCH;
         manifest.unpack(&store, &dir.path().join("whole"), long_ago).unwrap();
         fs::remove_file(store.path(blob)).unwrap();
@@ -342,7 +354,7 @@ mod tests {
 
     #[test]
     fn nothing_leads_out_of_a_project() {
-        let refused: [&[Entry]; 10] = [
+        let refused: [&[ManifestEntry]; 10] = [
             &[file("../a", "", false)],
             &[file("/etc/a", "", false)],
             &[file("a/../../b", "", false)],
@@ -356,10 +368,10 @@ mod tests {
             &[file("a", "", false), file("a", "x", false)],
         ];
         for entries in refused {
-            let found = Manifest::new(entries.to_vec()).map_err(|error| error.code);
+            let found = CodeManifest::new(entries.to_vec()).map_err(|error| error.code);
             assert_eq!(found, Err(Code::BadProject), "{entries:?}");
-            let bytes = Manifest { entries: entries.to_vec() }.encode();
-            assert!(Manifest::decode(&bytes).is_err(), "{entries:?}");
+            let bytes = CodeManifest { entries: entries.to_vec() }.encode();
+            assert!(CodeManifest::decode(&bytes).is_err(), "{entries:?}");
         }
         let allowed = [
             link("a/b/c", "../../d"),
@@ -367,7 +379,7 @@ mod tests {
             file("a/b-c", "", false),
             link("f", "."),
         ];
-        assert!(Manifest::new(allowed.to_vec()).is_ok());
+        assert!(CodeManifest::new(allowed.to_vec()).is_ok());
     }
 
     #[test]

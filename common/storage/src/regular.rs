@@ -22,12 +22,14 @@ pub fn checked(file: File) -> io::Result<File> {
     Ok(file)
 }
 
-/// Reads a file, or fails with `FileTooLarge` if it has more than `most` bytes.
-pub fn read(file: File, most: u64) -> io::Result<Vec<u8>> {
+/// Reads a file, or fails with `FileTooLarge` if it has more than `limit` bytes.
+pub fn read(file: File, limit: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     // The size is checked twice, because the file may grow.
-    if file.metadata()?.len() > most || file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
-        let message = format!("it has more than {most} bytes");
+    if file.metadata()?.len() > limit
+        || file.take(limit + 1).read_to_end(&mut bytes)? as u64 > limit
+    {
+        let message = format!("it has more than {limit} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     Ok(bytes)

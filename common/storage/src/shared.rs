@@ -1,20 +1,18 @@
 //! A store of blobs that hosts share: a mounted directory, a bucket, or the memory of a process.
 
-mod fault;
-mod fetching;
-mod files;
-mod sending;
-mod sizes;
-mod waiting;
+mod errors;
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
+use md5::{Digest as _, Md5};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
@@ -23,32 +21,40 @@ use object_store::{
     ClientOptions, Error as StoreError, ObjectStore, ObjectStoreExt, RetryConfig, WriteMultipart,
 };
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
 
-use crate::store::Store;
+use crate::blob_store::{BlobStore, BlobWriter, HELP_RESUBMIT, HELP_RETRY_STEP};
 
 /// Larger blobs go in parts of this size, so that a fault costs one part.
 const PART_BYTES: u64 = 8 << 20;
 /// Blobs and parts on their way at the same time.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENCY: usize = 16;
 /// A store that is silent for this long in the middle of an answer is asked again.
-const SILENT_FOR: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one request is repeated while the store fails.
-const REPEATED_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time in which a store has to show that it works.
-const PROBED_WITHIN: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long one request is repeated meanwhile, so that the reason of a failure is known in time.
-const PROBE_REPEATED_FOR: Duration = Duration::from_secs(1);
+const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// An object cannot be touched, so a blob of this age that is needed again is stored again. See
-/// [`OLD_AFTER`](crate::OLD_AFTER).
-pub const STORED_AGAIN_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
+/// [`BLOB_RETENTION`](crate::OLD_AFTER).
+pub const REUPLOAD_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
 /// Attempts at a blob that arrives damaged, or is not there right after it was stored.
 const ATTEMPTS: u32 = 5;
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The object that names the store, so that a host notices if its URL leads elsewhere.
-const NAME: &str = "dagmar-store";
-const PROBE: &str = "dagmar-probe";
+const NAME_KEY: &str = "dagmar-store";
+const PROBE_KEY: &str = "dagmar-probe";
+
+/// Up to this size, storing a blob takes little longer than asking for it.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+
+/// Work that takes longer is looked after, so that its reader hears of a fault within 5 seconds.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A store behind a URL. Clones share its connections.
 #[derive(Clone, Debug)]
@@ -63,14 +69,14 @@ impl SharedStore {
     /// environment or the role of this host. So does the server of a bucket, unless the URL ends
     /// with `?endpoint=http://…`. Nothing is asked yet.
     pub fn open(url: &str) -> Result<SharedStore, Error> {
-        SharedStore::open_for(url, REPEATED_FOR)
+        SharedStore::open_with_retry_timeout(url, RETRY_TIMEOUT)
     }
 
-    /// Opens a store whose requests are repeated for `patience` while they fail.
-    fn open_for(url: &str, patience: Duration) -> Result<SharedStore, Error> {
+    /// Opens a store whose requests are repeated for `retry_timeout` while they fail.
+    fn open_with_retry_timeout(url: &str, retry_timeout: Duration) -> Result<SharedStore, Error> {
         let cannot = |error: StoreError| {
             Error::new(Code::Usage, format!("cannot use {url} as a store"))
-                .with_detail(fault::cause(&error))
+                .with_detail(errors::cause(&error))
         };
         let (store, prefix): (Arc<dyn ObjectStore>, &str) = match url.split_once(':') {
             Some(("memory", "")) => (Arc::new(InMemory::new()), ""),
@@ -91,7 +97,7 @@ impl SharedStore {
                     None => (&place[2..], None),
                 };
                 let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-                (Arc::new(bucket_of(bucket, endpoint, patience).map_err(cannot)?), prefix)
+                (Arc::new(open_bucket(bucket, endpoint, retry_timeout).map_err(cannot)?), prefix)
             }
             _ => {
                 let message = format!("{url} is no store that this version knows");
@@ -114,22 +120,23 @@ impl SharedStore {
     /// Checks that this host can write and read, and returns the name of the store; `new_name` is
     /// written if it has none yet. With `None` the name has to be there.
     pub async fn probe(&self, new_name: Option<&str>) -> Result<String, Error> {
-        let tried = match self.is_private() {
-            true => self.clone(),
-            false => SharedStore::open_for(&self.url, PROBE_REPEATED_FOR)?,
+        let store = if self.is_private() {
+            self.clone()
+        } else {
+            SharedStore::open_with_retry_timeout(&self.url, PROBE_RETRY_TIMEOUT)?
         };
-        let probed = tokio::time::timeout(PROBED_WITHIN, tried.try_out(new_name)).await;
-        probed.unwrap_or_else(|_| Err(self.is_silent(PROBED_WITHIN)))
+        let probed = timeout(PROBE_TIMEOUT, store.write_and_read_probe(new_name)).await;
+        probed.unwrap_or_else(|_| Err(self.timeout_error(PROBE_TIMEOUT)))
     }
 
-    fn is_silent(&self, waited: Duration) -> Error {
+    fn timeout_error(&self, waited: Duration) -> Error {
         Error::new(Code::Unreachable, format!("{} does not answer", self.url))
             .with_detail(format!("nothing came within {} seconds", waited.as_secs()))
             .with_help("AWS_ENDPOINT_URL, AWS_REGION and credentials in the environment")
     }
 
-    async fn try_out(&self, new_name: Option<&str>) -> Result<String, Error> {
-        let probe = self.prefix.clone().join(PROBE);
+    async fn write_and_read_probe(&self, new_name: Option<&str>) -> Result<String, Error> {
+        let probe = self.prefix.clone().join(PROBE_KEY);
         let written = self.store.put(&probe, "probe".into()).await;
         written.map_err(|error| self.error("writing", &error))?;
         let read = async |key: &Key| self.store.get(key).await?.bytes().await;
@@ -140,9 +147,9 @@ impl SharedStore {
                 return Err(self.error("reading", &error));
             }
             attempt += 1;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        let key = self.prefix.clone().join(NAME);
+        let key = self.prefix.clone().join(NAME_KEY);
         match (read(&key).await, new_name) {
             (Ok(name), _) => Ok(String::from_utf8_lossy(&name).into_owned()),
             (Err(StoreError::NotFound { .. }), Some(name)) => {
@@ -158,11 +165,11 @@ impl SharedStore {
     /// The blobs that the store does not have.
     pub async fn missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let mut missing = Vec::new();
-        let look = |blob: Digest| {
+        let stat = |blob: Digest| {
             let shared = self.clone();
-            async move { Ok((blob, shared.size_of(blob, STORED_AGAIN_AFTER).await?)) }
+            async move { Ok((blob, shared.size_of(blob, REUPLOAD_AFTER).await?)) }
         };
-        at_once(blobs.iter().copied(), look, |(blob, size)| {
+        for_each_concurrent(blobs.iter().copied(), stat, |(blob, size)| {
             missing.extend(size.is_none().then_some(blob));
             Ok(())
         })
@@ -171,15 +178,15 @@ impl SharedStore {
     }
 
     /// Brings blobs into the store of this host, checked.
-    pub async fn fetch(&self, into: &Store, blobs: &[Digest]) -> Result<(), Error> {
-        let mut intake = into.intake()?;
+    pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+        let mut writer = into.writer()?;
         let mut large = Vec::new();
         let fetch = |blob: Digest| {
             let shared = self.clone();
             async move { Ok((blob, shared.fetch_small(blob).await?)) }
         };
-        at_once(blobs.iter().copied(), fetch, |(blob, bytes)| match bytes {
-            Some(bytes) => intake.take(blob, &bytes, true),
+        for_each_concurrent(blobs.iter().copied(), fetch, |(blob, bytes)| match bytes {
+            Some(bytes) => writer.append(blob, &bytes, true),
             None => {
                 large.push(blob);
                 Ok(())
@@ -187,9 +194,9 @@ impl SharedStore {
         })
         .await?;
         for blob in large {
-            self.fetch_large(blob, &mut intake).await?;
+            self.fetch_large(blob, &mut writer).await?;
         }
-        intake.keep()
+        writer.commit()
     }
 
     /// Removes blobs; those that are not there are no error.
@@ -203,7 +210,7 @@ impl SharedStore {
                 }
             }
         };
-        at_once(blobs.iter().copied(), remove, |()| Ok(())).await
+        for_each_concurrent(blobs.iter().copied(), remove, |()| Ok(())).await
     }
 
     fn key(&self, blob: Digest) -> Key {
@@ -238,30 +245,30 @@ impl SharedStore {
             };
             if error.code == Code::Forbidden {
                 // The refusal of a HEAD has no body, and so no reason.
-                let told = self.check().await.err().filter(|it| it.code == error.code);
-                return Err(told.unwrap_or(error));
+                let explained = self.check().await.err().filter(|it| it.code == error.code);
+                return Err(explained.unwrap_or(error));
             }
             if error.code != Code::Unreachable || attempt == ATTEMPTS {
                 return Err(error);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(None)
     }
 
     /// Stores a file. The outer error is that of the file.
     async fn write(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
-        let unread = |error| Error::storage("read", path, &error);
-        if fs::metadata(path).map_err(unread)?.len() > PART_BYTES {
+        let read_error = |error| Error::storage("read", path, &error);
+        if fs::metadata(path).map_err(read_error)?.len() > PART_BYTES {
             return self.write_parts(key, path).await;
         }
-        let bytes = fs::read(path).map_err(unread)?;
+        let bytes = fs::read(path).map_err(read_error)?;
         Ok(self.store.put(key, bytes.into()).await.map(|_| ()))
     }
 
     async fn write_parts(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
-        let unread = |error| Error::storage("read", path, &error);
-        let mut file = File::open(path).map_err(unread)?;
+        let read_error = |error| Error::storage("read", path, &error);
+        let mut file = File::open(path).map_err(read_error)?;
         let upload = match self.store.put_multipart(key).await {
             Ok(upload) => upload,
             Err(error) => return Ok(Err(error)),
@@ -269,11 +276,11 @@ impl SharedStore {
         let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES as usize);
         loop {
             let mut part = Vec::new();
-            let read = file.by_ref().take(PART_BYTES).read_to_end(&mut part).map_err(unread)?;
+            let read = file.by_ref().take(PART_BYTES).read_to_end(&mut part).map_err(read_error)?;
             if read == 0 {
                 return Ok(parts.finish().await.map(|_| ()));
             }
-            if let Err(error) = parts.wait_for_capacity(AT_ONCE / 4).await {
+            if let Err(error) = parts.wait_for_capacity(MAX_CONCURRENCY / 4).await {
                 return Ok(Err(error));
             }
             parts.write(&part);
@@ -281,15 +288,281 @@ impl SharedStore {
     }
 
     fn error(&self, what: &str, error: &StoreError) -> Error {
-        fault::error(&self.url, what, error)
+        errors::error(&self.url, what, error)
+    }
+
+    /// Stores blobs that are not there yet. When this returns, all of them can be fetched.
+    pub async fn send(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+        // Blobs in a row that were new and showed at once: the next one is likely to be so, too.
+        let new_in_a_row = AtomicUsize::new(0);
+        let send = |blob: Digest| {
+            let (shared, path) = (self.clone(), from.path(blob));
+            let is_likely_new = new_in_a_row.load(Ordering::Relaxed) >= MAX_CONCURRENCY;
+            async move {
+                let is_confirmed = is_likely_new && shared.upload_with_checksum(blob, &path).await;
+                Ok(is_confirmed || shared.upload_and_verify(blob, &path).await?)
+            }
+        };
+        let count = |was_new| {
+            let before = new_in_a_row.load(Ordering::Relaxed);
+            new_in_a_row.store(if was_new { before + 1 } else { 0 }, Ordering::Relaxed);
+            Ok(())
+        };
+        for_each_concurrent(blobs.iter().copied(), send, count).await
+    }
+
+    /// Stores a small blob with one request. True if the answer has the checksum of the content.
+    /// Faults are left to [`Self::upload_and_verify`], which meets them again.
+    async fn upload_with_checksum(&self, blob: Digest, path: &Path) -> bool {
+        if !fs::metadata(path).is_ok_and(|file| file.len() <= SMALL_BYTES_MAX) {
+            return false;
+        }
+        let Ok(bytes) = fs::read(path) else { return false };
+        let checksum = u128::from_be_bytes(Md5::digest(&bytes).into());
+        let stored = self.store.put(&self.key(blob), bytes.into()).await;
+        let tag = stored.ok().and_then(|stored| stored.e_tag).unwrap_or_default();
+        u128::from_str_radix(tag.trim_matches('"'), 16) == Ok(checksum)
+    }
+
+    /// Looks for a blob, stores it, and looks again. True if the blob was new and showed at once.
+    async fn upload_and_verify(&self, blob: Digest, path: &Path) -> Result<bool, Error> {
+        let read_error = |error| Error::storage("read", path, &error);
+        let size = fs::metadata(path).map_err(read_error)?.len();
+        let (key, mut last) = (self.key(blob), None);
+        for attempt in 1..=ATTEMPTS {
+            // Some stores do not show an object at once, and some show half of one.
+            if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
+                return Ok(false);
+            }
+            match self.write(&key, path).await?.map_err(|error| self.error("writing", &error)) {
+                Ok(()) => {
+                    if self.size_of(blob, Duration::MAX).await? == Some(size) {
+                        return Ok(attempt == 1);
+                    }
+                }
+                Err(error) if error.code == Code::Unreachable => last = Some(error),
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(last.unwrap_or_else(|| {
+            let message = format!("{} does not show what was stored there", self.url);
+            Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
+        }))
+    }
+
+    /// The content of a blob, checked; None if it is large.
+    async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Error> {
+        let mut failures = Vec::new();
+        for _ in 0..ATTEMPTS {
+            if !failures.is_empty() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            let found = match self.store.get(&self.key(blob)).await {
+                Ok(found) if found.meta.size > PART_BYTES => return Ok(None),
+                Ok(found) => found.bytes().await,
+                Err(error) => Err(error),
+            };
+            failures.push(match found.map(|bytes| (Digest::of(&bytes), bytes)) {
+                Ok((hash, bytes)) if hash == blob => return Ok(Some(bytes.into())),
+                Ok((hash, _)) => {
+                    self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
+                }
+                // Right after it was stored, a blob may not be visible everywhere.
+                Err(error) => self.read_error(blob, &error),
+            });
+        }
+        Err(self.final_error(blob, failures).await)
+    }
+
+    async fn fetch_large(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<(), Error> {
+        let mut failures = Vec::new();
+        for _ in 0..ATTEMPTS {
+            match self.fetch_parts(blob, writer).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => writer.discard(blob),
+                Err(error) if error.code == Code::Damaged => failures.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        Err(self.final_error(blob, failures).await)
+    }
+
+    /// Returns false if the store has not shown the whole object.
+    async fn fetch_parts(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<bool, Error> {
+        let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(false) };
+        let (key, mut from) = (self.key(blob), 0);
+        while from < size {
+            let to = size.min(from + PART_BYTES);
+            let part = self.store.get_range(&key, from..to).await;
+            let part = part.map_err(|error| self.read_error(blob, &error))?;
+            if part.len() as u64 != to - from {
+                return Ok(false);
+            }
+            writer.append(blob, &part, to == size)?;
+            from = to;
+        }
+        Ok(true)
+    }
+
+    /// The last fault. The same wrong hash in all attempts is no accident on the way: such an
+    /// object is removed, because no writer replaces an object of the right size.
+    async fn final_error(&self, blob: Digest, failures: Vec<Error>) -> Error {
+        let Some(last) = failures.last() else { return self.damaged(blob) };
+        let alike = failures.iter().filter(|failure| *failure == last).count();
+        if last.code != Code::Damaged || alike < ATTEMPTS as usize {
+            return last.clone();
+        }
+        let key = self.key(blob);
+        let outcome = match self.store.delete(&key).await {
+            Ok(()) | Err(StoreError::NotFound { .. }) => "the damaged object is removed".to_owned(),
+            Err(_) => format!("this host cannot remove the object {key}, which has to go first"),
+        };
+        self.damaged(blob).with_detail(outcome).with_help(HELP_RESUBMIT).with_help(HELP_RETRY_STEP)
+    }
+
+    fn read_error(&self, blob: Digest, error: &StoreError) -> Error {
+        match error {
+            StoreError::NotFound { .. } if !errors::cause(error).contains("NoSuchBucket") => {
+                Error::new(Code::NotFound, format!("{} has no blob {blob}", self.url))
+                    .with_help(HELP_RESUBMIT)
+                    .with_help(HELP_RETRY_STEP)
+            }
+            _ => self.error("reading", error),
+        }
+    }
+
+    fn damaged(&self, blob: Digest) -> Error {
+        Error::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
+    }
+
+    /// Those of the blobs that are there, however old, each with its bytes.
+    pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
+        let mut found = Vec::new();
+        let stat = |blob: Digest| {
+            let shared = self.clone();
+            async move { Ok((blob, shared.size_of(blob, Duration::MAX).await?)) }
+        };
+        for_each_concurrent(blobs.iter().copied(), stat, |(blob, size)| {
+            found.extend(size.map(|size| (blob, size)));
+            Ok(())
+        })
+        .await?;
+        Ok(found)
+    }
+
+    /// Copies files to names in the store, for programs that look for them there. Blocks until all
+    /// are stored.
+    pub fn copy(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| {
+            Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
+        })?;
+        runtime.block_on(self.put_files(files))
+    }
+
+    /// Copies files to names in the store, one after another.
+    pub async fn put_files(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
+        for (name, path) in files {
+            let written = self.write(&self.file_key(name), path).await?;
+            written.map_err(|error| self.error("writing", &error))?;
+        }
+        Ok(())
+    }
+
+    /// Stores an empty file, whose name says everything.
+    pub async fn put_marker(&self, name: &str) -> Result<(), Error> {
+        self.put_bytes(name, Vec::new()).await
+    }
+
+    pub async fn put_bytes(&self, name: &str, bytes: Vec<u8>) -> Result<(), Error> {
+        let stored = self.store.put(&self.file_key(name), bytes.into()).await;
+        stored.map(|_| ()).map_err(|error| self.error("writing", &error))
+    }
+
+    /// The names of all files in a directory of the store that come after `name`, in order.
+    pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
+        let directory = self.file_key(directory);
+        let mut found = match name {
+            "" => self.store.list(Some(&directory)),
+            name => self.store.list_with_offset(Some(&directory), &directory.clone().join(name)),
+        };
+        let mut names = Vec::new();
+        while let Some(file) = found.next().await {
+            let file = file.map_err(|error| self.error("reading", &error))?.location;
+            let parts = file.prefix_match(&directory).into_iter().flatten();
+            let parts: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
+            names.push(parts.join("/"));
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// Copies a file of the store to a new path.
+    pub async fn get_file(&self, name: &str, path: &Path) -> Result<(), Error> {
+        let bytes = self.get_bytes(name).await?;
+        fs::write(path, bytes).map_err(|error| Error::storage("write", path, &error))
+    }
+
+    pub async fn get_bytes(&self, name: &str) -> Result<Vec<u8>, Error> {
+        let read = async { self.store.get(&self.file_key(name)).await?.bytes().await };
+        read.await.map(Vec::from).map_err(|error| self.error("reading", &error))
+    }
+
+    /// Removes a file; one that is not there is no error.
+    pub async fn remove_file(&self, name: &str) -> Result<(), Error> {
+        match self.store.delete(&self.file_key(name)).await {
+            Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.error("removing", &error)),
+        }
+    }
+
+    fn file_key(&self, name: &str) -> Key {
+        name.split('/').fold(self.prefix.clone(), |key, part| key.join(part))
+    }
+
+    /// Does work with the store, for as long as the store answers small questions meanwhile.
+    pub async fn with_health_checks<T>(
+        &self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let mut work = pin!(work);
+        loop {
+            if let Ok(done) = timeout(HEALTH_CHECK_INTERVAL, &mut work).await {
+                return done;
+            }
+            tokio::select! {
+                done = &mut work => return done,
+                healthy = self.health_check() => healthy?,
+            }
+        }
+    }
+
+    /// Checks with one small request that this host can read a store that has a name.
+    pub async fn check(&self) -> Result<(), Error> {
+        let read = timeout(HEALTH_CHECK_TIMEOUT, self.get_bytes(NAME_KEY)).await;
+        read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?.map(drop)
+    }
+
+    async fn health_check(&self) -> Result<(), Error> {
+        if self.is_private() {
+            return Ok(());
+        }
+        let probe = SharedStore::open_with_retry_timeout(&self.url, PROBE_RETRY_TIMEOUT)?;
+        let key = self.prefix.clone().join(NAME_KEY);
+        match timeout(HEALTH_CHECK_TIMEOUT, probe.store.head(&key)).await {
+            Ok(Ok(_) | Err(StoreError::NotFound { .. })) => Ok(()),
+            Ok(Err(error)) => Err(self.error("reading", &error)),
+            Err(_) => Err(self.timeout_error(HEALTH_CHECK_TIMEOUT)),
+        }
     }
 }
 
 /// A bucket with the settings of this host's environment.
-fn bucket_of(
+fn open_bucket(
     name: &str,
     endpoint: Option<&str>,
-    patience: Duration,
+    retry_timeout: Duration,
 ) -> Result<impl ObjectStore, StoreError> {
     let builder = AmazonS3Builder::from_env().with_bucket_name(name);
     let builder = match endpoint {
@@ -300,13 +573,13 @@ fn bucket_of(
     let options = ClientOptions::new()
         .with_allow_http(endpoint.starts_with("http:"))
         .with_timeout_disabled()
-        .with_read_timeout(SILENT_FOR);
-    let retry = RetryConfig { retry_timeout: patience, ..RetryConfig::default() };
+        .with_read_timeout(READ_TIMEOUT);
+    let retry = RetryConfig { retry_timeout, ..RetryConfig::default() };
     builder.with_client_options(options).with_retry(retry).build()
 }
 
 /// Works on several blobs at the same time, and takes the results in any order.
-async fn at_once<T, F>(
+async fn for_each_concurrent<T, F>(
     blobs: impl Iterator<Item = Digest>,
     work: impl Fn(Digest) -> F,
     mut take: impl FnMut(T) -> Result<(), Error>,
@@ -321,7 +594,7 @@ where
         Err(error) => Err(Error::new(Code::Internal, format!("a transfer broke: {error}"))),
     };
     for blob in blobs {
-        if tasks.len() == AT_ONCE
+        if tasks.len() == MAX_CONCURRENCY
             && let Some(ended) = tasks.join_next().await
         {
             done(ended)?;
@@ -356,16 +629,16 @@ mod tests {
         let shared =
             SharedStore::open(&format!("file://{}", directory("shared").display())).unwrap();
         let (one, other) =
-            (Store::open(&directory("one")).unwrap(), Store::open(&directory("two")));
+            (BlobStore::open(&directory("one")).unwrap(), BlobStore::open(&directory("two")));
         let other = other.unwrap();
         let contents = [Vec::new(), b"text".to_vec(), vec![7; PART_BYTES as usize + 5]];
-        let mut intake = one.intake().unwrap();
+        let mut writer = one.writer().unwrap();
         let blobs = contents.clone().map(|bytes| {
             let blob = Digest::of(&bytes);
-            intake.take(blob, &bytes, true).unwrap();
+            writer.append(blob, &bytes, true).unwrap();
             blob
         });
-        intake.keep().unwrap();
+        writer.commit().unwrap();
         wait(async {
             assert_eq!(shared.probe(None).await, Ok(String::new()));
             assert_eq!(shared.probe(Some("one")).await, Ok("one".to_owned()));

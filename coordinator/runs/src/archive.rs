@@ -18,7 +18,7 @@ use dagmar_common::record::segment::{
     verify_segment,
 };
 use dagmar_common::record::{CodeIdentity, Folder, RunLogEntry, RunSummary};
-use dagmar_storage::Sources;
+use dagmar_storage::InputFingerprints;
 
 use super::{History, forget};
 use dagmar_api::{Entries, RunLog};
@@ -43,7 +43,7 @@ pub struct Extras<'a> {
     /// output is kept elsewhere.
     pub logs: Option<&'a Path>,
     /// Files and variables that the steps of a local run read, besides copies of the project.
-    pub sources: Option<Sources>,
+    pub sources: Option<InputFingerprints>,
 }
 
 /// Writes one generation of a run. When this returns, the archive is complete and verified, or
@@ -197,13 +197,17 @@ pub struct Archive {
 struct Draft {
     graph: Bytes,
     entries: Vec<RunLogEntry>,
-    sources: Sources,
+    sources: InputFingerprints,
 }
 
 impl Archive {
     /// The archive that a run would have if the run ended now, in memory. Plans take steps that
     /// have not ended for cancelled.
-    pub fn draft(history: &History, run_log: RunLog, sources: Sources) -> Result<Archive, Error> {
+    pub fn draft(
+        history: &History,
+        run_log: RunLog,
+        sources: InputFingerprints,
+    ) -> Result<Archive, Error> {
         let (mut folder, mut entries) = (Folder::default(), Vec::new());
         for entry in run_log.entries {
             folder.push(entry?, &mut entries);
@@ -285,13 +289,13 @@ impl Archive {
     }
 
     /// The files that the steps named, if they ran in the directory of the project.
-    pub fn sources(&self) -> Result<Sources, Error> {
+    pub fn sources(&self) -> Result<InputFingerprints, Error> {
         if let Some(draft) = &self.draft {
             return Ok(draft.sources.clone());
         }
         let path = self.dir.join(SOURCES);
         let bytes = files::read_if_exists(&path)?;
-        let read = bytes.map(|bytes| Sources::decode(&bytes)).transpose();
+        let read = bytes.map(|bytes| InputFingerprints::decode(&bytes)).transpose();
         read.map(Option::unwrap_or_default).map_err(|error| damaged(&path, &error.into()))
     }
 

@@ -11,7 +11,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::record::again::{Earlier, RetrySelection};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunSummary, Submission};
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 use crate::History;
 
@@ -43,7 +43,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Takes over a run whose process has died. Returns None if the run is not interrupted.
     fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error>;
 
-    fn store_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error>;
+    fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
 
     /// See [`RunAccess::for_stream`].
     fn for_stream(&self, _closed: Receiver<()>) -> Option<Self> {

@@ -7,7 +7,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
-use dagmar_storage::{Manifest, Sources};
+use dagmar_storage::{CodeManifest, InputFingerprints};
 
 use crate::snapshots;
 use dagmar_api::{Entries, RunLog};
@@ -45,7 +45,7 @@ pub fn each_of_project(
 ) -> Result<(), Error> {
     visit(manifest);
     match read(manifest) {
-        Ok(text) => Manifest::decode(&text)?.blobs().into_iter().for_each(visit),
+        Ok(text) => CodeManifest::decode(&text)?.blobs().into_iter().for_each(visit),
         // Without it nobody can use the files of the project.
         Err(error) if error.code == Code::NotFound => {}
         Err(error) => return Err(error),
@@ -57,8 +57,8 @@ pub fn each_of_project(
 pub fn project(
     snapshot: Option<Digest>,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
-) -> Result<Option<Sources>, Error> {
-    let sources = |manifest| Ok(Sources::of(&Manifest::decode(&read(manifest)?)?));
+) -> Result<Option<InputFingerprints>, Error> {
+    let sources = |manifest| Ok(InputFingerprints::of(&CodeManifest::decode(&read(manifest)?)?));
     snapshot.map(sources).transpose()
 }
 
@@ -92,7 +92,7 @@ fn each_in(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
 mod tests {
     use dagmar_common::data::DataFile;
     use dagmar_common::record::NodeStatus;
-    use dagmar_storage::{Content, Entry};
+    use dagmar_storage::{ManifestContent, ManifestEntry};
 
     use super::*;
     use crate::testing::{node, story_of};
@@ -100,8 +100,10 @@ mod tests {
     #[test]
     fn files_projects_and_large_values_are_visited() {
         let [file, text, source] = [1, 2, 3].map(|byte| Digest([byte; 32]));
-        let content = Content::File { blob: source, size: 1, is_program: false };
-        let project = Manifest::new(vec![Entry { path: "a.py".into(), content }]).unwrap().encode();
+        let content = ManifestContent::File { blob: source, size: 1, is_program: false };
+        let project = CodeManifest::new(vec![ManifestEntry { path: "a.py".into(), content }])
+            .unwrap()
+            .encode();
         let of_project = Digest::of(&project);
 
         let output = DataFile {

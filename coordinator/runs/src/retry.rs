@@ -19,7 +19,7 @@ use dagmar_common::value::Value;
 use dagmar_coordinator_core::retry::{
     Changes, ExternalChanges, ListEdit, NoRetry, Plan, Planner, Written,
 };
-use dagmar_storage::{Sources, Store};
+use dagmar_storage::{BlobStore, InputFingerprints};
 
 use super::archive::Archive;
 use crate::snapshots;
@@ -59,7 +59,7 @@ pub type Sizes<'a> = dyn Fn(&[Digest]) -> Result<Vec<(Digest, u64)>, Error> + 'a
 /// than the steps whose results it kept.
 pub struct Projects {
     /// That of the newest generation stands first.
-    pub all: Vec<Sources>,
+    pub all: Vec<InputFingerprints>,
     /// The places of their projects, for steps that ran in earlier generations.
     earlier: BTreeMap<String, BTreeSet<usize>>,
 }
@@ -68,14 +68,14 @@ impl Projects {
     /// `read` finds the files of the project in a code snapshot.
     pub fn of(
         archive: &Archive,
-        read: &dyn Fn(Option<Digest>) -> Result<Sources, Error>,
+        read: &dyn Fn(Option<Digest>) -> Result<InputFingerprints, Error>,
     ) -> Result<Projects, Error> {
         let newest = &archive.manifest.record;
         let (mut all, mut earlier) =
             (vec![read(newest.context.code_snapshot)?], BTreeMap::<_, BTreeSet<_>>::new());
         let last = &newest.context;
         let mut places = BTreeMap::from([(last.code_snapshot, 0)]);
-        let mut place_of = |manifest: Option<Digest>, all: &mut Vec<Sources>| {
+        let mut place_of = |manifest: Option<Digest>, all: &mut Vec<InputFingerprints>| {
             *places.entry(manifest).or_insert_with(|| {
                 // Against a project that is gone everything has changed.
                 all.push(read(manifest).unwrap_or_default());
@@ -327,7 +327,7 @@ fn finish(archive: &Archive, mut planner: Planner<'_>) -> Result<Result<Plan, No
 
 /// Refuses to continue with results whose files are not in the store, as after an import without
 /// them.
-pub fn check_files(run: &RunId, plan: &Plan, store: &Store) -> Result<(), Error> {
+pub fn check_files(run: &RunId, plan: &Plan, store: &BlobStore) -> Result<(), Error> {
     refuse_lost(run, plan, &|blob| !store.has(blob))
 }
 

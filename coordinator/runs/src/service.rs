@@ -18,7 +18,7 @@ use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_daemon::clock;
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 use crate::{Backend, lifecycle, resolve};
 
@@ -72,7 +72,7 @@ impl<B: Backend> RunService for Runs<B> {
         B::SHARES_WORKING_TREE
     }
 
-    fn upload_snapshot(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+    fn upload_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         self.0.store_snapshot(root, manifest)
     }
 }

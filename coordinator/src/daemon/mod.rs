@@ -27,9 +27,9 @@ use std::time::Duration;
 
 use dagmar_client::connection::{Address, PORT, choose_cryptography};
 use dagmar_common::error::{Code, Error, describe_io_error};
-use dagmar_daemon::manager;
+use dagmar_daemon::systemd;
 use dagmar_proto::DESCRIPTORS;
-use dagmar_storage::{SharedStore, leave_out, prerelease};
+use dagmar_storage::{SharedStore, ignore_if_empty, prerelease};
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_stream::wrappers::ReceiverStream;
@@ -81,8 +81,8 @@ const RESETS_MAX: usize = 20;
 
 /// Makes an authority, or serves until SIGTERM or SIGINT.
 pub fn run(arguments: &CoordinatorArguments) -> Result<(), Error> {
-    arguments.log.begin();
-    dagmar_daemon::open_more_files();
+    arguments.log.init();
+    dagmar_daemon::raise_open_file_limit();
     choose_cryptography();
     let arguments = &members::with_list(arguments)?;
     let watermark = LocalStore::watermark(&arguments.data.join("log"));
@@ -119,7 +119,7 @@ fn tell(address: SocketAddr, data: &Path, is_alone: bool) {
         false => "listens for the other coordinators, clients and workers",
     };
     tracing::info!(%address, data = %data.display(), "{what}");
-    manager::ready(format_args!("{what} on {address}"));
+    systemd::ready(format_args!("{what} on {address}"));
 }
 
 fn work(
@@ -230,7 +230,7 @@ fn lasting_runtime() -> Result<&'static Runtime, Error> {
 }
 
 fn end(mut coordinator: Coordinator) -> Result<(), Error> {
-    manager::stopping();
+    systemd::stopping();
     coordinator.stop();
     coordinator.failure().map_or(Ok(()), |why| Err(had_to_stop(why)))
 }
@@ -442,6 +442,6 @@ fn prepare(arguments: &CoordinatorArguments) -> Result<PathBuf, Error> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(data);
     made.map_err(|error| Error::storage("make", data, &error))?;
     close(data)?;
-    leave_out(data).map_err(|error| Error::storage("write into", data, &error))?;
+    ignore_if_empty(data).map_err(|error| Error::storage("write into", data, &error))?;
     data.canonicalize().map_err(|error| Error::storage("find", data, &error))
 }

@@ -16,7 +16,7 @@ use dagmar_common::ids::{Fence, RunId};
 use dagmar_common::lease::LogPlace;
 use dagmar_common::record::{RunLogEntry, spread};
 use dagmar_storage::SharedStore;
-use dagmar_storage::segments::chunk::{self, Body};
+use dagmar_storage::segments::chunk::{self, ChunkBuilder};
 use dagmar_storage::segments::{LogText, whole_chunks};
 use tokio::runtime::Handle;
 
@@ -143,7 +143,7 @@ impl SharedOutput {
 
     /// Adds the output of an attempt to a pack; false if it is not here.
     fn add(&self, place: &LogPlace, pack: &mut Vec<u8>) -> Result<bool, Error> {
-        let mut body = Body::new(place.fence);
+        let mut body = ChunkBuilder::new(place.fence);
         let is_here = self.logs.read_at_hand(place, &mut |text| {
             if body.len() >= CHUNK_BYTES {
                 body.seal_into(pack);
@@ -166,7 +166,7 @@ impl SharedOutput {
 
     fn packs(&self, run: &RunId) -> Result<Vec<Fences>, Error> {
         let folder = format!("{OUTPUT}/{run}");
-        let names = self.store.while_it_answers(self.store.names_after(&folder, ""));
+        let names = self.store.with_health_checks(self.store.list_after(&folder, ""));
         let parse = |name: &String| {
             let (first, last) = name.split_once('-')?;
             Some(Fence(first.parse().ok()?)..=Fence(last.parse().ok()?))

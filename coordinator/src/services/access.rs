@@ -70,11 +70,11 @@ impl Access {
     /// Learns which tokens were used at other coordinators, and tells them of those used here.
     async fn compare_tokens(&self) -> Result<(), Status> {
         let Some(shared) = &self.shared else { return Ok(()) };
-        let known = shared.names_after(USED, "").await.map_err(|it| to_status(&it))?;
+        let known = shared.list_after(USED, "").await.map_err(|it| to_status(&it))?;
         let tokens = &self.authority.tokens;
         tokens.learn(known.iter().map(String::as_str));
         for new in tokens.uses().into_iter().filter(|it| !known.contains(it)) {
-            shared.put_mark(&format!("{USED}/{new}")).await.map_err(|it| to_status(&it))?;
+            shared.put_marker(&format!("{USED}/{new}")).await.map_err(|it| to_status(&it))?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{Malformed, blob_piece, digest_bytes, digests, from_status, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
-use dagmar_storage::{Notes, OLD_AFTER, SharedStore, Store, can_be_note};
+use dagmar_storage::{BLOB_RETENTION, BlobStore, ResultCache, SharedStore, is_valid_entry_name};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::{Request, Response, Status, Streaming};
@@ -48,7 +48,7 @@ pub struct Shared {
 /// The service on top of a store of blobs.
 #[derive(Clone)]
 pub struct Blobs {
-    store: Arc<Store>,
+    store: Arc<BlobStore>,
     shared: Option<Shared>,
     /// For callers on other threads.
     runtime: Handle,
@@ -64,9 +64,9 @@ impl Blobs {
         let store = match &shared {
             Some(shared) => {
                 hand_over(directory, shared, runtime)?;
-                Store::open_cache(directory, BLOB_CACHE_BYTES_MAX)?
+                BlobStore::open_cache(directory, BLOB_CACHE_BYTES_MAX)?
             }
-            None => Store::open(directory)?,
+            None => BlobStore::open(directory)?,
         };
         Ok(Blobs {
             store: Arc::new(store),
@@ -104,9 +104,9 @@ impl Blobs {
         }
     }
 
-    /// The blobs that nobody has needed for [`OLD_AFTER`]. For threads outside of the runtime.
+    /// The blobs that nobody has needed for [`BLOB_RETENTION`]. For threads outside of the runtime.
     pub fn old(&self, now: WallTime) -> Result<Vec<Digest>, Error> {
-        let before = clock::system(now) - OLD_AFTER;
+        let before = clock::system(now) - BLOB_RETENTION;
         progress::forget(&self.store, before)?;
         self.older_than(before)
     }
@@ -168,7 +168,7 @@ impl Blobs {
         };
         self.runtime.block_on(async {
             // Other coordinators may have written some.
-            for name in store.names_after(RESULTS, "").await? {
+            for name in store.list_after(RESULTS, "").await? {
                 if notes.read(&name).map_err(fault)?.is_none() {
                     self.find_shared(store, &name).await;
                 }
@@ -180,8 +180,8 @@ impl Blobs {
         })
     }
 
-    fn results(&self) -> Notes {
-        Notes::beside(self.store.root())
+    fn results(&self) -> ResultCache {
+        ResultCache::beside(self.store.root())
     }
 
     /// The shared store, if other coordinators use it, too.
@@ -202,7 +202,7 @@ impl Blobs {
     }
 
     async fn missing_here(&self, blobs: Vec<Digest>) -> Result<Vec<Digest>, Status> {
-        let missing = move |store: &Store| {
+        let missing = move |store: &BlobStore| {
             Ok(blobs.into_iter().filter(|blob| !store.renew(*blob)).collect::<Vec<Digest>>())
         };
         blocking(&self.store, missing).await
@@ -218,8 +218,8 @@ fn hand_over(directory: &Path, shared: &Shared, runtime: &Handle) -> Result<(), 
     {
         return Ok(());
     }
-    let store = Store::open(directory)?;
-    let all = store.older_than(SystemTime::now() + OLD_AFTER)?;
+    let store = BlobStore::open(directory)?;
+    let all = store.older_than(SystemTime::now() + BLOB_RETENTION)?;
     if !all.is_empty() {
         tracing::info!(files = all.len(), "sends its files to the shared store");
         runtime.block_on(shared.store.send(&store, &all))?;
@@ -256,7 +256,7 @@ impl BlobService for Blobs {
         let blobs = digests(&request.into_inner().digests).map_err(refused)?;
         let missing = match &self.shared {
             Some(Shared { store, .. }) => {
-                let missing = store.while_it_answers(store.missing(&blobs)).await;
+                let missing = store.with_health_checks(store.missing(&blobs)).await;
                 missing.map_err(of_this_host)?
             }
             None => self.missing_here(blobs).await?,
@@ -272,7 +272,7 @@ impl BlobService for Blobs {
         let came = put(&self.store, request.into_inner()).await;
         let came = came.map_err(|error| to_status(&may_pass(error, &self.store)))?;
         if let Some(Shared { store, .. }) = &self.shared {
-            let sent = store.while_it_answers(store.send(&self.store, &came)).await;
+            let sent = store.with_health_checks(store.send(&self.store, &came)).await;
             sent.map_err(of_this_host)?;
         }
         let has_removed = !self.removed_of_late().is_empty();
@@ -315,7 +315,7 @@ impl BlobService for Blobs {
         check_note(&name)?;
         let (notes, file) =
             (self.results(), (format!("{RESULTS}/{name}"), self.results().path(&name)));
-        let write = move |_: &Store| {
+        let write = move |_: &BlobStore| {
             let written = notes.write(&name, &note);
             written.map_err(|error| Error::storage("write", &notes.path(&name), &error))
         };
@@ -336,7 +336,7 @@ impl BlobService for Blobs {
             self.find_shared(store, &name).await;
         }
         let notes = self.results();
-        let read = move |_: &Store| {
+        let read = move |_: &BlobStore| {
             let read = notes.read(&name);
             read.map_err(|error| Error::storage("read", &notes.path(&name), &error))
         };
@@ -355,7 +355,7 @@ impl BlobService for Blobs {
 }
 
 fn check_note(name: &str) -> Result<(), Status> {
-    if can_be_note(name) { Ok(()) } else { Err(refused(Malformed("name"))) }
+    if is_valid_entry_name(name) { Ok(()) } else { Err(refused(Malformed("name"))) }
 }
 
 fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
@@ -365,19 +365,22 @@ fn one_digest(bytes: &[u8]) -> Result<Digest, Status> {
 
 /// Returns the blobs when all of them are durable. Blocks a thread only while it writes, never
 /// while it waits for the client.
-async fn put(store: &Store, mut pieces: Streaming<v1::BlobPiece>) -> Result<Vec<Digest>, Error> {
-    let mut intake = block_in_place(|| store.intake())?;
+async fn put(
+    store: &BlobStore,
+    mut pieces: Streaming<v1::BlobPiece>,
+) -> Result<Vec<Digest>, Error> {
+    let mut writer = block_in_place(|| store.writer())?;
     while let Some(piece) = pieces.message().await.map_err(|it| from_status(&it))? {
         let (blob, bytes, is_last) = blob_piece(piece).map_err(malformed)?;
-        block_in_place(|| intake.take(blob, &bytes, is_last))?;
+        block_in_place(|| writer.append(blob, &bytes, is_last))?;
     }
-    let came = intake.whole().collect();
-    block_in_place(|| intake.keep_durably())?;
+    let came = writer.blobs().collect();
+    block_in_place(|| writer.commit_durably())?;
     Ok(came)
 }
 
 /// A disk that is full now has room later, so workers keep their files and try again.
-fn may_pass(error: Error, store: &Store) -> Error {
+fn may_pass(error: Error, store: &BlobStore) -> Error {
     match error.code == Code::Storage && room::check(store.root()).is_err() {
         true => Error { code: Code::Busy, ..error },
         false => error,
@@ -386,7 +389,7 @@ fn may_pass(error: Error, store: &Store) -> Error {
 
 /// Reads blobs piece by piece.
 fn pieces(
-    store: Arc<Store>,
+    store: Arc<BlobStore>,
     blobs: Vec<Digest>,
 ) -> impl Iterator<Item = Result<v1::BlobPiece, Error>> {
     let (mut blobs, mut open) = (blobs.into_iter(), None::<(Digest, File)>);
@@ -429,10 +432,10 @@ mod tests {
         let directory = home.path().join("blobs");
         let blob = Digest::of(b"content");
         {
-            let store = Store::open(&directory).unwrap();
-            let mut intake = store.intake().unwrap();
-            intake.take(blob, b"content", true).unwrap();
-            intake.keep().unwrap();
+            let store = BlobStore::open(&directory).unwrap();
+            let mut writer = store.writer().unwrap();
+            writer.append(blob, b"content", true).unwrap();
+            writer.commit().unwrap();
         }
         let store = SharedStore::open(&format!("file://{}", place.path().display())).unwrap();
         let shared = Shared { store: store.clone(), name: "the store".to_owned() };
@@ -446,9 +449,9 @@ mod tests {
         let home = TempDir::new().unwrap();
         let blobs = Blobs::open(&home.path().join("blobs"), None, runtime.handle()).unwrap();
         let blob = Digest::of(b"content");
-        let mut intake = blobs.store.intake().unwrap();
-        intake.take(blob, b"content", true).unwrap();
-        intake.keep().unwrap();
+        let mut writer = blobs.store.writer().unwrap();
+        writer.append(blob, b"content", true).unwrap();
+        writer.commit().unwrap();
         let ended = clock::wall();
         assert_eq!(blobs.unneeded_since(ended, [blob]), [blob]);
         // Another run is about to begin, and is told that the file is here.

@@ -1,6 +1,6 @@
 //! `dagmar.v1.PictureService`: timelines and graphs of runs, as the page shows them.
 
-use dagmar_diagram::{Links, draw};
+use dagmar_diagram::{SvgLinks, draw};
 use dagmar_proto::convert::{timeline_question, timeline_response};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureService;
@@ -36,8 +36,8 @@ impl PictureService for RunGrpc {
         let draw = move |runs: &dyn RunService| {
             let run_log = runs.run_log(&run)?;
             let links = match &*request.link {
-                "" => Links::None,
-                address => Links::To(address),
+                "" => SvgLinks::None,
+                address => SvgLinks::To(address),
             };
             draw(&run_log.decode_graph()?, run_log.entries, links)
         };

@@ -10,25 +10,25 @@ use std::time::SystemTime;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 
 use dagmar_storage::files;
 
-fn folder(store: &Store) -> PathBuf {
+fn folder(store: &BlobStore) -> PathBuf {
     store.root().with_file_name("progress")
 }
 
-fn folder_of_runs(store: &Store) -> PathBuf {
+fn folder_of_runs(store: &BlobStore) -> PathBuf {
     store.root().with_file_name("progress-of-runs")
 }
 
-fn file_of(store: &Store, run: &str) -> PathBuf {
+fn file_of(store: &BlobStore, run: &str) -> PathBuf {
     folder_of_runs(store).join(Digest::of(run.as_bytes()).to_string())
 }
 
 /// Notes a list of files, unless a later lease has noted one already.
 pub fn keep(
-    store: &Store,
+    store: &BlobStore,
     key: Digest,
     (run, fence): (&str, u64),
     list: Option<Digest>,
@@ -50,7 +50,7 @@ pub fn keep(
     }
 }
 
-fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Error> {
+fn remember(store: &BlobStore, run: &str, list: Digest) -> Result<(), Error> {
     let path = file_of(store, run);
     let written = fs::create_dir_all(folder_of_runs(store)).and_then(|()| {
         let mut file = fs::File::options().create(true).append(true).open(&path)?;
@@ -62,13 +62,13 @@ fn remember(store: &Store, run: &str, list: Digest) -> Result<(), Error> {
 }
 
 /// All lists that were ever noted for a run.
-pub fn ever_of(store: &Store, run: &RunId) -> Result<Vec<Digest>, Error> {
+pub fn ever_of(store: &BlobStore, run: &RunId) -> Result<Vec<Digest>, Error> {
     let text = files::read_if_exists(&file_of(store, run.as_str()))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&text).lines().filter_map(Digest::from_hex).collect())
 }
 
 /// Removes all notes of these runs.
-pub fn forget_runs(store: &Store, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+pub fn forget_runs(store: &BlobStore, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     of(store, |run| runs.contains(run)).iter().try_for_each(|(_, path)| remove(path))?;
     runs.iter().try_for_each(|run| remove(&file_of(store, run.as_str())))
 }
@@ -83,7 +83,7 @@ fn remove(path: &Path) -> Result<(), Error> {
 }
 
 /// The last note, with the fence of its lease.
-pub fn find(store: &Store, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
+pub fn find(store: &BlobStore, key: Digest) -> Result<Option<(u64, Digest)>, Error> {
     let text = files::read_if_exists(&folder(store).join(key.to_string()))?.unwrap_or_default();
     Ok(read(&String::from_utf8_lossy(&text)).map(|(fence, list, _)| (fence, list)))
 }
@@ -96,7 +96,7 @@ fn read(text: &str) -> Option<(u64, Digest, &str)> {
 }
 
 /// The lists of some runs, with the files of their notes.
-pub fn of(store: &Store, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
+pub fn of(store: &BlobStore, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, PathBuf)> {
     let notes = fs::read_dir(folder(store)).into_iter().flatten().flatten();
     let list = |path: PathBuf| {
         let text = fs::read_to_string(&path).ok()?;
@@ -107,7 +107,7 @@ pub fn of(store: &Store, is_wanted: impl Fn(&RunId) -> bool) -> Vec<(Digest, Pat
 }
 
 /// Removes notes from before this time. Their steps have ended, or began anew elsewhere.
-pub fn forget(store: &Store, before: SystemTime) -> Result<(), Error> {
+pub fn forget(store: &BlobStore, before: SystemTime) -> Result<(), Error> {
     let folders = [folder(store), folder_of_runs(store)].map(fs::read_dir);
     for entry in folders.into_iter().flatten().flatten().flatten() {
         let is_old = entry.metadata().and_then(|it| it.modified()).is_ok_and(|at| at < before);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn a_worker_that_lost_its_lease_changes_no_note() {
         let scratch = TempDir::new().unwrap();
-        let store = Store::open(&scratch.path().join("blobs")).unwrap();
+        let store = BlobStore::open(&scratch.path().join("blobs")).unwrap();
         let [key, old, new] = [1, 2, 3].map(|byte| Digest([byte; 32]));
         keep(&store, key, ("r", 7), Some(new)).unwrap();
         keep(&store, key, ("r", 5), Some(old)).unwrap();

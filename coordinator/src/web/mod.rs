@@ -100,7 +100,7 @@ pub fn serve(methods: Router) -> Router {
         .route(ROOT, get(async || page()))
         .route(STYLE_PATH, get(async || file("text/css", STYLE)))
         .route(OPENAPI_PATH, get(async || file("application/json", &DESCRIPTION)))
-        .route(PICTURE_PATH, get(async || file("text/css", dagmar_diagram::STYLE)));
+        .route(PICTURE_PATH, get(async || file("text/css", dagmar_diagram::DIAGRAM_CSS)));
     for (name, text) in MODULES {
         pages = pages.route(&path_of(name), get(async move || file("text/javascript", text)));
     }
@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn the_page_is_small() {
         let modules: usize = MODULES.iter().map(|(_, text)| text.len()).sum();
-        let all = modules + STYLE.len() + PAGE.len() + dagmar_diagram::STYLE.len();
+        let all = modules + STYLE.len() + PAGE.len() + dagmar_diagram::DIAGRAM_CSS.len();
         assert!(all < 300_000, "{all} bytes, before they are compressed");
     }
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence};
 use dagmar_common::large;
-use dagmar_storage::{SharedStore, Store};
+use dagmar_storage::{BlobStore, SharedStore};
 use dagmar_worker::stages::Remote;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 #[derive(Clone)]
 pub struct Depot {
     pub shared: SharedStore,
-    pub here: Arc<Store>,
+    pub here: Arc<BlobStore>,
     runtime: Arc<Runtime>,
 }
 
@@ -24,7 +24,7 @@ impl Depot {
         let runtime = runtime.map_err(|error| {
             Error::new(Code::Internal, format!("cannot start a runtime: {error}"))
         })?;
-        let (shared, here) = (SharedStore::open(url)?, Arc::new(Store::open(here)?));
+        let (shared, here) = (SharedStore::open(url)?, Arc::new(BlobStore::open(here)?));
         Ok(Depot { shared, here, runtime: Arc::new(runtime) })
     }
 
@@ -36,17 +36,17 @@ impl Depot {
     /// Keeps bytes here and in the shared store, under the hash of their content.
     pub fn keep(&self, bytes: &[u8]) -> Result<Digest, Error> {
         let digest = Digest::of(bytes);
-        let mut intake = self.here.intake()?;
-        intake.take(digest, bytes, true)?;
-        intake.keep()?;
+        let mut writer = self.here.writer()?;
+        writer.append(digest, bytes, true)?;
+        writer.commit()?;
         self.wait(self.shared.send(&self.here, &[digest])).map(|()| digest)
     }
 
     /// Keeps a file in the same way.
     pub fn keep_file(&self, path: &Path) -> Result<Digest, Error> {
-        let mut intake = self.here.intake()?;
-        let (digest, _) = intake.take_file(path)?;
-        intake.keep()?;
+        let mut writer = self.here.writer()?;
+        let (digest, _) = writer.add_file(path)?;
+        writer.commit()?;
         self.wait(self.shared.send(&self.here, &[digest])).map(|()| digest)
     }
 
@@ -77,23 +77,23 @@ impl Depot {
 }
 
 impl Remote for Depot {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         self.wait(self.shared.fetch(store, blobs))
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         self.wait(self.shared.send(store, blobs))
     }
 
     /// Adds a numbered mark, because nothing in the store is rewritten.
     fn keep(&self, key: Digest, _: (&str, Fence), list: Option<Digest>) -> Result<(), Error> {
-        let number = self.wait(self.shared.names_after(&place_of_kept(key), ""))?.len();
+        let number = self.wait(self.shared.list_after(&place_of_kept(key), ""))?.len();
         let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
-        self.wait(self.shared.put_mark(&format!("{}/{number:010}-{list}", place_of_kept(key))))
+        self.wait(self.shared.put_marker(&format!("{}/{number:010}-{list}", place_of_kept(key))))
     }
 
     fn kept(&self, key: Digest) -> Result<Option<Digest>, Error> {
-        let marks = self.wait(self.shared.names_after(&place_of_kept(key), ""))?;
+        let marks = self.wait(self.shared.list_after(&place_of_kept(key), ""))?;
         Ok(marks.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }
 }

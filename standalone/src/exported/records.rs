@@ -42,11 +42,11 @@ fn place(run: &RunId) -> String {
 /// the records of this run for their own.
 pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
     let place = format!("plans/{run}");
-    let mut plans = depot.wait(depot.shared.names_after(&place, ""))?;
+    let mut plans = depot.wait(depot.shared.list_after(&place, ""))?;
     if plans.is_empty() {
-        depot.wait(depot.shared.put_mark(&format!("{place}/{plan}")))?;
+        depot.wait(depot.shared.put_marker(&format!("{place}/{plan}")))?;
         // Another plan may have found the name free at the same time.
-        plans = depot.wait(depot.shared.names_after(&place, ""))?;
+        plans = depot.wait(depot.shared.list_after(&place, ""))?;
     }
     if plans.iter().all(|known| known == plan) {
         return Ok(());
@@ -63,12 +63,12 @@ pub fn claim_name(depot: &Depot, run: &RunId, plan: &str) -> Result<(), Error> {
 /// process has begun.
 pub fn note_begun(depot: &Depot, run: &RunId, path: &str) -> Result<(), Error> {
     let name = Digest::of(path.as_bytes());
-    depot.wait(depot.shared.put_mark(&format!("begun/{run}/{name}")))
+    depot.wait(depot.shared.put_marker(&format!("begun/{run}/{name}")))
 }
 
 pub fn has_begun(depot: &Depot, run: &RunId, path: &str) -> Result<bool, Error> {
     let name = Digest::of(path.as_bytes()).to_string();
-    let names = depot.wait(depot.shared.names_after(&format!("begun/{run}"), ""))?;
+    let names = depot.wait(depot.shared.list_after(&format!("begun/{run}"), ""))?;
     Ok(names.contains(&name))
 }
 
@@ -82,13 +82,13 @@ impl StepRecord {
         let Some((_, bytes)) = segment.finish() else { return Ok(()) };
         let record = depot.keep(&bytes)?;
         let log = self.log.map_or_else(|| NO_LOG.to_owned(), |log| log.to_string());
-        depot.wait(depot.shared.put_mark(&format!("{}/{record}-{log}", place(run))))
+        depot.wait(depot.shared.put_marker(&format!("{}/{record}-{log}", place(run))))
     }
 }
 
 impl Records {
     pub fn fetch(depot: &Depot, run: &RunId) -> Result<Records, Error> {
-        let names = depot.wait(depot.shared.names_after(&place(run), ""))?;
+        let names = depot.wait(depot.shared.list_after(&place(run), ""))?;
         let marks = names.iter().filter_map(|name| {
             let (record, log) = name.split_once('-')?;
             Some((Digest::from_hex(record)?, Digest::from_hex(log)))

@@ -9,7 +9,7 @@ use dagmar_client::connection::{
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
-use dagmar_daemon::manager;
+use dagmar_daemon::systemd;
 
 /// The ending of a file with the hash of the token that made the certificate.
 const USED: &str = "token";
@@ -89,7 +89,7 @@ fn patiently<T>(places: &Places, attempt: impl Fn() -> Result<T, Error>) -> Resu
                 if said != last_said {
                     tracing::warn!("{}\ntries again", error.report());
                     // Else systemd would restart a service that waits for its coordinator.
-                    manager::ready(format_args!("looks for {places}"));
+                    systemd::ready(format_args!("looks for {places}"));
                     last_said = said;
                 }
                 std::thread::sleep(PAUSE);

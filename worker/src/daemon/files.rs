@@ -13,7 +13,7 @@ use dagmar_common::ids::{Digest, Fence};
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests, from_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
-use dagmar_storage::{SharedStore, Store};
+use dagmar_storage::{BlobStore, SharedStore};
 use tokio::runtime::Runtime;
 
 use crate::stages::Remote;
@@ -121,7 +121,7 @@ async fn open(named: &v1::GetStoreResponse) -> Result<SharedStore, Error> {
 }
 
 impl Remote for Files {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         self.runtime.block_on(async {
             let mut service = self.service().await?;
             if let Some(shared) = self.shared(&mut service).await? {
@@ -134,7 +134,7 @@ impl Remote for Files {
         })
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
@@ -192,18 +192,18 @@ impl Remote for Files {
     }
 }
 
-async fn fetch(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+async fn fetch(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
     let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
     let pieces = service.get_blobs(request).await.map_err(|status| from_status(&status))?;
-    let (mut pieces, mut intake) = (pieces.into_inner(), store.intake()?);
+    let (mut pieces, mut writer) = (pieces.into_inner(), store.writer()?);
     while let Some(piece) = pieces.message().await.map_err(|status| from_status(&status))? {
         let (blob, bytes, is_last) = blob_piece(piece).map_err(|it| newer(&it.to_string()))?;
-        intake.take(blob, &bytes, is_last)?;
+        writer.append(blob, &bytes, is_last)?;
     }
-    intake.keep()
+    writer.commit()
 }
 
-async fn send(mut service: Service, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
     let request = v1::FindMissingBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
     let missing = service.find_missing_blobs(request).await;
     let missing = missing.map_err(|status| from_status(&status))?.into_inner();

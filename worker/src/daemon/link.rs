@@ -8,7 +8,7 @@ use dagmar_client::connection::{self, Connection, Credentials, FORWARDED, Places
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{FromWorker, Numbered};
-use dagmar_daemon::manager;
+use dagmar_daemon::systemd;
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
 use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
@@ -110,7 +110,7 @@ async fn stay_connected(join: Join, events: Sender<Event>) {
                 let said = in_one_line(&error);
                 if said != last_said {
                     tracing::warn!("{said}; tries again");
-                    manager::status(format_args!("{said}; tries again"));
+                    systemd::status(format_args!("{said}; tries again"));
                     last_said = said;
                 }
             }
@@ -135,7 +135,7 @@ async fn connect(join: &Join, stream: StreamNo, events: &Sender<Event>) -> Resul
     let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
     let responses = responses.map_err(|status| from_status(&status))?;
     tracing::info!(coordinator = %join.places, name = join.name, "joined");
-    manager::status(format_args!("works for {}", join.places));
+    systemd::status(format_args!("works for {}", join.places));
     let _ = tell(events, Event::Opened(stream, Link { messages, _open: open }));
     let mut beside = JoinSet::new();
     if responses.metadata().contains_key(FORWARDED) {

@@ -29,8 +29,8 @@ use dagmar_common::limits::GRACE;
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::trace;
 use dagmar_daemon::log::LogArguments;
-use dagmar_daemon::manager;
-use dagmar_storage::leave_out;
+use dagmar_daemon::systemd;
+use dagmar_storage::ignore_if_empty;
 use dagmar_storage::prerelease;
 use dagmar_supervisor::clock;
 use dagmar_worker_core::Identity;
@@ -137,7 +137,7 @@ enum Event {
 /// Runs until SIGTERM, which leaves its tasks to the next daemon, or SIGINT, which ends them too. A
 /// worker for a while has no next daemon, and waits for its tasks instead.
 pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
-    arguments.log.begin();
+    arguments.log.init();
     choose_cryptography();
     let join = arguments.join.unwrap_or_default();
     let places = Places::parse(&join)?;
@@ -192,7 +192,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     }
     let runtime = link::start(joined, eviction, events)?;
     // A coordinator may be away for long, and systemd would restart a service that waits for it.
-    manager::ready(format_args!("looks for {join}"));
+    systemd::ready(format_args!("looks for {join}"));
     let retirement = Retirement::new(now().boot, arguments.exit_when_idle, arguments.max_lifetime);
     let (health, checkpoint) = (HealthCheck::new(&data, arguments.min_free_space), BootTime(0));
     let daemon = Daemon { shell, link: None, checkpoint, fault: None, faults, retirement, health };
@@ -241,14 +241,14 @@ impl Daemon {
                     Event::Wake => {}
                     Event::Leave if self.retirement.leave(now.boot) => {}
                     Event::Leave => {
-                        manager::stopping();
+                        systemd::stopping();
                         self.give_back(events, &mut said)?;
                         tracing::info!("stops; its tasks go on for the next worker in --data");
                         self.shell.leave();
                         return Ok(());
                     }
                     Event::Stop => {
-                        manager::stopping();
+                        systemd::stopping();
                         self.shell.processes().shut_down();
                         return Ok(());
                     }
@@ -262,7 +262,7 @@ impl Daemon {
                     self.shell.retire();
                 }
                 Duty::End => {
-                    manager::stopping();
+                    systemd::stopping();
                     self.give_back(events, &mut said)?;
                     tracing::info!("stops, since it has nothing to do");
                     self.shell.processes().shut_down();
@@ -456,7 +456,7 @@ pub fn end_tasks(data: &Path) -> Result<(), Error> {
 /// The data directory by its full name, closed to others.
 fn prepare(data: &Path) -> Result<PathBuf, Error> {
     make(data)?;
-    leave_out(data).map_err(|error| Error::storage("write into", data, &error))?;
+    ignore_if_empty(data).map_err(|error| Error::storage("write into", data, &error))?;
     data.canonicalize().map_err(|error| Error::storage("find", data, &error))
 }
 

@@ -14,7 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
-use dagmar_storage::segments::chunk::{self, Body};
+use dagmar_storage::segments::chunk::{self, ChunkBuilder};
 use dagmar_storage::segments::{LogError, segment_path, segments_in, visit_chunks};
 use tracing::error;
 
@@ -61,7 +61,7 @@ struct Segment {
 }
 
 struct Attempt {
-    body: Body,
+    body: ChunkBuilder,
     /// None until the first chunk.
     segment: Option<u32>,
     /// Offset and length of each chunk.
@@ -209,7 +209,7 @@ impl Segments {
 
 impl Attempt {
     fn new(fence: Fence) -> Self {
-        let (body, chunks) = (Body::new(fence), Vec::new());
+        let (body, chunks) = (ChunkBuilder::new(fence), Vec::new());
         Attempt { body, segment: None, chunks, stored: 0, dropped: 0 }
     }
 
@@ -307,7 +307,7 @@ impl Inner {
     fn drop_body(&mut self, fence: Fence) {
         if let Some(attempt) = self.attempts.get_mut(&fence) {
             attempt.dropped += attempt.body.payload;
-            attempt.body = Body::new(fence);
+            attempt.body = ChunkBuilder::new(fence);
             self.lost = self.lost.take().or_else(|| self.fault.clone());
         }
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dagmar_common::ids::Digest;
-use dagmar_storage::Manifest;
+use dagmar_storage::CodeManifest;
 
 use crate::removal::remove_all;
 
@@ -25,7 +25,7 @@ const KEEP_TIMES: [u32; 5] = [0xEF53, 0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0x7
 pub struct ProjectCopy {
     pub code: Digest,
     pub path: PathBuf,
-    pub manifest: Arc<Manifest>,
+    pub manifest: Arc<CodeManifest>,
     root: Node,
     /// A time before the last trial began. Later changes of a file give it at least this time.
     moved: Time,
@@ -49,7 +49,11 @@ struct Stamp {
 
 impl ProjectCopy {
     /// Takes a directory into which the project was just unpacked.
-    pub fn new(code: Digest, manifest: Arc<Manifest>, path: PathBuf) -> io::Result<ProjectCopy> {
+    pub fn new(
+        code: Digest,
+        manifest: Arc<CodeManifest>,
+        path: PathBuf,
+    ) -> io::Result<ProjectCopy> {
         let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
         Ok(ProjectCopy { code, path, manifest, root, moved: (0, 0) })
     }
@@ -128,22 +132,25 @@ fn time_of(found: &Metadata) -> Time {
 mod tests {
     use std::process::Command;
 
-    use dagmar_storage::{Content, Entry, Store};
+    use dagmar_storage::{BlobStore, ManifestContent, ManifestEntry};
     use tempfile::TempDir;
 
     use super::*;
 
     /// A copy with two files of one name and size, after a step has run this script in it.
     fn after(script: &str, directory: &Path) -> ProjectCopy {
-        let store = Store::open(&directory.join("blobs")).unwrap();
-        let mut intake = store.intake().unwrap();
+        let store = BlobStore::open(&directory.join("blobs")).unwrap();
+        let mut writer = store.writer().unwrap();
         let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
             let blob = Digest::of(text);
-            intake.take(blob, text, true).unwrap();
-            Entry { path: path.into(), content: Content::File { blob, size: 2, is_program: false } }
+            writer.append(blob, text, true).unwrap();
+            ManifestEntry {
+                path: path.into(),
+                content: ManifestContent::File { blob, size: 2, is_program: false },
+            }
         });
-        intake.keep().unwrap();
-        let manifest = Arc::new(Manifest::new(entries.to_vec()).unwrap());
+        writer.commit().unwrap();
+        let manifest = Arc::new(CodeManifest::new(entries.to_vec()).unwrap());
         let path = directory.join("new");
         manifest.unpack(&store, &path, std::time::SystemTime::now()).unwrap();
         let mut copy = ProjectCopy::new(Digest::of(b""), manifest, path).unwrap();

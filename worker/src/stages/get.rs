@@ -12,7 +12,7 @@ use dagmar_common::graph::Catalog;
 use dagmar_common::large;
 use dagmar_common::view::Scope;
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::{Store, hash, stays_inside};
+use dagmar_storage::{BlobStore, hash, stays_inside};
 
 use crate::regular;
 use crate::removal::remove_all;
@@ -50,7 +50,7 @@ pub fn choose(
 pub fn drop_replaced_objects(
     there: &mut BTreeMap<Arc<str>, DataFile>,
     scope: &Scope,
-    store: &Store,
+    store: &BlobStore,
 ) -> Result<(), Error> {
     let file_name = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
     let mut named = BTreeSet::new();
@@ -91,7 +91,7 @@ fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Error {
 }
 
 /// Copies a file to its place in `directory`, unless it is there already.
-pub fn place(store: &Store, file: &DataFile, directory: &Path) -> Result<(), Error> {
+pub fn place(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(), Error> {
     let path = directory.join(&*file.path);
     if is_there(file, &path) {
         return Ok(());

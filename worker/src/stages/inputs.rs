@@ -14,7 +14,7 @@ use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
-use dagmar_storage::{Store, hash};
+use dagmar_storage::{BlobStore, hash};
 use serde::{Deserialize, Serialize};
 
 use super::put;
@@ -94,7 +94,7 @@ impl Snapshot {
         start: &Start,
         put: &[DataFile],
         earlier: &FileRoles,
-        store: &Store,
+        store: &BlobStore,
     ) -> FileRoles {
         let mut roles = FileRoles::default();
         if !self.is_in_place {
@@ -144,7 +144,7 @@ impl Snapshot {
     }
 
     /// The files that keep a result from being restored in place.
-    pub fn conflicts(&self, roles: &FileRoles, put: &[DataFile], store: &Store) -> Vec<String> {
+    pub fn conflicts(&self, roles: &FileRoles, put: &[DataFile], store: &BlobStore) -> Vec<String> {
         if !self.is_in_place {
             return Vec::new();
         }

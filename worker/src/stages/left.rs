@@ -10,7 +10,7 @@ use dagmar_common::lease::{OutputValue, OutputWay};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
-use dagmar_storage::was_found;
+use dagmar_storage::is_unmodified_input;
 
 use super::put::find;
 
@@ -81,7 +81,7 @@ impl Search<'_> {
             let Ok(metadata) = entry.metadata() else { continue };
             let name = entry.file_name();
             let name = name.to_string_lossy();
-            if was_found(&metadata) || name.starts_with('.') || name == CACHE {
+            if is_unmodified_input(&metadata) || name.starts_with('.') || name == CACHE {
                 continue;
             }
             let inner = if path.is_empty() { name.into_owned() } else { format!("{path}/{name}") };

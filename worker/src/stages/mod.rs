@@ -32,7 +32,7 @@ use dagmar_common::graph::Task;
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::{Outcome, Start};
-use dagmar_storage::Store;
+use dagmar_storage::BlobStore;
 use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 
@@ -56,10 +56,10 @@ const THREADS: usize = 2;
 
 /// The store of the cluster, from which workers get blobs and to which they bring them.
 pub trait Remote: Send + Sync {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error>;
+    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Returns when the blobs are durable there.
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error>;
+    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Notes the list of files that a trial of a run has kept so far; None: it needs them no more.
     fn keep(

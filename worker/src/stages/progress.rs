@@ -15,7 +15,7 @@ use dagmar_common::graph::{Catalog, Task};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::lease::{Outcome, Start};
 use dagmar_storage::files::{AtomicFile, Durability};
-use dagmar_storage::{Comparison, Given, Sources, Store, text_of};
+use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, text_of};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
@@ -78,11 +78,11 @@ impl Workspaces {
         let Some(code) = start.code else { return Ok(String::new()) };
         let (store, (manifest, _)) = (self.store()?, self.project(code)?);
         let values: Vec<_> = start.scope.flatten().into_iter().collect();
-        let given = Given::new("", &values).with_copies();
+        let given = InputContext::new("", &values).with_copies();
         let text = |_: &str, blob: Option<Digest>| text_of(&store.path(blob?));
         // Against an empty project, each file that is read is a change.
-        let (none, all) = (Sources::default(), Sources::of(&manifest));
-        let read = Comparison::new([&none, &all], &given, &text).changes(&start.task);
+        let (none, all) = (InputFingerprints::default(), InputFingerprints::of(&manifest));
+        let read = InputComparison::new([&none, &all], &given, &text).changes(&start.task);
         let lines = read.iter().filter_map(|it| Some(format!("{} {}\n", it.what, it.blobs()[1]?)));
         Ok(lines.collect())
     }
@@ -225,7 +225,7 @@ pub fn watch(site: &Arc<Workspaces>, has_begun: &AtomicBool) -> std::io::Result<
 
 /// Stores the folders of a task that has run in the directory of its project. Returns their list,
 /// if they have files.
-pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<Digest>, Error> {
+pub fn store_kept(store: &BlobStore, task: &Task, project: &Path) -> Result<Option<Digest>, Error> {
     let directory = directory_of(task, project);
     if !directory.is_dir() {
         return Ok(None);
@@ -236,7 +236,7 @@ pub fn store_kept(store: &Store, task: &Task, project: &Path) -> Result<Option<D
 }
 
 fn store_files(
-    store: &Store,
+    store: &BlobStore,
     patterns: &[String],
     directory: &Path,
 ) -> Result<Vec<DataFile>, Error> {
@@ -246,7 +246,7 @@ fn store_files(
 }
 
 fn write_list(
-    store: &Store,
+    store: &BlobStore,
     files: &[DataFile],
     links: Vec<(String, String)>,
 ) -> Result<Digest, Error> {
@@ -254,9 +254,9 @@ fn write_list(
     all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
     let text = serde_json::json!(all).to_string();
     let list = Digest::of(text.as_bytes());
-    let mut intake = store.intake()?;
-    intake.take(list, text.as_bytes(), true)?;
-    intake.keep()?;
+    let mut writer = store.writer()?;
+    writer.append(list, text.as_bytes(), true)?;
+    writer.commit()?;
     Ok(list)
 }
 

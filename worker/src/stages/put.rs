@@ -11,7 +11,7 @@ use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_storage::files::walk_error;
-use dagmar_storage::{Intake, Manifest, Store, hash, stays_inside};
+use dagmar_storage::{BlobStore, BlobWriter, CodeManifest, hash, stays_inside};
 use walkdir::WalkDir;
 
 use super::Ended;
@@ -31,20 +31,20 @@ pub struct Step<'a> {
     pub objects: &'a Path,
     pub has_succeeded: bool,
     /// The copy of a project in which the step ran, if it had one of its own.
-    pub project: Option<(&'a Path, &'a Manifest)>,
+    pub project: Option<(&'a Path, &'a CodeManifest)>,
 }
 
 /// Copies the files into the store.
-pub fn keep(store: &Store, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Error> {
-    let mut intake = store.intake()?;
-    let files = take(&mut intake, catalog, step)?;
-    intake.keep_durably().map(|()| files)
+pub fn keep(store: &BlobStore, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Error> {
+    let mut writer = store.writer()?;
+    let files = take(&mut writer, catalog, step)?;
+    writer.commit_durably().map(|()| files)
 }
 
 /// Copies the files into an intake. A task that failed hands on what it has written: there, a
 /// missing file is no second error.
 pub fn take(
-    intake: &mut Intake<'_>,
+    writer: &mut BlobWriter<'_>,
     catalog: &Catalog,
     step: &Step<'_>,
 ) -> Result<Vec<DataFile>, Error> {
@@ -88,7 +88,7 @@ pub fn take(
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
         let (blob, size) = match is_hash_only {
             true => (hash(source).map_err(fault)?, metadata.len()),
-            false => intake.take_open(source, &place)?,
+            false => writer.add_open_file(source, &place)?,
         };
         let is_program = metadata.permissions().mode() & 0o100 != 0;
         let is_stored = !is_hash_only;

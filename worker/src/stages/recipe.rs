@@ -11,7 +11,7 @@ use dagmar_common::data::{Pattern, is_object};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
-use dagmar_storage::{Given, Named, VARIABLE, concerns, hash};
+use dagmar_storage::{InputContext, InputReferences, VARIABLE, concerns, hash};
 
 use crate::regular;
 
@@ -56,8 +56,8 @@ pub fn recipe(
         }
     }
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
-    let given = Given::new("", &values);
-    let mut named = Named::by(&start.task, &given);
+    let given = InputContext::new("", &values);
+    let mut named = InputReferences::by(&start.task, &given);
     let own = surroundings.working_dir.as_deref().unwrap_or_default();
     named.each((base, own), &given, &mut |path, name| {
         if recipe.len() >= FILES_MAX {
@@ -80,8 +80,8 @@ pub fn recipe(
 /// Corrects the recipe of a trial for the files of earlier steps, which are not in place yet.
 pub fn with_coming_files(mut recipe: CacheKey, start: &Start, base: &Path) -> io::Result<CacheKey> {
     let values: Vec<_> = start.scope.flatten().into_iter().collect();
-    let given = Given::new("", &values);
-    let mut named = Named::by(&start.task, &given);
+    let given = InputContext::new("", &values);
+    let mut named = InputReferences::by(&start.task, &given);
     let own = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
     // Scripts name files, too.
     named.each((base, own), &given, &mut |_, _| Ok(()))?;

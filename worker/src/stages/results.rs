@@ -21,7 +21,7 @@ use dagmar_common::large;
 use dagmar_common::lease::{Ending, Outcome, OutputValue, OutputWay, Start};
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
-use dagmar_storage::{Notes, PACKAGE, PYTHON, SALT};
+use dagmar_storage::{PACKAGE, PYTHON, ResultCache, SALT};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -312,7 +312,7 @@ impl Workspaces {
     }
 
     fn read_note<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let notes = Notes::beside(&self.blobs);
+        let notes = ResultCache::beside(&self.blobs);
         let text = match &self.remote {
             Some(remote) => remote.find_note(name)?,
             None => notes.read(name).map_err(|e| Error::storage("read", &notes.path(name), &e))?,
@@ -322,7 +322,7 @@ impl Workspaces {
     }
 
     fn write_note(&self, name: &str, note: &impl Serialize) -> Result<(), Error> {
-        let notes = Notes::beside(&self.blobs);
+        let notes = ResultCache::beside(&self.blobs);
         let fault = |error: io::Error| Error::storage("write", &notes.path(name), &error);
         let text = serde_json::to_vec(note).map_err(|error| fault(error.into()))?;
         match &self.remote {

@@ -16,7 +16,7 @@ use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
 use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::output::OutputKind;
-use dagmar_storage::{Manifest, Store, mark_got, stays_inside};
+use dagmar_storage::{BlobStore, CodeManifest, mark_as_input, stays_inside};
 use tracing::warn;
 
 use crate::removal::remove_all;
@@ -39,7 +39,7 @@ const SEND_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const OBJECTS: &str = "objects-";
 
 /// A project whose files are all in the store, once it is here. The lock is held while they come.
-type Project = Arc<Mutex<Option<(Arc<Manifest>, SystemTime)>>>;
+type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
 
 /// The directory of one trial for the objects that its function gets and returns. In the directory
 /// of all steps, items of a map would find those of each other.
@@ -68,7 +68,7 @@ pub struct Workspaces {
     pub workspaces: PathBuf,
     pub(super) blobs: PathBuf,
     /// Opened when the first trial needs it.
-    store: OnceLock<Store>,
+    store: OnceLock<BlobStore>,
     /// None: the store here is the only one, and trials without a project run in place.
     pub(super) remote: Option<Box<dyn Remote>>,
     pub(super) results: Results,
@@ -168,13 +168,13 @@ impl Workspaces {
         self.is_left.load(Ordering::Relaxed)
     }
 
-    pub(super) fn store(&self) -> Result<&Store, Error> {
+    pub(super) fn store(&self) -> Result<&BlobStore, Error> {
         if let Some(store) = self.store.get() {
             return Ok(store);
         }
         let opened = match self.remote {
-            None => Store::open(&self.blobs)?,
-            Some(_) => Store::open_cache(&self.blobs, BLOB_CACHE_BYTES_MAX)?,
+            None => BlobStore::open(&self.blobs)?,
+            Some(_) => BlobStore::open_cache(&self.blobs, BLOB_CACHE_BYTES_MAX)?,
         };
         Ok(self.store.get_or_init(|| opened))
     }
@@ -261,7 +261,7 @@ impl Workspaces {
             get::place(self.store()?, &file, to)?;
             if is_marked {
                 let path = to.join(&*file.path);
-                let marked = File::open(&path).and_then(|file| mark_got(&file));
+                let marked = File::open(&path).and_then(|file| mark_as_input(&file));
                 marked.map_err(|error| Error::storage("write", &path, &error))?;
             }
         }
@@ -289,10 +289,10 @@ impl Workspaces {
             has_succeeded,
             project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
         };
-        let mut intake = None;
+        let mut writer = None;
         let files = masked.and_then(|()| match catalog.put.is_empty() {
             true => Ok(Vec::new()),
-            false => put::take(intake.insert(self.store()?.intake()?), &catalog, &step),
+            false => put::take(writer.insert(self.store()?.writer()?), &catalog, &step),
         });
         if objects.exists() {
             self.remove(&objects);
@@ -302,16 +302,16 @@ impl Workspaces {
             let behind = || left::behind(&ended.directory, &files, kept);
             let mut left = ended.workspace.as_ref().and_then(|_| tenant::act(behind));
             let mut outcome = outcome.clone();
-            values::take(self.store()?, &mut intake, &mut outcome.outputs)?;
+            values::take(self.store()?, &mut writer, &mut outcome.outputs)?;
             if let Some(masks) = &ended.masks {
                 files.iter_mut().for_each(|file| mask_path(masks, file));
                 left.iter_mut().for_each(|remark| mask_value(masks, remark));
             }
             let outcome = add(outcome, &files, left)?;
             // Only now: a blob that no outcome names would outlive its run.
-            if let Some(intake) = intake {
-                let blobs: Vec<Digest> = intake.whole().collect();
-                intake.keep_durably()?;
+            if let Some(writer) = writer {
+                let blobs: Vec<Digest> = writer.blobs().collect();
+                writer.commit_durably()?;
                 self.send(&blobs, is_wanted)?;
             }
             Ok(outcome)
@@ -382,7 +382,7 @@ impl Workspaces {
     }
 
     /// A project, and the time at which all of its files were checked.
-    pub(super) fn project(&self, code: Digest) -> Result<(Arc<Manifest>, SystemTime), Error> {
+    pub(super) fn project(&self, code: Digest) -> Result<(Arc<CodeManifest>, SystemTime), Error> {
         let project = {
             let mut projects = lock(&self.projects);
             if projects.len() >= PROJECTS_KNOWN_MAX && !projects.contains_key(&code) {
@@ -399,7 +399,7 @@ impl Workspaces {
         let (mut bytes, path) = (Vec::new(), store.path(code));
         let read = store.read(code)?.read_to_end(&mut bytes);
         read.map_err(|error| Error::storage("read", &path, &error))?;
-        let manifest = Arc::new(Manifest::decode(&bytes)?);
+        let manifest = Arc::new(CodeManifest::decode(&bytes)?);
         self.bring(manifest.blobs())?;
         Ok(project.insert((manifest, SystemTime::now())).clone())
     }

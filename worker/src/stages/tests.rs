@@ -12,7 +12,7 @@ use dagmar_common::graph::Catalog;
 use dagmar_common::lease::{Ending, ExitReason, OutputValue};
 use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Scope, View};
-use dagmar_storage::{Content, Entry, Manifest};
+use dagmar_storage::{CodeManifest, ManifestContent, ManifestEntry};
 use tempfile::TempDir;
 
 use super::*;
@@ -33,16 +33,16 @@ impl Memory {
 }
 
 impl Remote for Memory {
-    fn fetch(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
-        let (there, mut intake) = (self.0.lock().unwrap(), store.intake()?);
+    fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
+        let (there, mut writer) = (self.0.lock().unwrap(), store.writer()?);
         for blob in blobs {
             let found = there.get(blob).ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
-            intake.take(*blob, found, true)?;
+            writer.append(*blob, found, true)?;
         }
-        intake.keep()
+        writer.commit()
     }
 
-    fn send(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         for blob in blobs {
             self.add(&fs::read(store.path(*blob)).unwrap());
         }
@@ -147,8 +147,9 @@ fn start(fence: u64, get: &[&str], put: &[&str], seen: &[OutputValue]) -> Start 
 
 /// The project with one file.
 fn project(memory: &Memory) -> Digest {
-    let content = Content::File { blob: memory.add(TEXT), size: 4, is_program: false };
-    let manifest = Manifest::new(vec![Entry { path: "a/b.csv".into(), content }]).unwrap();
+    let content = ManifestContent::File { blob: memory.add(TEXT), size: 4, is_program: false };
+    let manifest =
+        CodeManifest::new(vec![ManifestEntry { path: "a/b.csv".into(), content }]).unwrap();
     memory.add(&manifest.encode())
 }
 

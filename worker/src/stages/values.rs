@@ -6,13 +6,13 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large::reference;
 use dagmar_common::lease::OutputValue;
 use dagmar_common::limits::{LARGE_VALUE_BYTES, OUTCOME_BYTES_MAX};
-use dagmar_storage::{Intake, Store};
+use dagmar_storage::{BlobStore, BlobWriter};
 
 /// Adds the texts of large values to an intake, which the first text begins. If the other values
 /// together are too much for an outcome, the largest of them go too.
 pub fn take<'a>(
-    store: &'a Store,
-    intake: &mut Option<Intake<'a>>,
+    store: &'a BlobStore,
+    writer: &mut Option<BlobWriter<'a>>,
     outputs: &mut [OutputValue],
 ) -> Result<(), Error> {
     let size = |output: &&mut OutputValue| output.value.spelled().len();
@@ -29,11 +29,11 @@ pub fn take<'a>(
         if reference.spelled().len() >= bytes {
             break;
         }
-        let intake = match &mut *intake {
-            Some(intake) => intake,
-            None => intake.insert(store.intake()?),
+        let writer = match &mut *writer {
+            Some(writer) => writer,
+            None => writer.insert(store.writer()?),
         };
-        intake.take(text, output.value.spelled().as_bytes(), true)?;
+        writer.append(text, output.value.spelled().as_bytes(), true)?;
         total = total - bytes + reference.spelled().len();
         output.value = reference;
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use dagmar_storage::{hash, is_left_out};
+use dagmar_storage::{hash, is_ignored_dir};
 
 use crate::regular;
 
@@ -68,7 +68,7 @@ fn sources(folder: &Path, is_in_package: bool) -> io::Result<String> {
         }
         let is_code = name.rsplit_once('.').is_some_and(|(_, ending)| CODE.contains(&ending));
         let found = match entry.file_type()?.is_dir() {
-            true if is_left_out(&path) || path.join("pyvenv.cfg").exists() => continue,
+            true if is_ignored_dir(&path) || path.join("pyvenv.cfg").exists() => continue,
             true => sources(&path, is_in_package)?,
             false if (is_in_package || is_code) && path.is_file() => content(&path)?,
             false => continue,

@@ -14,7 +14,7 @@ use dagmar_common::ids::Digest;
 use dagmar_proto::convert::{blob_piece, blob_pieces, digest_bytes, digests};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_client::BlobServiceClient;
-use dagmar_storage::{Content, Manifest, Store, hash};
+use dagmar_storage::{BlobStore, CodeManifest, ManifestContent, hash};
 
 use super::malformed;
 use crate::Client;
@@ -36,12 +36,14 @@ type Files = BTreeMap<Digest, (PathBuf, u64)>;
 
 impl Client {
     /// Sends the files of a project, and returns the hash of its manifest.
-    pub fn send_code(&self, root: &Path, manifest: &Manifest) -> Result<Digest, Error> {
+    pub fn send_code(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         let bytes = manifest.encode();
         let code = Digest::of(&bytes);
         let files = manifest.entries().iter().filter_map(|entry| match entry.content {
-            Content::File { blob, size, .. } => Some((blob, (root.join(&entry.path), size))),
-            Content::Link { .. } => None,
+            ManifestContent::File { blob, size, .. } => {
+                Some((blob, (root.join(&entry.path), size)))
+            }
+            ManifestContent::Link { .. } => None,
         });
         let files: Files = files.collect();
         match self.send_files(&files, Some((code, &bytes))) {
@@ -65,7 +67,7 @@ impl Client {
     /// Sends blobs of a store.
     pub fn send_blobs(
         &self,
-        store: &Store,
+        store: &BlobStore,
         blobs: impl Iterator<Item = Digest>,
     ) -> Result<(), Error> {
         let files: Files = blobs.map(|blob| (blob, (store.path(blob), u64::MAX))).collect();
@@ -73,20 +75,20 @@ impl Client {
     }
 
     /// Brings blobs into a store.
-    pub fn fetch_blobs(&self, store: &Store, blobs: &[Digest]) -> Result<(), Error> {
+    pub fn fetch_blobs(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         if blobs.is_empty() {
             return Ok(());
         }
         let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };
-        let (mut pieces, mut intake) = (self.ask_within(FOUND_WITHIN, get)?, store.intake()?);
+        let (mut pieces, mut writer) = (self.ask_within(FOUND_WITHIN, get)?, store.writer()?);
         let mut next = || self.runtime.block_on(pieces.message());
         while let Some(piece) = next().map_err(|status| self.asked.told(&status))? {
             let (blob, bytes, is_last) = blob_piece(piece).map_err(malformed)?;
-            intake.take(blob, &bytes, is_last)?;
+            writer.append(blob, &bytes, is_last)?;
         }
-        intake.keep_durably()
+        writer.commit_durably()
     }
 
     /// Sends the files that the coordinator does not have, and perhaps a manifest.

@@ -19,7 +19,7 @@ const PIECE_US: i64 = 1_000;
 
 /// The body of an attempt's next chunk, gathered in memory.
 #[derive(Debug)]
-pub struct Body {
+pub struct ChunkBuilder {
     bytes: Vec<u8>,
     /// The last piece: its offset, its stream and its time.
     last: Option<(usize, Stream, i64)>,
@@ -27,9 +27,9 @@ pub struct Body {
     pub payload: u64,
 }
 
-impl Body {
+impl ChunkBuilder {
     pub fn new(fence: Fence) -> Self {
-        Body { bytes: fence.0.to_le_bytes().to_vec(), last: None, payload: 0 }
+        ChunkBuilder { bytes: fence.0.to_le_bytes().to_vec(), last: None, payload: 0 }
     }
 
     pub fn fence(&self) -> Fence {
@@ -82,22 +82,22 @@ impl Body {
         (out.len() - before) as u32
     }
 
-    pub fn pieces(&self) -> Pieces<'_> {
-        Pieces { rest: &self.bytes[FENCE_BYTES..] }
+    pub fn pieces(&self) -> ChunkPieces<'_> {
+        ChunkPieces { rest: &self.bytes[FENCE_BYTES..] }
     }
 }
 
 /// Reads the first chunk in `bytes`: the attempt's fence, its pieces, and the bytes behind it.
-pub fn open_first(bytes: &[u8]) -> Result<(Fence, Pieces<'_>, &[u8]), EnvelopeError> {
-    let (_, body, behind) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
+pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkPieces<'_>, &[u8]), EnvelopeError> {
+    let (_, body, remainder) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
     let Some((fence, rest)) = body.split_first_chunk() else {
         return Err(EnvelopeError::Foreign);
     };
-    Ok((Fence(u64::from_le_bytes(*fence)), Pieces { rest }, behind))
+    Ok((Fence(u64::from_le_bytes(*fence)), ChunkPieces { rest }, remainder))
 }
 
 /// The same chunk, as long as it was and without its text.
-pub fn blanked(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
+pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
     let (_, body, _) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
     let mut body = body.to_vec();
     // Zeros read as pieces without any bytes.
@@ -112,9 +112,9 @@ pub fn whole_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, Envelope
     while !rest.is_empty() {
         let start = bytes.len() - rest.len();
         match open_first(rest) {
-            Ok((fence, _, behind)) => {
-                chunks.push((fence, start..bytes.len() - behind.len()));
-                rest = behind;
+            Ok((fence, _, remainder)) => {
+                chunks.push((fence, start..bytes.len() - remainder.len()));
+                rest = remainder;
             }
             Err(EnvelopeError::Torn { .. }) => break,
             Err(error) => return Err(error),
@@ -130,11 +130,11 @@ pub fn fence_of(head: &[u8; HEAD_BYTES + FENCE_BYTES]) -> Fence {
 
 /// An iterator over pieces, in the order in which they were read from the task.
 #[derive(Clone, Copy, Debug)]
-pub struct Pieces<'a> {
+pub struct ChunkPieces<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Iterator for Pieces<'a> {
+impl<'a> Iterator for ChunkPieces<'a> {
     type Item = LogText<&'a [u8]>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn pieces_keep_their_order_and_join_within_a_millisecond() {
         use Stream::{Stderr, Stdout};
-        let mut body = Body::new(Fence(5));
+        let mut body = ChunkBuilder::new(Fence(5));
         body.push(text(Stdout, 7, 0, b"a"));
         body.push(text(Stdout, 1_006, 0, b"b\n"));
         body.push(text(Stdout, 1_007, 0, b"later"));
@@ -197,7 +197,7 @@ mod tests {
     /// Stored forms are frozen: later versions read these bytes.
     #[test]
     fn version_1_keeps_its_bytes() {
-        let mut body = Body::new(Fence(0x0102));
+        let mut body = ChunkBuilder::new(Fence(0x0102));
         body.push(text(Stream::Stderr, 3, 4, b"x"));
         let mut out = Vec::new();
         body.seal_into(&mut out);

@@ -7,6 +7,6 @@ pub use dagmar_common::record::follow::{LogText, Stream};
 
 pub use chunk::whole_chunks;
 pub use read::{
-    LogError, blank, chunks_in, holds, locate, read, search, segment_path, segments_in,
+    LogError, chunks_in, holds, locate, read, redact, search, segment_path, segments_in,
     visit_chunks,
 };

@@ -117,7 +117,7 @@ pub fn visit_chunks(
 
 /// Overwrites the output of some attempts in a segment. All other chunks keep their places. A
 /// segment that was last written before `since` has none of it.
-pub fn blank(
+pub fn redact(
     directory: &Path,
     number: u32,
     attempts: &BTreeSet<Fence>,
@@ -138,8 +138,8 @@ pub fn blank(
     for (_, range) in chunks {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         file.read_exact_at(&mut bytes, range.start).map_err(LogError::Read)?;
-        let blanked = chunk::blanked(&bytes).map_err(|it| LogError::Damaged(number, it))?;
-        file.write_all_at(&blanked, range.start).map_err(LogError::Read)?;
+        let redacted = chunk::redacted(&bytes).map_err(|it| LogError::Damaged(number, it))?;
+        file.write_all_at(&redacted, range.start).map_err(LogError::Read)?;
     }
     // The age of a segment decides when it is removed.
     file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogError::Read)
@@ -171,10 +171,10 @@ pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogPlace>, LogErr
 /// Visits every chunk of every segment, with the number of its segment.
 fn search_chunks(
     directory: &Path,
-    mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::Pieces<'_>),
+    mut visit: impl FnMut(u32, Range<u64>, Fence, chunk::ChunkPieces<'_>),
 ) -> Result<(), LogError> {
     for segment in segments_in(directory).map_err(LogError::Read)? {
-        let mut visit = |chunk, found, pieces: chunk::Pieces<'_>| {
+        let mut visit = |chunk, found, pieces: chunk::ChunkPieces<'_>| {
             visit(segment, chunk, found, pieces);
         };
         match walk(directory, segment, 0..u64::MAX, &mut visit) {
@@ -190,7 +190,7 @@ fn walk(
     directory: &Path,
     number: u32,
     range: Range<u64>,
-    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::Pieces<'_>),
+    visit: &mut dyn FnMut(Range<u64>, Fence, chunk::ChunkPieces<'_>),
 ) -> Result<(), LogError> {
     let file = match File::open(segment_path(directory, number)) {
         Ok(file) => file,
@@ -202,9 +202,9 @@ fn walk(
     let (mut buffer, mut have, mut next) = (vec![0; READ_BYTES], 0, range.start);
     loop {
         let left = range.end.saturating_sub(next + have as u64);
-        let room = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len() - have);
+        let capacity = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len() - have);
         let at = next + have as u64;
-        let read = match file.read_at(&mut buffer[have..have + room], at) {
+        let read = match file.read_at(&mut buffer[have..have + capacity], at) {
             Ok(read) => read,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(LogError::Read(error)),
@@ -213,11 +213,11 @@ fn walk(
         let mut rest = &buffer[..have];
         while !rest.is_empty() {
             match chunk::open_first(rest) {
-                Ok((fence, pieces, behind)) => {
+                Ok((fence, pieces, remainder)) => {
                     let start = next + (have - rest.len()) as u64;
-                    let end = next + (have - behind.len()) as u64;
+                    let end = next + (have - remainder.len()) as u64;
                     visit(start..end, fence, pieces);
-                    rest = behind;
+                    rest = remainder;
                 }
                 Err(EnvelopeError::Torn { need, .. }) if need > READ_BYTES => {
                     return Err(LogError::TooLong(number, need));

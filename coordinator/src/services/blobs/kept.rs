@@ -74,13 +74,13 @@ impl Blobs {
     /// Tells the other coordinators of a list, since any of them may remove the run.
     pub(super) async fn mark_kept(&self, run: &str, list: Digest) -> Result<(), Error> {
         let Some(store) = self.shared_results() else { return Ok(()) };
-        store.put_mark(&format!("{}/{list}", marks_of(run))).await
+        store.put_marker(&format!("{}/{list}", marks_of(run))).await
     }
 
     /// The lists of a run that all coordinators have noted.
     fn marked(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
         let Some(store) = self.shared_results() else { return Ok(Vec::new()) };
-        let names = self.runtime.block_on(store.names_after(&marks_of(run.as_str()), ""))?;
+        let names = self.runtime.block_on(store.list_after(&marks_of(run.as_str()), ""))?;
         Ok(names.iter().filter_map(|name| Digest::from_hex(name)).collect())
     }
 }

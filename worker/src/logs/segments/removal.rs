@@ -6,7 +6,7 @@ use std::io;
 use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
-use dagmar_storage::segments::{LogError, blank, segment_path, segments_in};
+use dagmar_storage::segments::{LogError, redact, segment_path, segments_in};
 
 use super::Segments;
 
@@ -20,7 +20,7 @@ impl Segments {
         self.write();
         let directory = self.directory();
         let numbers = segments_in(&directory).map_err(LogError::Read)?;
-        numbers.into_iter().try_for_each(|number| blank(&directory, number, attempts, since))
+        numbers.into_iter().try_for_each(|number| redact(&directory, number, attempts, since))
     }
 
     /// Removes segments that were last written before this time.

@@ -10,13 +10,13 @@ const CAUSE_CHARACTERS_MAX: usize = 300;
 
 /// Words with which servers refuse credentials that were right once.
 const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "token has expired"];
-const CLOCK_IS_OFF: &str = "RequestTimeTooSkewed";
+const CLOCK_SKEW: &str = "RequestTimeTooSkewed";
 
 /// One sentence that names the store and what it denies; `what` is writing, reading or removing.
 pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
     let why = cause(error);
     let of = |code, message: String| Error::new(code, message).with_detail(&why);
-    if why.contains(CLOCK_IS_OFF) {
+    if why.contains(CLOCK_SKEW) {
         return of(Code::Forbidden, format!("{url} refuses this host, because its clock is off"))
             .with_help("timedatectl set-ntp true    then the same again");
     }
@@ -29,40 +29,43 @@ pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
     }
     let denies = || format!("{url} denies {what} to this host");
     match error {
-        _ if system(error).is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
+        _ if os_error(error).is_some_and(|it| it.kind() == ErrorKind::PermissionDenied) => {
             of(Code::Forbidden, denies()).with_help("chmod, or the same as the user who owns it")
         }
-        _ if system(error).is_some_and(|it| it.kind() == ErrorKind::StorageFull) => {
+        _ if os_error(error).is_some_and(|it| it.kind() == ErrorKind::StorageFull) => {
             of(Code::Unreachable, format!("{url} is full")).with_help("make room there")
         }
-        StoreError::PermissionDenied { .. } => of(Code::Forbidden, denies()).with_help(KEYS),
+        StoreError::PermissionDenied { .. } => {
+            of(Code::Forbidden, denies()).with_help(HELP_CREDENTIALS)
+        }
         StoreError::Unauthenticated { .. } => {
             of(Code::Forbidden, format!("{url} does not accept the credentials of this host"))
-                .with_help(KEYS)
+                .with_help(HELP_CREDENTIALS)
         }
         StoreError::NotFound { .. } => {
             of(Code::NotFound, format!("{url} has no such object or bucket"))
                 .with_help("create the bucket, or name another one")
         }
-        _ => of(Code::Unreachable, format!("{what} fails in {url}")).with_help(PLACE),
+        _ => of(Code::Unreachable, format!("{what} fails in {url}")).with_help(HELP_ENDPOINT),
     }
 }
 
-const KEYS: &str = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a role of this host";
-const PLACE: &str = "AWS_ENDPOINT_URL and AWS_REGION, if they do not lead to the store";
+const HELP_CREDENTIALS: &str =
+    "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a role of this host";
+const HELP_ENDPOINT: &str = "AWS_ENDPOINT_URL and AWS_REGION, if they do not lead to the store";
 
 fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |it| it.source())
 }
 
 /// The error of the operating system behind it, if there is one.
-fn system(error: &StoreError) -> Option<&io::Error> {
+fn os_error(error: &StoreError) -> Option<&io::Error> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
 /// The innermost cause, which names the system's or the store's own reason, on one line.
 pub fn cause(error: &StoreError) -> String {
-    let text = match (system(error), chain(error).last()) {
+    let text = match (os_error(error), chain(error).last()) {
         (Some(error), _) => describe_io_error(error),
         (None, last) => last.map_or_else(String::new, ToString::to_string),
     };

@@ -8,10 +8,12 @@ use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::WallTime;
 
-use crate::handed::{Written, writes};
-use crate::named::{Given, Named};
-use crate::sources::{FACT, PACKAGE, PYTHON, SECRET, Source, Sources, VARIABLE, fact_of};
-use crate::spelled::seen_by;
+use crate::inputs::fingerprints::{
+    FACT, FileFingerprint, InputFingerprints, PACKAGE, PYTHON, SECRET, VARIABLE, fact_of,
+};
+use crate::inputs::paths::seen_by;
+use crate::inputs::references::{InputContext, InputReferences};
+use crate::inputs::upstream::{Written, writes};
 
 /// Follows the name of a file that may have had several contents for one run.
 pub const WRITTEN_MEANWHILE: &str = ", which was written while that run went on";
@@ -21,15 +23,15 @@ const TAKING_ALL: [&str; 5] = ["DAGMAR_LISTS", "get_parameter", "**", "Namespace
 
 /// Something that a task reads, and that was not the same for two runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct InputChange {
     /// Such as `file a.csv` or `variable STAGE`.
     pub what: String,
     /// The path of a file.
     pub path: Option<String>,
-    sources: [Option<Source>; 2],
+    sources: [Option<FileFingerprint>; 2],
 }
 
-impl Change {
+impl InputChange {
     /// The hashes of the content; None where it is not there, or too large to be hashed.
     pub fn blobs(&self) -> [Option<Digest>; 2] {
         self.sources.map(|source| source?.hash)
@@ -41,7 +43,7 @@ impl Change {
             let [then, now] = self.sources;
             return [then.map(|_| "one value".to_owned()), now.map(|_| "another".to_owned())];
         }
-        let ways: [fn(&Source) -> Option<String>; 4] = [
+        let ways: [fn(&FileFingerprint) -> Option<String>; 4] = [
             |it| it.hash.map(|hash| format!("{hash:.12}")),
             |it| Some(format!("{} bytes", it.size)),
             |it| {
@@ -55,23 +57,23 @@ impl Change {
 }
 
 /// Files as they were for an earlier run, and as they are now.
-pub struct Comparison<'a> {
-    then: &'a Sources,
-    now: &'a Sources,
-    given: &'a Given,
+pub struct InputComparison<'a> {
+    then: &'a InputFingerprints,
+    now: &'a InputFingerprints,
+    given: &'a InputContext,
     /// The text of a file as it is now, by its path and its hash.
     text: &'a dyn Fn(&str, Option<Digest>) -> Option<String>,
     /// The names that lie in files, by path.
-    followed: RefCell<BTreeMap<String, Rc<Named>>>,
+    followed: RefCell<BTreeMap<String, Rc<InputReferences>>>,
 }
 
-impl<'a> Comparison<'a> {
+impl<'a> InputComparison<'a> {
     pub fn new(
-        [then, now]: [&'a Sources; 2],
-        given: &'a Given,
+        [then, now]: [&'a InputFingerprints; 2],
+        given: &'a InputContext,
         text: &'a dyn Fn(&str, Option<Digest>) -> Option<String>,
     ) -> Self {
-        Comparison { then, now, given, text, followed: RefCell::default() }
+        InputComparison { then, now, given, text, followed: RefCell::default() }
     }
 
     /// Names what a task reads and what is not the same any more: `file a.csv`. Files that the run
@@ -99,7 +101,7 @@ impl<'a> Comparison<'a> {
 
     /// The same without what is not known of one of the times, such as files that changed while a
     /// run went on.
-    pub fn changes(&self, task: &Task) -> Vec<Change> {
+    pub fn changes(&self, task: &Task) -> Vec<InputChange> {
         let change = |name: &String| {
             let pair = [self.then, self.now].map(|all| all.0.get(name).copied());
             if pair.contains(&Some(None)) || writes(task, name) {
@@ -113,7 +115,7 @@ impl<'a> Comparison<'a> {
             }
             let file = fact_of(name).is_none();
             let what = fact_of(name).map_or_else(|| format!("file {name}"), str::to_owned);
-            Some(Change { what, path: file.then(|| name.clone()), sources: pair })
+            Some(InputChange { what, path: file.then(|| name.clone()), sources: pair })
         };
         self.read_by(task).into_iter().filter_map(change).collect()
     }
@@ -180,8 +182,8 @@ impl<'a> Comparison<'a> {
     }
 
     /// The names in the command of a task, and in all files that it leads to.
-    fn named(&self, task: &Task) -> Named {
-        let (mut named, mut seen) = (Named::by(task, self.given), BTreeSet::new());
+    fn named(&self, task: &Task) -> InputReferences {
+        let (mut named, mut seen) = (InputReferences::by(task, self.given), BTreeSet::new());
         while !named.has_all() {
             let paths = self.now.0.iter().filter_map(|(path, source)| {
                 if seen.contains(path) || fact_of(path).is_some() {
@@ -203,19 +205,21 @@ impl<'a> Comparison<'a> {
         named
     }
 
-    fn within(&self, path: &str, own: &str, hash: Option<Digest>) -> Rc<Named> {
+    fn within(&self, path: &str, own: &str, hash: Option<Digest>) -> Rc<InputReferences> {
         if let Some(known) = self.followed.borrow().get(path) {
             return known.clone();
         }
         let text = (self.text)(path, hash);
-        let found = Rc::new(text.map_or_else(Named::default, |text| Named::within(own, &text)));
+        let found = Rc::new(
+            text.map_or_else(InputReferences::default, |text| InputReferences::within(own, &text)),
+        );
         self.followed.borrow_mut().insert(path.to_owned(), found.clone());
         found
     }
 }
 
 /// Whether a task finds this beside its files.
-pub fn concerns(task: &Task, named: &Named, fact: &str) -> bool {
+pub fn concerns(task: &Task, named: &InputReferences, fact: &str) -> bool {
     if let Some(name) = fact.strip_prefix(VARIABLE) {
         let is_own = task.surroundings.env.iter().any(|(known, _)| known == name);
         return !is_own && named.words.contains(name);

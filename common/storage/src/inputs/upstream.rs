@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use dagmar_common::data::Pattern;
 use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
 
-use crate::spelled::{self, is_separator, resolved, seen_by};
+use crate::inputs::paths::{self, is_separator, resolved, seen_by};
 
 /// The files that a task writes, as far as its command tells: `> NAME`, and what it hands on.
 pub struct Written<'a> {
@@ -24,7 +24,7 @@ impl Written<'_> {
         let names = script(task).split('>').skip(1).filter_map(|rest| {
             let line = rest.trim_start_matches([' ', '|']).lines().next()?;
             let plain = line.trim_start_matches(['"', '\'']).split(is_separator).next();
-            let quoted = spelled::words(line).into_iter().next();
+            let quoted = paths::words(line).into_iter().next();
             Some(plain.map(str::to_owned).into_iter().chain(quoted))
         });
         let names = names.flatten().map(|name| resolved("", &name));
@@ -65,7 +65,7 @@ fn script(task: &Task) -> &str {
 }
 
 /// The files that the steps of a graph hand on to later ones.
-pub struct HandedOn<'g> {
+pub struct UpstreamArtifacts<'g> {
     graph: &'g Graph,
     by: Vec<(String, Written<'g>)>,
     /// Each step has a copy of the project, and finds nothing in it but what it gets.
@@ -74,16 +74,16 @@ pub struct HandedOn<'g> {
     all_run: bool,
 }
 
-impl<'g> HandedOn<'g> {
+impl<'g> UpstreamArtifacts<'g> {
     /// Some steps keep their results, and their files come back from the catalog.
     pub fn kept(graph: &'g Graph, has_copies: bool) -> Self {
         let by = graph.steps().map(|(path, task)| (path, Written::by(task)));
         let by = by.filter(|(_, written)| !written.is_empty()).collect();
-        HandedOn { graph, by, has_copies, all_run: false }
+        UpstreamArtifacts { graph, by, has_copies, all_run: false }
     }
 
     pub fn made_again(graph: &'g Graph) -> Self {
-        HandedOn { all_run: true, ..HandedOn::kept(graph, false) }
+        UpstreamArtifacts { all_run: true, ..UpstreamArtifacts::kept(graph, false) }
     }
 
     /// Whether the run itself makes a file of the project for this step.
@@ -132,12 +132,12 @@ mod tests {
         let graph = Graph { tasks, sections: vec![root.finish()], ..Graph::default() }.finish();
         let names = ["out.txt", "left.txt", "log.txt"];
         let reached =
-            |handed: &HandedOn, path| names.map(|name| handed.reaches(name, path, &reads));
-        assert_eq!(reached(&HandedOn::kept(&graph, false), "read"), [true, false, false]);
-        assert_eq!(reached(&HandedOn::made_again(&graph), "read"), [true, true, false]);
-        assert_eq!(reached(&HandedOn::made_again(&graph), "other"), [false; 3]);
+            |handed: &UpstreamArtifacts, path| names.map(|name| handed.reaches(name, path, &reads));
+        assert_eq!(reached(&UpstreamArtifacts::kept(&graph, false), "read"), [true, false, false]);
+        assert_eq!(reached(&UpstreamArtifacts::made_again(&graph), "read"), [true, true, false]);
+        assert_eq!(reached(&UpstreamArtifacts::made_again(&graph), "other"), [false; 3]);
         let gets_nothing = task("cat out.txt", [&[], &[]]);
-        assert!(!HandedOn::kept(&graph, true).reaches("out.txt", "read", &gets_nothing));
-        assert!(HandedOn::kept(&graph, false).reaches("out.txt", "read", &gets_nothing));
+        assert!(!UpstreamArtifacts::kept(&graph, true).reaches("out.txt", "read", &gets_nothing));
+        assert!(UpstreamArtifacts::kept(&graph, false).reaches("out.txt", "read", &gets_nothing));
     }
 }

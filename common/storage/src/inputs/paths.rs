@@ -155,14 +155,14 @@ pub fn without_appended(text: &str) -> String {
 /// Names with separators in them, such as `my file.txt`, and parts of such names beside a wildcard
 /// or a variable.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Spelled {
+pub struct PathTokens {
     pub names: Vec<String>,
     pub parts: Vec<String>,
 }
 
-impl Spelled {
-    pub fn in_text(text: &str) -> Spelled {
-        let mut found = Spelled::default();
+impl PathTokens {
+    pub fn in_text(text: &str) -> PathTokens {
+        let mut found = PathTokens::default();
         // An apostrophe in a comment opens a quote that nobody closes, and quotes in quotes hold
         // commands of their own. So whatever stands between two quotes may be a name, too.
         for line in text.lines() {
@@ -284,10 +284,10 @@ mod tests {
             ("it's open('a b.txt')", "a b.txt"),
         ];
         for (text, name) in cases {
-            let found = Spelled::in_text(text);
+            let found = PathTokens::in_text(text);
             assert!(found.names.iter().any(|it| it == name), "{text}: {found:?}");
         }
-        let parts = |text: &str| Spelled::in_text(text).parts;
+        let parts = |text: &str| PathTokens::in_text(text).parts;
         assert!(parts(r#"cat "$dir/my file.txt""#).contains(&"my file.txt".to_owned()));
         assert!(parts(r"cat my\ dir/a*").contains(&"my dir/a".to_owned()));
         assert_eq!(parts(r#"echo "x is $x""#), Vec::<String>::new());

@@ -7,12 +7,12 @@ use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use serde_json::{Value, json as object};
 
-use crate::States;
+use crate::StepStates;
 
 /// One section after the other, with what each language writes for its parts.
 struct Writer<'a> {
     graph: &'a Graph,
-    states: &'a States,
+    states: &'a StepStates,
     out: String,
     depth: usize,
     language: Language,
@@ -26,13 +26,13 @@ enum Language {
     Mermaid,
 }
 
-pub fn dot(graph: &Graph, states: &States) -> String {
+pub fn dot(graph: &Graph, states: &StepStates) -> String {
     let head = "digraph pipeline {\n  rankdir=LR;\n  compound=true;\n  node [shape=box];\n";
-    write_out((graph, states), Language::Dot, head) + "}\n"
+    render((graph, states), Language::Dot, head) + "}\n"
 }
 
-pub fn mermaid(graph: &Graph, states: &States) -> String {
-    let mut out = write_out((graph, states), Language::Mermaid, "flowchart LR\n");
+pub fn mermaid(graph: &Graph, states: &StepStates) -> String {
+    let mut out = render((graph, states), Language::Mermaid, "flowchart LR\n");
     for (class, color) in COLORS.iter().filter(|_| !states.is_empty()) {
         let _ = writeln!(out, "  classDef {class} stroke:{color}");
     }
@@ -49,7 +49,7 @@ const COLORS: [(&str, &str); 6] = [
     ("skipped", "#c9ced5"),
 ];
 
-fn write_out((graph, states): (&Graph, &States), language: Language, head: &str) -> String {
+fn render((graph, states): (&Graph, &StepStates), language: Language, head: &str) -> String {
     let (out, anchors) = (head.to_owned(), HashMap::new());
     let mut writer = Writer { graph, states, out, depth: 1, language, anchors };
     writer.section(SectionNo(0));
@@ -71,7 +71,7 @@ impl Writer<'_> {
         for node in steps(section) {
             let (id, name) = (id(number, node), quoted(section.name(node)));
             let NodeKind::Composite(composite) = section.kind(node) else {
-                let state = self.states.word(&graph.path(number, node, &[]));
+                let state = self.states.label(&graph.path(number, node, &[]));
                 let color = COLORS.iter().find(|(class, _)| *class == state);
                 self.line(&match (self.language, color) {
                     (Language::Dot, None) => format!("{id} [label={name}];"),
@@ -139,20 +139,23 @@ impl Writer<'_> {
         }
         let anchor = |node| self.anchors.get(&(section, node)).cloned();
         let (Some(tail), Some(head)) = (anchor(from), anchor(to)) else { return };
-        let mut marks = Vec::new();
+        let mut attributes = Vec::new();
         // A composite is a cluster, and lines end at its border.
         if tail != from_id {
-            marks.push(format!("ltail=cluster_{from_id}"));
+            attributes.push(format!("ltail=cluster_{from_id}"));
         }
         if head != to_id {
-            marks.push(format!("lhead=cluster_{to_id}"));
+            attributes.push(format!("lhead=cluster_{to_id}"));
         }
         if !is_plain {
-            marks.push(format!("style=dashed, label=\"{label}\""));
+            attributes.push(format!("style=dashed, label=\"{label}\""));
         }
-        let marks =
-            if marks.is_empty() { String::new() } else { format!(" [{}]", marks.join(", ")) };
-        self.line(&format!("{tail} -> {head}{marks};"));
+        let attributes = if attributes.is_empty() {
+            String::new()
+        } else {
+            format!(" [{}]", attributes.join(", "))
+        };
+        self.line(&format!("{tail} -> {head}{attributes};"));
     }
 }
 
@@ -167,7 +170,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// The steps with their paths, and the lines between them.
-pub fn json(graph: &Graph, states: &States) -> Value {
+pub fn json(graph: &Graph, states: &StepStates) -> Value {
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
         for node in steps(section) {
@@ -187,7 +190,7 @@ pub fn json(graph: &Graph, states: &States) -> Value {
             let is_composite = matches!(section.kind(node), NodeKind::Composite(_));
             let mut step = object!({ "path": path, "is_composite": is_composite });
             if !states.is_empty() {
-                step["state"] = states.word(&path).into();
+                step["state"] = states.label(&path).into();
             }
             nodes.push(step);
         }

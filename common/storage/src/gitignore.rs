@@ -12,7 +12,7 @@ const FILE: &str = ".gitignore";
 /// A larger file has other rules than `*`.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-pub fn is_left_out(directory: &Path) -> bool {
+pub fn is_ignored_dir(directory: &Path) -> bool {
     let file = regular::open(&directory.join(FILE));
     let text = file.and_then(|file| regular::read(file, FILE_BYTES_MAX)).unwrap_or_default();
     let text = String::from_utf8(text).unwrap_or_default();
@@ -22,7 +22,7 @@ pub fn is_left_out(directory: &Path) -> bool {
 }
 
 /// Takes a new directory out of the project around it. One with files may be the project itself.
-pub fn leave_out(directory: &Path) -> io::Result<()> {
+pub fn ignore_if_empty(directory: &Path) -> io::Result<()> {
     let is_new = fs::read_dir(directory)?.next().is_none();
     if is_new { fs::write(directory.join(FILE), "*\n") } else { Ok(()) }
 }
@@ -36,13 +36,13 @@ mod tests {
     #[test]
     fn only_a_directory_that_excludes_everything_is_left_out() {
         let dir = TempDir::new().unwrap();
-        assert!(!is_left_out(dir.path()));
-        leave_out(dir.path()).unwrap();
-        assert!(is_left_out(dir.path()));
+        assert!(!is_ignored_dir(dir.path()));
+        ignore_if_empty(dir.path()).unwrap();
+        assert!(is_ignored_dir(dir.path()));
         for (text, expected) in [("# by a tool\n*\n", true), ("*\n!*.py\n", false), ("", false)] {
             fs::write(dir.path().join(FILE), text).unwrap();
-            leave_out(dir.path()).unwrap();
-            assert_eq!(is_left_out(dir.path()), expected, "{text:?}");
+            ignore_if_empty(dir.path()).unwrap();
+            assert_eq!(is_ignored_dir(dir.path()), expected, "{text:?}");
         }
     }
 }

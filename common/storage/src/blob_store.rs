@@ -1,12 +1,10 @@
 //! A store of blobs: one file for each, named by the SHA-256 of its content.
 
-mod cache;
-
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::error::{Code, Error};
@@ -14,47 +12,59 @@ use dagmar_common::ids::Digest;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use self::cache::Cache;
 use crate::files;
 
 /// The beginning of the names of directories with blobs that are still arriving.
-const ARRIVING: &str = "new-";
+const STAGING_PREFIX: &str = "new-";
 const READ_BYTES: usize = 64 << 10;
 /// The age at which a blob that no run names is removed.
-pub const OLD_AFTER: Duration = Duration::from_secs(8 * 24 * 3600);
+pub const BLOB_RETENTION: Duration = Duration::from_secs(8 * 24 * 3600);
+
+/// How often a cache is looked through while as much arrives as it holds.
+const SCANS_PER_FILL: u64 = 16;
+/// Blobs that were used this recently stay in a cache, whatever its size.
+const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
+
+/// The bound of a store that holds copies only.
+#[derive(Debug)]
+struct CacheLimit {
+    bytes_max: u64,
+    /// Bytes that came since the last look at all blobs.
+    grown: AtomicU64,
+}
 
 /// A directory of blobs. A blob appears in it complete, and never changes. Several processes can
 /// share the directory.
 #[derive(Debug)]
-pub struct Store {
+pub struct BlobStore {
     root: PathBuf,
-    cache: Option<Cache>,
+    cache: Option<CacheLimit>,
 }
 
-impl Store {
+impl BlobStore {
     /// Opens the directory, and removes blobs that a process did not receive before it died.
-    pub fn open(root: &Path) -> Result<Store, Error> {
-        let fault = |error| Error::storage("open", root, &error);
-        fs::create_dir_all(root).map_err(fault)?;
-        for entry in fs::read_dir(root).map_err(fault)? {
-            let entry = entry.map_err(fault)?;
+    pub fn open(root: &Path) -> Result<BlobStore, Error> {
+        let to_error = |error| Error::storage("open", root, &error);
+        fs::create_dir_all(root).map_err(to_error)?;
+        for entry in fs::read_dir(root).map_err(to_error)? {
+            let entry = entry.map_err(to_error)?;
             if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
                 return Err(Error::link_in_state(&entry.path()));
             }
-            let is_arriving = entry.file_name().to_string_lossy().starts_with(ARRIVING);
+            let is_staging = entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX);
             // An intake that is alive holds a lock on its directory.
-            if is_arriving && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
+            if is_staging && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
-        Ok(Store { root: root.to_owned(), cache: None })
+        Ok(BlobStore { root: root.to_owned(), cache: None })
     }
 
     /// Opens a directory of copies. Beyond `bytes_max` those that were used longest ago are
     /// removed.
-    pub fn open_cache(root: &Path, bytes_max: u64) -> Result<Store, Error> {
-        let cache = Some(Cache { bytes_max, grown: AtomicU64::new(0) });
-        Ok(Store { cache, ..Store::open(root)? })
+    pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
+        let cache = Some(CacheLimit { bytes_max, grown: AtomicU64::new(0) });
+        Ok(BlobStore { cache, ..BlobStore::open(root)? })
     }
 
     pub fn root(&self) -> &Path {
@@ -89,10 +99,10 @@ impl Store {
 
     /// The blobs that nobody has stored or renewed since this time.
     pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
-        let fault = |error| Error::storage("read", &self.root, &error);
+        let to_error = |error| Error::storage("read", &self.root, &error);
         let mut found = Vec::new();
-        for entry in fs::read_dir(&self.root).map_err(fault)? {
-            let entry = entry.map_err(fault)?;
+        for entry in fs::read_dir(&self.root).map_err(to_error)? {
+            let entry = entry.map_err(to_error)?;
             let blob = entry.file_name().to_str().and_then(Digest::from_hex);
             let at = entry.metadata().and_then(|found| found.modified());
             found.extend(blob.filter(|_| at.is_ok_and(|at| at < time)));
@@ -116,12 +126,12 @@ impl Store {
     /// Opens a blob after a check of its whole content. A damaged one is removed, so that it can be
     /// stored again.
     pub fn read(&self, blob: Digest) -> Result<File, Error> {
-        let fault = |error: io::Error| self.unread(blob, &error);
-        let mut file = File::open(self.path(blob)).map_err(fault)?;
-        if hash(&file).map_err(fault)? != blob {
+        let to_error = |error: io::Error| self.read_error(blob, &error);
+        let mut file = File::open(self.path(blob)).map_err(to_error)?;
+        if hash(&file).map_err(to_error)? != blob {
             return Err(self.damaged(blob));
         }
-        file.rewind().map_err(fault)?;
+        file.rewind().map_err(to_error)?;
         self.touch(blob);
         Ok(file)
     }
@@ -130,27 +140,33 @@ impl Store {
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         let read = self.read(blob)?.read_to_end(&mut content);
-        read.map(|_| content).map_err(|error| self.unread(blob, &error))
+        read.map(|_| content).map_err(|error| self.read_error(blob, &error))
     }
 
     /// The content of a blob that is text.
     pub fn text(&self, blob: Digest) -> Result<String, Error> {
         let mut text = String::new();
         let read = self.read(blob)?.read_to_string(&mut text);
-        read.map(|_| text).map_err(|error| self.unread(blob, &error))
+        read.map(|_| text).map_err(|error| self.read_error(blob, &error))
     }
 
     /// Begins to receive blobs.
-    pub fn intake(&self) -> Result<Intake<'_>, Error> {
+    pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
         loop {
-            let directory = TempDir::with_prefix_in(ARRIVING, &self.root)
+            let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
                 .map_err(|error| Error::storage("write into", &self.root, &error))?;
             // A process that opens the store right now may take the directory for a leftover.
             if let Ok(Some(lock)) = lock(directory.path())
                 && directory.path().exists()
             {
-                let whole = BTreeSet::new();
-                return Ok(Intake { store: self, directory, open: None, whole, _lock: lock });
+                let complete = BTreeSet::new();
+                return Ok(BlobWriter {
+                    store: self,
+                    directory,
+                    open: None,
+                    complete,
+                    _lock: lock,
+                });
             }
         }
     }
@@ -159,7 +175,7 @@ impl Store {
     /// can be stored again.
     pub fn copy(&self, blob: Digest, to: &Path) -> Result<(), Error> {
         let from = self.path(blob);
-        let source = File::open(&from).map_err(|error| self.unread(blob, &error))?;
+        let source = File::open(&from).map_err(|error| self.read_error(blob, &error))?;
         let mut target = File::create(to).map_err(|e| Error::storage("write", to, &e))?;
         let found = hash_into(source, &mut target);
         let found = found.map_err(|error| Error::storage("write", to, &error))?;
@@ -167,11 +183,11 @@ impl Store {
         if found == blob { Ok(()) } else { Err(self.damaged(blob)) }
     }
 
-    fn unread(&self, blob: Digest, error: &io::Error) -> Error {
+    fn read_error(&self, blob: Digest, error: &io::Error) -> Error {
         match error.kind() {
             ErrorKind::NotFound => Error::new(Code::NotFound, format!("there is no blob {blob}"))
-                .with_help(SEND_AGAIN)
-                .with_help(PUT_AGAIN),
+                .with_help(HELP_RESUBMIT)
+                .with_help(HELP_RETRY_STEP),
             _ => Error::storage("read", &self.path(blob), error),
         }
     }
@@ -183,14 +199,79 @@ impl Store {
         }
         Error::new(Code::Damaged, format!("blob {blob} was damaged on disk"))
             .at(path.display().to_string())
-            .with_help(SEND_AGAIN)
-            .with_help(PUT_AGAIN)
+            .with_help(HELP_RESUBMIT)
+            .with_help(HELP_RETRY_STEP)
+    }
+
+    /// Notes that a blob is in use, so that a cache keeps it.
+    pub fn touch(&self, blob: Digest) {
+        if self.cache.is_some()
+            && let Ok(file) = File::open(self.path(blob))
+        {
+            // A blob that looks older than it is may only be fetched once more.
+            let _ = file.set_modified(SystemTime::now());
+        }
+    }
+
+    fn record_growth(&self, bytes: u64) {
+        let Some(CacheLimit { bytes_max, grown }) = &self.cache else { return };
+        if grown.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
+            grown.store(0, Ordering::Relaxed);
+            if let Err(error) = self.shrink(|all| all.saturating_sub(*bytes_max), MIN_CACHE_AGE) {
+                tracing::warn!("cannot bound the files in {}: {error}", self.root.display());
+            }
+        }
+    }
+
+    /// Frees up to `bytes` of a cache, least recently used blobs first. Without `is_idle` recently
+    /// used ones stay: a step may be about to read them.
+    pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+        if self.cache.is_none() {
+            return Ok(());
+        }
+        let evicted = self.shrink(|_| bytes, if is_idle { Duration::ZERO } else { MIN_CACHE_AGE });
+        evicted.map_err(|error| Error::storage("evict files from", &self.root, &error))
+    }
+
+    /// `excess` gives the bytes to remove from the bytes of all blobs.
+    fn shrink(&self, excess: impl Fn(u64) -> u64, min_age: Duration) -> io::Result<()> {
+        let (mut blobs, mut all) = (Vec::new(), 0);
+        for entry in fs::read_dir(&self.root)? {
+            let entry = entry?;
+            let metadata = entry.metadata()?;
+            if metadata.is_file() {
+                all += metadata.len();
+                blobs.push((metadata.modified()?, metadata.len(), entry.path()));
+            }
+        }
+        blobs.sort();
+        let mut excess = excess(all);
+        for (used, size, path) in blobs {
+            if excess == 0 || used.elapsed().is_ok_and(|ago| ago < min_age) {
+                break;
+            }
+            fs::remove_file(path)?;
+            excess = excess.saturating_sub(size);
+        }
+        Ok(())
+    }
+
+    /// Removes copies that a removed run has left, except for those that were used of late: a step
+    /// may be about to read them. Returns whether all are gone.
+    pub fn forget_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
+        let is_used = |blob: &Digest| {
+            let used = self.used(*blob);
+            used.is_some_and(|at| at.elapsed().map_or(true, |ago| ago < MIN_CACHE_AGE))
+        };
+        let (used, unused): (Vec<_>, Vec<_>) = blobs.iter().copied().partition(is_used);
+        self.remove(&unused)?;
+        Ok(used.is_empty())
     }
 }
 
 /// The ways to get back a blob that is lost.
-pub(crate) const SEND_AGAIN: &str = "the same run again    sends the files of the project again";
-pub(crate) const PUT_AGAIN: &str =
+pub(crate) const HELP_RESUBMIT: &str = "the same run again    sends the files of the project again";
+pub(crate) const HELP_RETRY_STEP: &str =
     "dagmar retry RUN --step NAME    with the step that has put the file";
 
 /// Locks a directory; None if a process holds the lock.
@@ -203,29 +284,29 @@ fn lock(directory: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Blobs on their way into a store, piece by piece. Only [`keep`](Self::keep) stores them.
-pub struct Intake<'a> {
-    store: &'a Store,
+/// Blobs on their way into a store, piece by piece. Only [`commit`](Self::commit) stores them.
+pub struct BlobWriter<'a> {
+    store: &'a BlobStore,
     directory: TempDir,
-    open: Option<Partial>,
-    whole: BTreeSet<Digest>,
+    open: Option<PartialBlob>,
+    complete: BTreeSet<Digest>,
     _lock: File,
 }
 
-struct Partial {
+struct PartialBlob {
     blob: Digest,
     path: PathBuf,
     file: File,
     hash: Sha256,
 }
 
-impl Intake<'_> {
+impl BlobWriter<'_> {
     /// Adds a piece. The pieces of a blob follow one another, and the last one completes the check.
-    pub fn take(&mut self, blob: Digest, bytes: &[u8], is_last: bool) -> Result<(), Error> {
+    pub fn append(&mut self, blob: Digest, bytes: &[u8], is_last: bool) -> Result<(), Error> {
         let mut partial = match self.open.take() {
             Some(partial) if partial.blob == blob => partial,
-            Some(partial) => return Err(cut(partial.blob)),
-            None => self.begin(blob)?,
+            Some(partial) => return Err(truncated(partial.blob)),
+            None => self.start_blob(blob)?,
         };
         let written = partial.file.write_all(bytes);
         written.map_err(|error| Error::storage("write", &partial.path, &error))?;
@@ -240,76 +321,76 @@ impl Intake<'_> {
             return Err(Error::new(Code::Damaged, message)
                 .with_detail(format!("its content has the hash {found}")));
         }
-        self.whole.insert(blob);
+        self.complete.insert(blob);
         Ok(())
     }
 
-    fn begin(&self, blob: Digest) -> Result<Partial, Error> {
+    fn start_blob(&self, blob: Digest) -> Result<PartialBlob, Error> {
         let path = self.directory.path().join(blob.to_string());
         let file = File::create(&path).map_err(|e| Error::storage("create", &path, &e))?;
-        Ok(Partial { blob, path, file, hash: Sha256::new() })
+        Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
     }
 
     /// Forgets the pieces of a blob whose rest does not come.
-    pub fn give_up(&mut self, blob: Digest) {
+    pub fn discard(&mut self, blob: Digest) {
         self.open.take_if(|partial| partial.blob == blob);
     }
 
     /// Adds a copy of a file, and returns its hash and its size.
-    pub fn take_file(&mut self, from: &Path) -> Result<(Digest, u64), Error> {
+    pub fn add_file(&mut self, from: &Path) -> Result<(Digest, u64), Error> {
         let source = File::open(from).map_err(|error| Error::storage("read", from, &error))?;
-        self.take_open(source, from)
+        self.add_open_file(source, from)
     }
 
     /// The same for the open file `from`.
-    pub fn take_open(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
+    pub fn add_open_file(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
         let path = self.directory.path().join("file");
-        let fault = |error| Error::storage("copy into the catalog", from, &error);
-        let mut copy = File::create(&path).map_err(fault)?;
-        let blob = hash_into(source, &mut copy).map_err(fault)?;
-        let size = copy.metadata().map_err(fault)?.len();
-        fs::rename(&path, self.directory.path().join(blob.to_string())).map_err(fault)?;
-        self.whole.insert(blob);
+        let to_error = |error| Error::storage("copy into the catalog", from, &error);
+        let mut copy = File::create(&path).map_err(to_error)?;
+        let blob = hash_into(source, &mut copy).map_err(to_error)?;
+        let size = copy.metadata().map_err(to_error)?.len();
+        fs::rename(&path, self.directory.path().join(blob.to_string())).map_err(to_error)?;
+        self.complete.insert(blob);
         Ok((blob, size))
     }
 
     /// The blobs that have arrived.
-    pub fn whole(&self) -> impl Iterator<Item = Digest> + use<'_> {
-        self.whole.iter().copied()
+    pub fn blobs(&self) -> impl Iterator<Item = Digest> + use<'_> {
+        self.complete.iter().copied()
     }
 
     /// Makes everything that has arrived durable, and keeps it.
-    pub fn keep_durably(self) -> Result<(), Error> {
-        self.files().iter().try_for_each(|path| files::sync(path))?;
+    pub fn commit_durably(self) -> Result<(), Error> {
+        self.staged_paths().iter().try_for_each(|path| files::sync(path))?;
         let store = self.store;
-        self.keep()?;
+        self.commit()?;
         files::sync(&store.root)
     }
 
     /// The files that have arrived. To survive a power failure they are synced before `keep`.
-    pub fn files(&self) -> Vec<PathBuf> {
-        self.whole.iter().map(|blob| self.directory.path().join(blob.to_string())).collect()
+    pub fn staged_paths(&self) -> Vec<PathBuf> {
+        self.complete.iter().map(|blob| self.directory.path().join(blob.to_string())).collect()
     }
 
     /// Moves all blobs into the store.
-    pub fn keep(self) -> Result<(), Error> {
+    pub fn commit(self) -> Result<(), Error> {
         if let Some(partial) = &self.open {
-            return Err(cut(partial.blob));
+            return Err(truncated(partial.blob));
         }
         let mut bytes = 0;
-        for blob in &self.whole {
+        for blob in &self.complete {
             let path = self.store.path(*blob);
             bytes +=
                 fs::metadata(self.directory.path().join(blob.to_string())).map_or(0, |it| it.len());
             let moved = fs::rename(self.directory.path().join(blob.to_string()), &path);
             moved.map_err(|error| Error::storage("write", &path, &error))?;
         }
-        self.store.grew(bytes);
+        self.store.record_growth(bytes);
         Ok(())
     }
 }
 
-fn cut(blob: Digest) -> Error {
+fn truncated(blob: Digest) -> Error {
     Error::new(Code::Damaged, format!("blob {blob} ends too early"))
 }
 
@@ -337,7 +418,7 @@ pub(crate) fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Res
 mod tests {
     use super::*;
 
-    fn content(store: &Store, blob: Digest) -> Result<String, Code> {
+    fn content(store: &BlobStore, blob: Digest) -> Result<String, Code> {
         let mut text = String::new();
         let mut file = store.read(blob).map_err(|error| error.code)?;
         file.read_to_string(&mut text).unwrap();
@@ -347,14 +428,14 @@ mod tests {
     #[test]
     fn blobs_arrive_in_pieces_and_appear_together() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one and two"), Digest::of(b""));
-        let mut intake = store.intake().unwrap();
-        intake.take(one, b"one ", false).unwrap();
-        intake.take(one, b"and two", true).unwrap();
-        intake.take(two, b"", true).unwrap();
-        assert_eq!((intake.files().len(), store.has(one)), (2, false));
-        intake.keep().unwrap();
+        let mut writer = store.writer().unwrap();
+        writer.append(one, b"one ", false).unwrap();
+        writer.append(one, b"and two", true).unwrap();
+        writer.append(two, b"", true).unwrap();
+        assert_eq!((writer.staged_paths().len(), store.has(one)), (2, false));
+        writer.commit().unwrap();
         assert_eq!(content(&store, one), Ok("one and two".to_owned()));
         assert_eq!(content(&store, two), Ok(String::new()));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
@@ -363,15 +444,15 @@ mod tests {
     #[test]
     fn files_are_copied_in_and_out_and_checked_on_the_way() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(&dir.path().join("store")).unwrap();
+        let store = BlobStore::open(&dir.path().join("store")).unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::write(&from, "text").unwrap();
-        let mut intake = store.intake().unwrap();
+        let mut writer = store.writer().unwrap();
         // Another process that opens the store leaves this intake alone.
-        Store::open(store.root()).unwrap();
-        let (blob, size) = intake.take_file(&from).unwrap();
+        BlobStore::open(store.root()).unwrap();
+        let (blob, size) = writer.add_file(&from).unwrap();
         assert_eq!((blob, size), (Digest::of(b"text"), 4));
-        intake.keep_durably().unwrap();
+        writer.commit_durably().unwrap();
         store.copy(blob, &to).unwrap();
         assert_eq!(fs::read_to_string(&to).unwrap(), "text");
         fs::write(store.path(blob), "texT").unwrap();
@@ -379,19 +460,19 @@ mod tests {
         assert_eq!(store.copy(blob, &to).unwrap_err().code, Code::NotFound);
         // The rest of a process that died.
         fs::create_dir(store.root().join("new-1-0")).unwrap();
-        Store::open(store.root()).unwrap();
+        BlobStore::open(store.root()).unwrap();
         assert_eq!(fs::read_dir(store.root()).unwrap().count(), 0);
     }
 
     #[test]
     fn a_cache_forgets_what_was_used_longest_ago() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open_cache(dir.path(), 100).unwrap();
+        let store = BlobStore::open_cache(dir.path(), 100).unwrap();
         let blobs = [1, 2, 3, 4].map(|number| {
             let bytes = [number; 40];
-            let mut intake = store.intake().unwrap();
-            intake.take(Digest::of(&bytes), &bytes, true).unwrap();
-            intake.keep().unwrap();
+            let mut writer = store.writer().unwrap();
+            writer.append(Digest::of(&bytes), &bytes, true).unwrap();
+            writer.commit().unwrap();
             Digest::of(&bytes)
         });
         let there = || blobs.map(|blob| store.has(blob));
@@ -401,36 +482,36 @@ mod tests {
             file.set_modified(SystemTime::now() - Duration::from_secs(hours * 3_600)).unwrap();
         }
         store.touch(blobs[1]);
-        store.grew(40);
+        store.record_growth(40);
         assert_eq!(there(), [false, true, false, true]);
     }
 
     #[test]
     fn a_blob_with_other_content_is_never_stored() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
-        let mut intake = store.intake().unwrap();
-        assert_eq!(intake.take(one, b"two", true).unwrap_err().code, Code::Damaged);
-        intake.keep().unwrap();
-        let mut intake = store.intake().unwrap();
-        intake.take(one, b"o", false).unwrap();
-        assert_eq!(intake.take(two, b"two", true).unwrap_err().code, Code::Damaged);
-        let mut intake = store.intake().unwrap();
-        intake.take(one, b"o", false).unwrap();
-        assert_eq!(intake.keep().unwrap_err().code, Code::Damaged);
+        let mut writer = store.writer().unwrap();
+        assert_eq!(writer.append(one, b"two", true).unwrap_err().code, Code::Damaged);
+        writer.commit().unwrap();
+        let mut writer = store.writer().unwrap();
+        writer.append(one, b"o", false).unwrap();
+        assert_eq!(writer.append(two, b"two", true).unwrap_err().code, Code::Damaged);
+        let mut writer = store.writer().unwrap();
+        writer.append(one, b"o", false).unwrap();
+        assert_eq!(writer.commit().unwrap_err().code, Code::Damaged);
         assert!(!store.has(one) && !store.has(two));
     }
 
     #[test]
     fn a_blob_that_was_damaged_on_disk_is_never_read_and_can_be_stored_again() {
         let dir = TempDir::new().unwrap();
-        let store = Store::open(dir.path()).unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
         let blob = Digest::of(b"text");
         for _ in 0..2 {
-            let mut intake = store.intake().unwrap();
-            intake.take(blob, b"text", true).unwrap();
-            intake.keep().unwrap();
+            let mut writer = store.writer().unwrap();
+            writer.append(blob, b"text", true).unwrap();
+            writer.commit().unwrap();
             assert_eq!(content(&store, blob), Ok("text".to_owned()));
             fs::write(store.path(blob), "texT").unwrap();
             assert_eq!(content(&store, blob), Err(Code::Damaged));

@@ -14,11 +14,11 @@ use dagmar_common::envelope::{self, EnvelopeError, Kind};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::Digest;
 
-use crate::handed::Written;
-use crate::manifest::{Content, Manifest};
-use crate::named::{Given, Named};
-use crate::spelled::{leads_out, resolved};
-use crate::store::hash;
+use crate::blob_store::hash;
+use crate::inputs::paths::{leads_out, resolved};
+use crate::inputs::references::{InputContext, InputReferences};
+use crate::inputs::upstream::Written;
+use crate::manifest::{CodeManifest, ManifestContent};
 
 const VERSION: u16 = 1;
 /// Larger files are known by their size and the time of their last change.
@@ -49,7 +49,7 @@ pub(crate) fn fact_of(key: &str) -> Option<&str> {
 
 /// A file as it was at one time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct FileFingerprint {
     /// None for a large file.
     pub(crate) hash: Option<Digest>,
     pub(crate) size: u64,
@@ -61,10 +61,14 @@ pub struct Source {
 
 /// Files by path relative to the project; None for one that changed while its run went on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sources(pub(crate) BTreeMap<String, Option<Source>>);
+pub struct InputFingerprints(pub(crate) BTreeMap<String, Option<FileFingerprint>>);
 
-impl Source {
-    fn of(path: &Path, metadata: &Metadata, known: Option<&Source>) -> io::Result<Source> {
+impl FileFingerprint {
+    fn of(
+        path: &Path,
+        metadata: &Metadata,
+        known: Option<&FileFingerprint>,
+    ) -> io::Result<FileFingerprint> {
         // No program can set back the time of the last change of a file, unlike that of the last
         // write. Yet each new link to a large file, such as those of the catalog, changes it.
         let (seconds, rest) = match metadata.len() > HASHED_BYTES_MAX {
@@ -73,20 +77,21 @@ impl Source {
         };
         let changed = seconds.saturating_mul(1_000_000_000) + rest;
         let is_program = Some(metadata.mode() & 0o111 != 0);
-        let source = Source { hash: None, size: metadata.len(), changed, is_program };
-        let is_known = |known: &&Source| (known.size, known.changed) == (source.size, changed);
+        let source = FileFingerprint { hash: None, size: metadata.len(), changed, is_program };
+        let is_known =
+            |known: &&FileFingerprint| (known.size, known.changed) == (source.size, changed);
         // A link may lead to another file now, of the same size and time.
-        let is_real = |_: &&Source| fs::canonicalize(path).is_ok_and(|real| real == path);
+        let is_real = |_: &&FileFingerprint| fs::canonicalize(path).is_ok_and(|real| real == path);
         if let Some(known) = known.filter(is_known).filter(is_real) {
-            return Ok(Source { is_program, ..*known });
+            return Ok(FileFingerprint { is_program, ..*known });
         }
         if source.size > HASHED_BYTES_MAX {
             return Ok(source);
         }
-        Ok(Source { hash: Some(hash(File::open(path)?.take(source.size))?), ..source })
+        Ok(FileFingerprint { hash: Some(hash(File::open(path)?.take(source.size))?), ..source })
     }
 
-    pub(crate) fn is_same(&self, other: &Source) -> bool {
+    pub(crate) fn is_same(&self, other: &FileFingerprint) -> bool {
         let programs = self.is_program.zip(other.is_program);
         programs.is_none_or(|(one, other)| one == other)
             && match (self.hash, other.hash) {
@@ -96,26 +101,26 @@ impl Source {
     }
 }
 
-impl Sources {
+impl InputFingerprints {
     /// Reads the files that these tasks name. Those that have not changed since `known` are not
     /// read again.
     pub fn read<'t>(
         root: &Path,
         tasks: impl Iterator<Item = &'t Task>,
-        given: &Given,
-        known: &Sources,
+        given: &InputContext,
+        known: &InputFingerprints,
     ) -> Self {
-        let mut found = Sources::default();
-        let mut by_directory: BTreeMap<&str, Named> = BTreeMap::new();
+        let mut found = InputFingerprints::default();
+        let mut by_directory: BTreeMap<&str, InputReferences> = BTreeMap::new();
         for task in tasks {
             let own = task.surroundings.working_dir.as_deref().unwrap_or_default();
-            by_directory.entry(own).or_default().merge(&Named::by(task, given));
+            by_directory.entry(own).or_default().merge(&InputReferences::by(task, given));
         }
         for (own, mut named) in by_directory {
             let mut add = |path: &Path, name: &str| {
                 if !name.contains(char::is_control) && !found.0.contains_key(name) {
                     let known = known.0.get(name).and_then(Option::as_ref);
-                    let source = Source::of(path, &fs::metadata(path)?, known);
+                    let source = FileFingerprint::of(path, &fs::metadata(path)?, known);
                     // A file outside of the project may belong to another user.
                     let source = if leads_out(name) { source.ok() } else { Some(source?) };
                     found.0.insert(name.to_owned(), source);
@@ -134,19 +139,19 @@ impl Sources {
     }
 
     /// The files of a project that steps get copies of.
-    pub fn of(manifest: &Manifest) -> Sources {
-        let file = |entry: &crate::Entry| match entry.content {
-            Content::File { blob, size, is_program } => {
+    pub fn of(manifest: &CodeManifest) -> InputFingerprints {
+        let file = |entry: &crate::ManifestEntry| match entry.content {
+            ManifestContent::File { blob, size, is_program } => {
                 let is_program = Some(is_program);
-                let source = Source { hash: Some(blob), size, changed: 0, is_program };
+                let source = FileFingerprint { hash: Some(blob), size, changed: 0, is_program };
                 Some((entry.path.to_str()?.to_owned(), Some(source)))
             }
-            Content::Link { .. } => None,
+            ManifestContent::Link { .. } => None,
         };
-        let mut all = Sources(manifest.entries().iter().filter_map(file).collect());
+        let mut all = InputFingerprints(manifest.entries().iter().filter_map(file).collect());
         let mut room = LINKED_MAX;
         for entry in (0..LINKS_IN_A_ROW_MAX).flat_map(|_| manifest.entries()) {
-            if let Content::Link { target } = &entry.content {
+            if let ManifestContent::Link { target } = &entry.content {
                 room -= all.add_linked(&entry.path, target, room);
             }
         }
@@ -170,14 +175,18 @@ impl Sources {
     }
 
     /// Adds what steps may find beside copies of a project.
-    pub fn with_facts(mut self, given: &Given) -> Sources {
+    pub fn with_facts(mut self, given: &InputContext) -> InputFingerprints {
         self.0.extend(given.facts.iter().map(|(fact, hash)| entry_of(fact, *hash)));
         self
     }
 
     /// The files of a run that has ended, of which `self` were there when it began. A file that has
     /// changed meanwhile is marked, unless one of the tasks writes it.
-    pub fn until<'t>(&self, end: Sources, tasks: impl Iterator<Item = &'t Task>) -> Sources {
+    pub fn until<'t>(
+        &self,
+        end: InputFingerprints,
+        tasks: impl Iterator<Item = &'t Task>,
+    ) -> InputFingerprints {
         let mut all = end;
         let written: Vec<Written> = tasks.map(Written::by).filter(|it| !it.is_empty()).collect();
         let changed = self.0.iter().filter(|(name, began)| {
@@ -192,12 +201,12 @@ impl Sources {
     }
 
     /// Adds files of an earlier part of the same run, which win.
-    pub fn after(&mut self, earlier: Sources) {
+    pub fn after(&mut self, earlier: InputFingerprints) {
         self.0.extend(earlier.0);
     }
 
     /// The files that are still there, and not the same any more.
-    pub fn edited<'s>(&'s self, now: &'s Sources) -> impl Iterator<Item = &'s str> {
+    pub fn edited<'s>(&'s self, now: &'s InputFingerprints) -> impl Iterator<Item = &'s str> {
         self.0.iter().filter_map(|(name, then)| {
             let is_same = then.zip(*now.0.get(name)?).is_some_and(|(then, now)| then.is_same(&now));
             (!is_same).then_some(name.as_str())
@@ -205,7 +214,7 @@ impl Sources {
     }
 
     /// Marks files as changed while their run went on.
-    pub fn with_edited<'n>(mut self, names: impl Iterator<Item = &'n str>) -> Sources {
+    pub fn with_edited<'n>(mut self, names: impl Iterator<Item = &'n str>) -> InputFingerprints {
         self.0.extend(names.map(|name| (name.to_owned(), None)));
         self
     }
@@ -215,9 +224,9 @@ impl Sources {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let line = |(path, source): (&String, &Option<Source>)| match source {
+        let line = |(path, source): (&String, &Option<FileFingerprint>)| match source {
             None => format!("{UNSTABLE} 0 0 {path}\n"),
-            Some(Source { hash, size, changed, is_program }) => {
+            Some(FileFingerprint { hash, size, changed, is_program }) => {
                 let hash = hash.map_or(UNHASHED.to_owned(), |hash| hash.to_string());
                 let program = if *is_program == Some(true) { PROGRAM } else { "" };
                 format!("{hash} {size}{program} {changed} {path}\n")
@@ -227,7 +236,7 @@ impl Sources {
         envelope::seal(Kind::Sources, VERSION, lines.as_bytes())
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Sources, EnvelopeError> {
+    pub fn decode(bytes: &[u8]) -> Result<InputFingerprints, EnvelopeError> {
         let (_, lines) = envelope::open(Kind::Sources, VERSION, bytes)?;
         let file = |line: &str| {
             let mut parts = line.splitn(4, ' ');
@@ -241,18 +250,22 @@ impl Sources {
             let (hash, size) = (Digest::from_hex(hash), size.parse().ok()?);
             let path = parts.next()?.to_owned();
             let is_program = fact_of(&path).is_none().then_some(is_program);
-            let source = Source { hash, size, changed, is_program };
+            let source = FileFingerprint { hash, size, changed, is_program };
             Some((path, is_stable.then_some(source)))
         };
         let lines = std::str::from_utf8(lines).map_err(|_| EnvelopeError::Foreign)?;
         let files: Option<_> = lines.lines().map(file).collect();
-        files.map(Sources).ok_or(EnvelopeError::Foreign)
+        files.map(InputFingerprints).ok_or(EnvelopeError::Foreign)
     }
 }
 
-fn entry_of(fact: &str, hash: Option<Digest>) -> (String, Option<Source>) {
-    let source =
-        hash.map(|hash| Source { hash: Some(hash), size: 0, changed: 0, is_program: None });
+fn entry_of(fact: &str, hash: Option<Digest>) -> (String, Option<FileFingerprint>) {
+    let source = hash.map(|hash| FileFingerprint {
+        hash: Some(hash),
+        size: 0,
+        changed: 0,
+        is_program: None,
+    });
     (format!("{FACT}{fact}"), source)
 }
 
@@ -264,19 +277,25 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::Comparison;
+    use crate::InputComparison;
 
     fn script(text: &str) -> Task {
         let function = TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh };
         Task { function: Function::Process(function), ..Task::default() }
     }
 
-    fn read(root: &Path, task: &Task) -> Sources {
-        Sources::read(root, [task].into_iter(), &Given::default(), &Sources::default())
+    fn read(root: &Path, task: &Task) -> InputFingerprints {
+        InputFingerprints::read(
+            root,
+            [task].into_iter(),
+            &InputContext::default(),
+            &InputFingerprints::default(),
+        )
     }
 
-    fn differing(then: &Sources, now: &Sources, task: &Task) -> Vec<String> {
-        Comparison::new([then, now], &Given::default(), &|_, _| None).differing(task, &|_| false)
+    fn differing(then: &InputFingerprints, now: &InputFingerprints, task: &Task) -> Vec<String> {
+        InputComparison::new([then, now], &InputContext::default(), &|_, _| None)
+            .differing(task, &|_| false)
     }
 
     #[test]
@@ -305,7 +324,7 @@ mod tests {
         let read = read(root, &own);
         assert_eq!(read.0.keys().collect::<Vec<_>>(), ["b.txt", "data/c"]);
         let expected = ["file b.txt", "file data/c"];
-        assert_eq!(differing(&read, &Sources::default(), &own), expected);
+        assert_eq!(differing(&read, &InputFingerprints::default(), &own), expected);
     }
 
     #[test]
@@ -343,7 +362,7 @@ mod tests {
         }
         let (task, program) = (script("./sub/b.txt"), fs::Permissions::from_mode(0o755));
         let then = read(&root, &task);
-        assert_eq!(Sources::decode(&then.encode()).as_ref(), Ok(&then));
+        assert_eq!(InputFingerprints::decode(&then.encode()).as_ref(), Ok(&then));
         fs::set_permissions(root.join("sub/b.txt"), program).unwrap();
         assert_eq!(differing(&then, &read(&root, &task), &task), ["file sub/b.txt"]);
     }
@@ -360,10 +379,10 @@ mod tests {
         let began = read();
         fs::write(root.join("c.txt"), "ab").unwrap();
         let kept = began.until(read(), [&task].into_iter());
-        assert_eq!(Sources::decode(&kept.encode()).as_ref(), Ok(&kept));
+        assert_eq!(InputFingerprints::decode(&kept.encode()).as_ref(), Ok(&kept));
         assert_eq!(differing(&kept, &read(), &task), none);
         let other = script("sort b.txt");
-        assert_eq!(differing(&kept, &Sources::default(), &other), ["file b.txt"]);
+        assert_eq!(differing(&kept, &InputFingerprints::default(), &other), ["file b.txt"]);
 
         fs::write(root.join("b.txt"), "changed").unwrap();
         assert_eq!(differing(&kept, &read(), &task), ["file b.txt"]);

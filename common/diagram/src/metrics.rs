@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use crate::layout::width_of;
-use crate::svg::{Links, begin, escaped};
+use crate::svg::{SvgLinks, escape_xml, open_svg};
 
 const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 150.0;
@@ -12,19 +12,19 @@ const ABOVE: f64 = 28.0;
 const BELOW: f64 = 30.0;
 
 /// Colours that people tell apart who do not see all of them, in light and dark.
-const COLOURS: [&str; 7] =
+const COLORS: [&str; 7] =
     ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#8a8a8a"];
 
 /// One metric of several runs.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Panel {
+pub struct MetricPanel {
     pub title: String,
     /// The points of each run: position and value.
     pub curves: Vec<(String, Vec<(f64, f64)>)>,
 }
 
 /// Draws panels below each other, and the names of the runs beside them.
-pub fn curves_svg(panels: &[Panel]) -> String {
+pub fn metrics_svg(panels: &[MetricPanel]) -> String {
     let mut runs: Vec<&str> = Vec::new();
     for (run, _) in panels.iter().flat_map(|panel| &panel.curves) {
         if !runs.contains(&run.as_str()) {
@@ -36,16 +36,16 @@ pub fn curves_svg(panels: &[Panel]) -> String {
     let names = runs.iter().map(|run| width_of(run)).fold(0.0, f64::max) + 40.0;
     let each = ABOVE + HEIGHT + BELOW;
     let height = f64::max(each * panels.len() as f64, ABOVE + 20.0 * runs.len() as f64);
-    let mut out = begin(left + WIDTH + names + 20.0, height + 20.0, Links::None);
+    let mut out = open_svg(left + WIDTH + names + 20.0, height + 20.0, SvgLinks::None);
     for (panel, place) in panels.iter().zip(0_u32..) {
         draw(&mut out, panel, &runs, (left, each * f64::from(place)));
     }
     for (run, place) in runs.iter().zip(0_u32..) {
         let (x, y) = (left + WIDTH + 16.0, ABOVE + 20.0 * f64::from(place) + 6.0);
-        let (colour, run) = (colour(place as usize), escaped(run));
+        let (color, run) = (color(place as usize), escape_xml(run));
         let _ = writeln!(
             out,
-            "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"4\" fill=\"{colour}\"/>\
+            "<circle cx=\"{x:.0}\" cy=\"{y:.0}\" r=\"4\" fill=\"{color}\"/>\
              <text x=\"{:.0}\" y=\"{:.0}\">{run}</text>",
             x + 10.0,
             y + 4.0
@@ -55,7 +55,7 @@ pub fn curves_svg(panels: &[Panel]) -> String {
     out
 }
 
-fn draw(out: &mut String, panel: &Panel, runs: &[&str], (left, top): (f64, f64)) {
+fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
     // Runs with one value each stand beside each other, in their order.
     let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
     let place = |run: &str| runs.iter().position(|one| *one == run).unwrap_or(0);
@@ -67,7 +67,7 @@ fn draw(out: &mut String, panel: &Panel, runs: &[&str], (left, top): (f64, f64))
     };
     let (first, last) = range(points().map(|(x, _)| x));
     let (low, high) = range(points().map(|(_, y)| y));
-    let (base, title) = (top + ABOVE + HEIGHT, escaped(&panel.title));
+    let (base, title) = (top + ABOVE + HEIGHT, escape_xml(&panel.title));
     let x_of = |x: f64| left + WIDTH * (x - first) / (last - first);
     let y_of = |y: f64| base - HEIGHT * (y - low) / (high - low);
     let _ = writeln!(
@@ -92,29 +92,29 @@ fn draw(out: &mut String, panel: &Panel, runs: &[&str], (left, top): (f64, f64))
     }
     out.push_str("</g>\n");
     for (run, points) in &panel.curves {
-        let colour = colour(place(run));
+        let color = color(place(run));
         let places = points.iter().map(|(x, y)| (x_of(at(run, *x)), y_of(*y)));
         let line: Vec<String> = places.clone().map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
         let _ = write!(
             out,
-            "<polyline points=\"{}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>",
+            "<polyline points=\"{}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>",
             line.join(" ")
         );
         for ((x, y), (position, value)) in places.zip(points) {
-            let (run, value, position) = (escaped(run), number(*value), number(*position));
-            let says = if is_single { String::new() } else { format!(" at {position}") };
+            let (run, value, position) = (escape_xml(run), number(*value), number(*position));
+            let tooltip = if is_single { String::new() } else { format!(" at {position}") };
             let _ = write!(
                 out,
-                "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{colour}\">\
-                 <title>{run}: {value}{says}</title></circle>"
+                "<circle cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3\" fill=\"{color}\">\
+                 <title>{run}: {value}{tooltip}</title></circle>"
             );
         }
         out.push('\n');
     }
 }
 
-fn colour(place: usize) -> &'static str {
-    COLOURS[place % COLOURS.len()]
+fn color(place: usize) -> &'static str {
+    COLORS[place % COLORS.len()]
 }
 
 /// The smallest and the largest number, never the same.
@@ -129,9 +129,10 @@ fn number(value: f64) -> String {
     if value == 0.0 || (1e-4..1e7).contains(&value.abs()) {
         let whole = value.abs().max(1.0).log10().floor() as usize;
         let text = format!("{value:.*}", 4_usize.saturating_sub(whole));
-        return match text.contains('.') {
-            true => text.trim_end_matches('0').trim_end_matches('.').to_owned(),
-            false => text,
+        return if text.contains('.') {
+            text.trim_end_matches('0').trim_end_matches('.').to_owned()
+        } else {
+            text
         };
     }
     format!("{value:.2e}")
@@ -143,14 +144,14 @@ mod tests {
 
     #[test]
     fn numbers_are_short() {
-        let told = [0.25, 12.0, 1234.56, 0.000_012, 3e9, -0.5].map(number);
-        assert_eq!(told, ["0.25", "12", "1234.6", "1.20e-5", "3.00e9", "-0.5"]);
+        let formatted = [0.25, 12.0, 1234.56, 0.000_012, 3e9, -0.5].map(number);
+        assert_eq!(formatted, ["0.25", "12", "1234.6", "1.20e-5", "3.00e9", "-0.5"]);
     }
 
     #[test]
     fn runs_with_one_value_stand_beside_each_other() {
         let curves = vec![("a".to_owned(), vec![(0.0, 1.0)]), ("b&b".to_owned(), vec![(0.0, 2.0)])];
-        let drawn = curves_svg(&[Panel { title: "loss".to_owned(), curves }]);
+        let drawn = metrics_svg(&[MetricPanel { title: "loss".to_owned(), curves }]);
         assert!(drawn.contains("<title>b&amp;b: 2</title>"), "{drawn}");
         let places: Vec<&str> = drawn.split("<polyline points=\"").skip(1).collect();
         assert!(

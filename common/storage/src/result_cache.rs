@@ -10,25 +10,25 @@ use serde::Deserialize;
 use crate::files::{AtomicFile, Durability};
 
 /// The name of their folder beside the catalog.
-const FOLDER: &str = "results";
+const DIRECTORY: &str = "results";
 const NAME_BYTES_MAX: usize = 100;
 /// The note with the bytes that are hashed with each secret. It goes with no run.
 pub const SALT: &str = "salt";
 
 /// A folder of notes. Each names the run from which it comes, and goes with that run.
 #[derive(Clone, Debug)]
-pub struct Notes {
-    folder: PathBuf,
+pub struct ResultCache {
+    directory: PathBuf,
 }
 
-impl Notes {
+impl ResultCache {
     /// The notes beside a store of blobs. Nothing is made before the first one.
-    pub fn beside(store: &Path) -> Notes {
-        Notes { folder: store.with_file_name(FOLDER) }
+    pub fn beside(store: &Path) -> ResultCache {
+        ResultCache { directory: store.with_file_name(DIRECTORY) }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.join(name)
+        self.directory.join(name)
     }
 
     /// Returns None if there is no such note.
@@ -43,7 +43,7 @@ impl Notes {
     /// The first salt stays, so that all who write one at once go on with the same. Other notes
     /// are replaced.
     pub fn write(&self, name: &str, text: &[u8]) -> io::Result<()> {
-        fs::create_dir_all(&self.folder)?;
+        fs::create_dir_all(&self.directory)?;
         let path = self.path(name);
         if name == SALT {
             let file = AtomicFile::create(&path)?;
@@ -65,7 +65,7 @@ impl Notes {
         }
         let (mut removed, entries) = (
             Vec::new(),
-            match fs::read_dir(&self.folder) {
+            match fs::read_dir(&self.directory) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
                 entries => entries?,
             },
@@ -73,7 +73,7 @@ impl Notes {
         for entry in entries {
             let entry = entry?;
             // Another thread may be writing a note. Its unfinished file has a name of its own.
-            if !entry.file_name().to_str().is_some_and(can_be_note) {
+            if !entry.file_name().to_str().is_some_and(is_valid_entry_name) {
                 continue;
             }
             let source: Option<Source> = serde_json::from_slice(&fs::read(entry.path())?).ok();
@@ -87,7 +87,7 @@ impl Notes {
 }
 
 /// Whether a name from outside can be that of a note.
-pub fn can_be_note(name: &str) -> bool {
+pub fn is_valid_entry_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain)
 }
@@ -101,44 +101,44 @@ mod tests {
     #[test]
     fn notes_go_with_their_run() {
         let dir = TempDir::new().unwrap();
-        let notes = Notes::beside(&dir.path().join("catalog"));
-        assert_eq!(notes.forget(|_| true).unwrap(), [""; 0]);
+        let cache = ResultCache::beside(&dir.path().join("catalog"));
+        assert_eq!(cache.forget(|_| true).unwrap(), [""; 0]);
         for run in ["one", "two"] {
-            notes.write(run, format!("{{\"run\": \"{run}\"}}").as_bytes()).unwrap();
+            cache.write(run, format!("{{\"run\": \"{run}\"}}").as_bytes()).unwrap();
         }
-        assert_eq!(notes.forget(|run| run.as_str() == "one").unwrap(), ["one"]);
-        assert_eq!(notes.read("one").unwrap(), None);
-        assert!(notes.read("two").unwrap().is_some());
+        assert_eq!(cache.forget(|run| run.as_str() == "one").unwrap(), ["one"]);
+        assert_eq!(cache.read("one").unwrap(), None);
+        assert!(cache.read("two").unwrap().is_some());
     }
 
     #[test]
     fn all_who_write_a_salt_at_once_get_the_same() {
         for _ in 0..100 {
             let dir = TempDir::new().unwrap();
-            let notes = Notes::beside(&dir.path().join("catalog"));
+            let cache = ResultCache::beside(&dir.path().join("catalog"));
             let found = std::thread::scope(|scope| {
                 let write = |own: &'static str| {
-                    let notes = notes.clone();
+                    let cache = cache.clone();
                     scope.spawn(move || {
-                        notes.write(SALT, own.as_bytes()).unwrap();
-                        notes.read(SALT).unwrap()
+                        cache.write(SALT, own.as_bytes()).unwrap();
+                        cache.read(SALT).unwrap()
                     })
                 };
                 ["one", "two", "six"].map(write).map(|writer| writer.join().unwrap())
             });
             assert!(found[0].is_some() && found.iter().all(|one| *one == found[0]), "{found:?}");
-            assert_eq!(fs::read_dir(&notes.folder).unwrap().count(), 1);
-            fs::write(notes.path(SALT), "").unwrap();
-            notes.write(SALT, b"new").unwrap();
-            assert_eq!(notes.read(SALT).unwrap().unwrap(), b"new");
+            assert_eq!(fs::read_dir(&cache.directory).unwrap().count(), 1);
+            fs::write(cache.path(SALT), "").unwrap();
+            cache.write(SALT, b"new").unwrap();
+            assert_eq!(cache.read(SALT).unwrap().unwrap(), b"new");
         }
     }
 
     #[test]
     fn names_lead_nowhere_else() {
-        assert!(can_be_note("latest-0af3"));
+        assert!(is_valid_entry_name("latest-0af3"));
         for bad in ["", "../x", "a/b", ".", "a.b", &"a".repeat(101)] {
-            assert!(!can_be_note(bad), "{bad}");
+            assert!(!is_valid_entry_name(bad), "{bad}");
         }
     }
 }

@@ -13,9 +13,9 @@ use dagmar_common::graph::{self, CompositeMode, Function, Graph, Task, TaskComma
 use dagmar_common::ids::Digest;
 use dagmar_common::value::Value;
 
-use crate::handed::patterns;
-use crate::spelled::{self, Spelled, is_separator, leads_out, plain, resolved, seen_from};
-use crate::{is_left_out, regular};
+use crate::inputs::paths::{self, PathTokens, is_separator, leads_out, plain, resolved, seen_from};
+use crate::inputs::upstream::patterns;
+use crate::{is_ignored_dir, regular};
 
 /// The file by which a folder is known as a virtual environment.
 const VIRTUAL: &str = "pyvenv.cfg";
@@ -27,7 +27,7 @@ const TEXTS_BYTES_MAX: usize = 4 << 20;
 const NESTED_MAX: usize = 16;
 /// Knowledge of a run besides its graph.
 #[derive(Clone, Debug, Default)]
-pub struct Given {
+pub struct InputContext {
     /// The texts of parameters, by name.
     values: BTreeMap<String, BTreeSet<String>>,
     /// The pipeline file. Its steps are compared one by one, so it counts only where it is named.
@@ -40,12 +40,12 @@ pub struct Given {
     pub(crate) facts: BTreeMap<String, Option<Digest>>,
 }
 
-impl Given {
+impl InputContext {
     pub fn new<'v>(
         pipeline: &str,
         values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
-    ) -> Given {
-        let mut given = Given { pipeline: plain(pipeline), ..Given::default() };
+    ) -> InputContext {
+        let mut given = InputContext { pipeline: plain(pipeline), ..InputContext::default() };
         for (name, value) in values {
             let texts = given.values.entry(name.to_string()).or_default();
             texts.insert(value.spelled().to_owned());
@@ -60,19 +60,19 @@ impl Given {
     }
 
     /// Steps get copies of the project. What a parameter names elsewhere is then no file of it.
-    pub fn with_copies(mut self) -> Given {
+    pub fn with_copies(mut self) -> InputContext {
         let is_elsewhere = |text: &String| text.starts_with("\"/");
         let elsewhere = self.values.iter().filter(|(_, texts)| texts.iter().all(is_elsewhere));
         self.elsewhere = elsewhere.map(|(name, _)| name.clone()).collect();
-        Given { has_copies: true, ..self }
+        InputContext { has_copies: true, ..self }
     }
 
-    pub fn beside(self, facts: BTreeMap<String, Option<Digest>>) -> Given {
-        Given { facts, ..self }
+    pub fn beside(self, facts: BTreeMap<String, Option<Digest>>) -> InputContext {
+        InputContext { facts, ..self }
     }
 
     /// Adds the names that values have inside of composites: those of items, and of `with`.
-    pub fn through(mut self, graph: &Graph) -> Given {
+    pub fn through(mut self, graph: &Graph) -> InputContext {
         let mut names = Vec::new();
         for composite in &graph.composites {
             match &composite.mode {
@@ -109,7 +109,7 @@ const SYSTEM: &[&str] = &["/bin", "/dev", "/lib", "/proc", "/sbin", "/sys", "/us
 
 /// Names of files and folders, relative to the directory of a task.
 #[derive(Clone, Debug, Default)]
-pub struct Named {
+pub struct InputReferences {
     /// All words of the texts, whatever they mean.
     pub(crate) words: BTreeSet<String>,
     /// Parts of names beside a wildcard or a variable, such as `.csv` of `$name.csv`.
@@ -127,14 +127,14 @@ pub struct Named {
     elsewhere: BTreeSet<String>,
 }
 
-impl Named {
-    pub fn by(task: &Task, given: &Given) -> Named {
-        let mut named = Named {
+impl InputReferences {
+    pub fn by(task: &Task, given: &InputContext) -> InputReferences {
+        let mut named = InputReferences {
             read: patterns(&task.reads),
             put: patterns(&task.catalog.put),
             pipeline: given.pipeline.clone(),
             elsewhere: given.elsewhere.clone(),
-            ..Named::default()
+            ..InputReferences::default()
         };
         if let Some(own) = &task.surroundings.python {
             [&own.requirements, &own.lockfile].into_iter().for_each(|name| named.add_word(name));
@@ -167,7 +167,7 @@ impl Named {
     }
 
     /// Adds the names that another one has.
-    pub(crate) fn merge(&mut self, other: &Named) {
+    pub(crate) fn merge(&mut self, other: &InputReferences) {
         self.words.extend(other.words.iter().cloned());
         self.parts.extend(other.parts.iter().cloned());
         self.read.extend(other.read.iter().cloned());
@@ -177,8 +177,8 @@ impl Named {
     }
 
     /// The names in a file of the project.
-    pub(crate) fn within(path: &str, text: &str) -> Named {
-        let mut named = Named::default();
+    pub(crate) fn within(path: &str, text: &str) -> InputReferences {
+        let mut named = InputReferences::default();
         let first = text.lines().next().unwrap_or_default();
         let is_script = [".sh", ".bash", ".zsh", ".ksh"].iter().any(|end| path.ends_with(end))
             || first.starts_with("#!") && first.contains("sh");
@@ -198,13 +198,13 @@ impl Named {
 
     /// Takes a text that a shell reads. `value` knows variables besides those of this process.
     fn take_command(&mut self, text: &str, value: &dyn Fn(&str) -> Option<String>) {
-        let whole = spelled::expanded(text, &|name| value(name).or_else(|| env::var(name).ok()));
+        let whole = paths::expanded(text, &|name| value(name).or_else(|| env::var(name).ok()));
         // The names of variables count, too.
         for text in BTreeSet::from([text, &*whole]) {
-            let text = &spelled::without_appended(text);
+            let text = &paths::without_appended(text);
             self.take(text);
-            self.has_all |= spelled::looks_around(text);
-            for (folder, name) in spelled::patterns(text) {
+            self.has_all |= paths::looks_around(text);
+            for (folder, name) in paths::patterns(text) {
                 self.add_word(&folder);
                 self.read.extend(Pattern::new(&name));
             }
@@ -214,19 +214,19 @@ impl Named {
 
     /// Takes a text that may be one name, whatever separators it has.
     fn take_whole(&mut self, text: &str) {
-        let mut spelled = Spelled::default();
+        let mut spelled = PathTokens::default();
         spelled.add(text);
         self.take_spelled(spelled);
         self.take(text);
     }
 
-    fn take_spelled(&mut self, Spelled { names, parts }: Spelled) {
+    fn take_spelled(&mut self, PathTokens { names, parts }: PathTokens) {
         names.iter().for_each(|name| self.add_word(name));
         self.parts.extend(parts);
     }
 
     fn take(&mut self, text: &str) {
-        self.take_spelled(Spelled::in_text(text));
+        self.take_spelled(PathTokens::in_text(text));
         let mut end = 0;
         for word in text.split(is_separator) {
             let start = end;
@@ -274,7 +274,7 @@ impl Named {
     }
 
     /// Takes the texts of the parameters that have been named.
-    pub(crate) fn take_values(&mut self, given: &Given) {
+    pub(crate) fn take_values(&mut self, given: &InputContext) {
         loop {
             let known = self.words.len();
             for (name, texts) in &given.values {
@@ -298,7 +298,7 @@ impl Named {
     pub fn each(
         &mut self,
         (root, own): (&Path, &str),
-        given: &Given,
+        given: &InputContext,
         visit: &mut dyn FnMut(&Path, &str) -> io::Result<()>,
     ) -> io::Result<()> {
         let (mut looked, mut seen) = (BTreeSet::new(), BTreeSet::new());
@@ -342,7 +342,7 @@ impl Named {
                 if let Some(text) = text_of(&path).filter(|_| !self.has_all) {
                     bytes += text.len();
                     self.has_all |= bytes > TEXTS_BYTES_MAX;
-                    self.merge(&Named::within(&seen_from(own, &name), &text));
+                    self.merge(&InputReferences::within(&seen_from(own, &name), &text));
                 }
             }
         }
@@ -415,7 +415,7 @@ fn walk(directory: &Path, name: &str, visit: &mut dyn FnMut(&str)) -> io::Result
         visit(name);
         return Ok(());
     }
-    let is_other = !name.is_empty() && (path.join(VIRTUAL).exists() || is_left_out(&path));
+    let is_other = !name.is_empty() && (path.join(VIRTUAL).exists() || is_ignored_dir(&path));
     if !metadata.is_dir() || is_other || leads_back(&path) {
         return Ok(());
     }
