@@ -159,7 +159,7 @@ impl Kept {
         left: Left,
         blobs: Vec<Digest>,
     ) -> Result<(), Error> {
-        let since = clock::before_all_clocks(left.began.unwrap_or_default());
+        let since = clock::minus_max_skew(left.began.unwrap_or_default());
         self.output.blank(&left.attempts, clock::system(since))?;
         let (attempts, blobs) = (left.attempts, blobs.into_iter().collect());
         self.output.notices.add(&Notice { attempts, blobs, since })?;

@@ -1,11 +1,11 @@
-//! The two clocks of the driver: time since boot, and wall time.
+//! The two clocks: time since boot, and wall time.
 
 use std::time::{Duration, SystemTime};
 
 use dagmar_common::time::{BootTime, Now, WallTime};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Elapsed time since the machine started, suspend included; never goes back.
+/// Monotonic time since boot, including suspend.
 pub fn boot() -> BootTime {
     let now = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
@@ -13,7 +13,7 @@ pub fn boot() -> BootTime {
     BootTime(seconds.saturating_mul(1_000_000).saturating_add(micros))
 }
 
-/// Wall time, a label for people; no lease and no step depends on it.
+/// For display and retention. Leases and timeouts never depend on it.
 pub fn wall() -> WallTime {
     let micros = |length: Duration| i64::try_from(length.as_micros()).unwrap_or(i64::MAX);
     WallTime(match SystemTime::now().duration_since(SystemTime::UNIX_EPOCH) {
@@ -22,13 +22,13 @@ pub fn wall() -> WallTime {
     })
 }
 
-/// A wall time as the operating system has it; times before 1970 count as 1970.
+/// Times before 1970 are clamped to 1970.
 pub fn system(wall: WallTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_micros(u64::try_from(wall.0).unwrap_or(0))
 }
 
-/// A time that has passed on every host of a cluster: their clocks may differ by up to an hour.
-pub fn before_all_clocks(wall: WallTime) -> WallTime {
+/// Subtracts the maximum clock skew of a cluster, one hour.
+pub fn minus_max_skew(wall: WallTime) -> WallTime {
     WallTime(wall.0.saturating_sub(3_600_000_000))
 }
 

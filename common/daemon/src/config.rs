@@ -18,13 +18,13 @@ use toml::{Table, Value};
 pub const ARGUMENT: &str = "daemon_config";
 const FLAG: &str = "--config";
 
-/// Parses a command line. A daemon's file adds the flags that neither the command line nor the
-/// environment gives.
+/// Parses a command line. Flags and environment variables take precedence over the configuration
+/// file.
 pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, Error> {
     let mut args: Vec<OsString> = args.into_iter().collect();
     let Some((daemon, path)) = configured::<P>(&args) else { return P::try_parse_from(args) };
     let settings = daemon.read(&path)?;
-    // Flags belong directly behind the name of the daemon, before any action such as `join`.
+    // Flags go directly after the daemon's name, before a subcommand such as `join`.
     let after_name = (1..args.len()).find(|end| Daemon::find::<P>(&args[..*end]).is_some());
     let position = after_name.unwrap_or(args.len());
     let added = settings.iter().flat_map(|setting| &setting.args).map(OsString::from);
@@ -33,20 +33,19 @@ pub fn parse<P: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<P, E
 }
 
 fn configured<P: Parser>(args: &[OsString]) -> Option<(Daemon, PathBuf)> {
-    // Spares all other commands a second pass over their arguments.
+    // Avoids parsing the arguments of all other commands twice.
     args.iter().find(|arg| arg.as_encoded_bytes().starts_with(FLAG.as_bytes()))?;
     let daemon = Daemon::find::<P>(args)?;
     let path = daemon.matches.get_one::<PathBuf>(ARGUMENT)?.clone();
     Some((daemon, path))
 }
 
-/// The flags of a daemon, and those of them that were given.
 struct Daemon {
     command: Command,
     matches: ArgMatches,
 }
 
-/// One key of the file, as words of a command line.
+/// One key of the file, as command-line arguments.
 struct Setting {
     key: String,
     flag: String,
@@ -54,7 +53,7 @@ struct Setting {
 }
 
 impl Daemon {
-    /// The command or subcommand with a configuration file that these words select.
+    /// Finds the selected command or subcommand that accepts a configuration file.
     fn find<P: Parser>(args: &[OsString]) -> Option<Daemon> {
         // Required flags may still be missing.
         let all = P::command().ignore_errors(true).try_get_matches_from(args).ok()?;
@@ -98,7 +97,7 @@ impl Daemon {
     }
 }
 
-/// None if the value has the wrong shape for its flag.
+/// None if the value has the wrong type for its flag.
 fn to_args(argument: &Arg, flag: &str, value: &Value) -> Option<Vec<String>> {
     let arg = |prefix: &str, value: &Value| Some(format!("{flag}={prefix}{}", scalar(value)?));
     match (argument.get_action(), value) {

@@ -1,5 +1,5 @@
-//! The manners of a daemon: its configuration file, its log, its news for systemd, its limit of
-//! open files, and the programs that it asks.
+//! What the daemons share: configuration files, logging, systemd notifications, panic handling, and
+//! subprocesses.
 
 pub mod clock;
 pub mod config;
@@ -12,8 +12,8 @@ pub mod user;
 use dagmar_common::error::{Code, Error};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the number of files that this process may open to the most that the system allows.
-/// Systems allow 1,024 at first, for old programs; a coordinator needs one for each connection.
+/// Raises the soft limit on open files to the hard limit. The usual default is 1,024, and a
+/// coordinator needs one for each connection.
 pub fn raise_open_file_limit() {
     let allowed = getrlimit(Resource::Nofile);
     if allowed.current == allowed.maximum {
@@ -22,7 +22,7 @@ pub fn raise_open_file_limit() {
     let raised = Rlimit { current: allowed.maximum, maximum: allowed.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
         let now = allowed.current.unwrap_or_default();
-        tracing::warn!("this process can open {now} files only: {error}");
+        tracing::warn!("cannot raise the limit of {now} open files: {error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The log of a daemon on stderr, as text for people or as JSON lines for programs.
+//! Daemon logging to stderr, as text or JSON lines.
 
 use std::fmt::{self, Debug};
 use std::io::IsTerminal;
@@ -12,7 +12,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Libraries log only what is wrong, unless DAGMAR_LOG names them.
+/// Libraries log only warnings and errors, unless DAGMAR_LOG overrides this.
 const LIBRARIES: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
 
 /// The flags of a daemon's log.
@@ -33,7 +33,7 @@ pub enum LogFormat {
 }
 
 impl LogArguments {
-    /// Logs to stderr from now on, unless this process logs already.
+    /// Installs the global logger, unless there is one already.
     pub fn init(self) {
         let filter = std::env::var("DAGMAR_LOG").unwrap_or_else(|_| "info".to_owned());
         let filter = EnvFilter::new(format!("{LIBRARIES},{filter}"));
@@ -42,7 +42,7 @@ impl LogArguments {
             .with_writer(std::io::stderr)
             // Errors of the writer would be printed on stderr too, which panics if it is closed.
             .log_internal_errors(false);
-        // An error means that a logger is set.
+        // Fails only if a logger is already installed.
         let _ = match self.log_format {
             LogFormat::Text => logger.with_ansi(std::io::stderr().is_terminal()).try_init(),
             LogFormat::Json => logger.event_format(Json).try_init(),
@@ -50,7 +50,7 @@ impl LogArguments {
     }
 }
 
-/// An event as `{"time", "level", "target", "message", …}`, with its fields beside these.
+/// Formats an event as `{"time", "level", "target", "message", …}`, with its fields flattened.
 struct Json;
 
 impl<S, N> FormatEvent<S, N> for Json

@@ -5,14 +5,14 @@ use std::cell::Cell;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind, resume_unwind};
 
+use dagmar_common::error::{Code, Error};
+
 #[cfg(panic = "abort")]
 compile_error!("`isolate` needs panic = \"unwind\"; the hook ends the process for other panics");
 
 thread_local! {
     static IS_ISOLATED: Cell<bool> = const { Cell::new(false) };
 }
-
-use dagmar_common::error::{Code, Error};
 
 /// A panic that [`isolate`] caught.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub fn set_hook(exit: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static) {
     }));
 }
 
-/// Installs the hook with the report of the standard library. Every program calls this first.
+/// Installs the hook with the standard library's panic message. Every binary calls this first.
 pub fn abort_unless_isolated() {
     set_hook(std::panic::take_hook());
 }
@@ -93,7 +93,7 @@ mod tests {
 
     const IS_CHILD: &str = "DAGMAR_TEST_PANICS";
 
-    /// The hook belongs to the whole process, so the test runs itself in another.
+    /// The hook is global, so the test runs itself in a child process.
     #[test]
     fn only_isolated_panics_are_survived() {
         if std::env::var_os(IS_CHILD).is_some() {

@@ -14,9 +14,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// The usual time limit of a helper program.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on each of its stdout and stderr.
-pub const ANSWER_BYTES_MAX: u64 = 1 << 20;
+pub const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// The interval of checks whether a program that has closed its pipes has exited.
-const CHECKED_EVERY: Duration = Duration::from_millis(1);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Why a program gave no result. The message continues a sentence that starts with its name.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum ProgramError {
     Io(io::Error),
     #[error("did not answer within {} s", .0.as_secs())]
     TimedOut(Duration),
-    #[error("prints more than {} KiB", ANSWER_BYTES_MAX >> 10)]
+    #[error("prints more than {} KiB", OUTPUT_BYTES_MAX >> 10)]
     TooMuchOutput,
     #[error("failed with {}", describe_failure(.0))]
     Failed(Output),
@@ -87,21 +87,21 @@ fn communicate(
 ) -> io::Result<(ExitStatus, [Vec<u8>; 2])> {
     let mut stdin = nonblocking(child.stdin.take())?;
     let mut pipes = [nonblocking(child.stdout.take())?, nonblocking(child.stderr.take())?];
-    let mut texts = [Vec::new(), Vec::new()];
+    let mut outputs = [Vec::new(), Vec::new()];
     loop {
         stdin.take_if(|pipe| write(pipe, &mut input));
-        for (pipe, text) in pipes.iter_mut().zip(&mut texts) {
+        for (pipe, text) in pipes.iter_mut().zip(&mut outputs) {
             pipe.take_if(|pipe| read(pipe, text));
         }
-        if texts[0].len() as u64 > ANSWER_BYTES_MAX {
+        if outputs[0].len() as u64 > OUTPUT_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         let mut left = deadline.saturating_duration_since(Instant::now());
         if pipes.iter().all(Option::is_none) {
             if let Some(status) = child.try_wait()? {
-                return Ok((status, texts));
+                return Ok((status, outputs));
             }
-            left = left.min(CHECKED_EVERY);
+            left = left.min(EXIT_POLL_INTERVAL);
         }
         if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
@@ -134,10 +134,10 @@ fn write(pipe: &mut File, input: &mut &[u8]) -> bool {
     }
 }
 
-/// Reads what has arrived, up to one byte more than an answer may have, and returns whether the
+/// Reads what has arrived, up to one byte more than the limit, and returns whether the
 /// pipe can be closed.
 fn read(pipe: &mut File, text: &mut Vec<u8>) -> bool {
-    let read = pipe.take(ANSWER_BYTES_MAX + 1 - text.len() as u64).read_to_end(text);
+    let read = pipe.take(OUTPUT_BYTES_MAX + 1 - text.len() as u64).read_to_end(text);
     !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
 }
 

@@ -1,10 +1,10 @@
-//! News for the service manager, if one started this process: systemd, or one that speaks like it.
+//! The `sd_notify` protocol. Calls do nothing unless a service manager started this process.
 
 use std::fmt::Display;
 
 use sd_notify::NotifyState;
 
-/// The service can be used, and `systemctl start` returns. `status` is one line for people.
+/// Reports readiness, which makes `systemctl start` return.
 pub fn ready(status: impl Display) {
     notify(&[NotifyState::Ready, NotifyState::Status(&status.to_string())]);
 }

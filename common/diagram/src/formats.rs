@@ -1,4 +1,4 @@
-//! Graphs for other programs: DOT for Graphviz, Mermaid for Markdown, JSON for scripts.
+//! Text formats: DOT for Graphviz, Mermaid for Markdown, JSON for scripts.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -9,14 +9,13 @@ use serde_json::{Value, json as object};
 
 use crate::StepStates;
 
-/// One section after the other, with what each language writes for its parts.
 struct Writer<'a> {
     graph: &'a Graph,
     states: &'a StepStates,
     out: String,
     depth: usize,
     language: Language,
-    /// A step inside of each composite, where Graphviz fastens lines to boxes.
+    /// A step inside each composite, since Graphviz attaches edges to nodes and not to clusters.
     anchors: HashMap<(SectionNo, NodeNo), String>,
 }
 
@@ -39,7 +38,7 @@ pub fn mermaid(graph: &Graph, states: &StepStates) -> String {
     out
 }
 
-/// The colors of states, as in pictures on a light page.
+/// The colors of the light SVG theme.
 const COLORS: [(&str, &str); 6] = [
     ("done", "#1a7f37"),
     ("failed", "#c2281d"),
@@ -163,13 +162,12 @@ fn id(section: SectionNo, node: NodeNo) -> String {
     format!("s{}_{}", section.0, node.0)
 }
 
-/// Text in quotes that both languages read.
+/// A quoted string that is valid in both languages.
 fn quoted(text: &str) -> String {
     let plain = text.replace('&', "&amp;").replace('"', "&quot;").replace('\\', "&#92;");
     format!("\"{}\"", plain.replace(char::is_control, " "))
 }
 
-/// The steps with their paths, and the lines between them.
 pub fn json(graph: &Graph, states: &StepStates) -> Value {
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {

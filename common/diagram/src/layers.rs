@@ -1,19 +1,19 @@
-//! Layers: the places of vertices, and the ways of their links around each other.
+//! Layered (Sugiyama) layout: vertex positions and edge routes.
 
 use std::collections::HashMap;
 
 use rust_sugiyama::configure::{Config, RankingType};
 use rust_sugiyama::from_vertices_and_edges;
 
-/// A vertex, and the position of its centre.
+/// A vertex and its center.
 type Position = (usize, (f64, f64));
 
-/// The room between neighbours, and the additional room between layers for their links.
+/// The gap between neighbors, and the additional gap between layers.
 const GAP: f64 = 14.0;
 const BETWEEN_LAYERS: f64 = 26.0;
-/// The room that a link takes where it crosses a layer.
+/// The space that an edge takes in a layer that it crosses.
 const LANE: f64 = 4.0;
-/// A picture that is this much higher than its fullest layer is drawn together, in so many rounds.
+/// A component this many times taller than its fullest layer is compacted, in `ROUNDS` passes.
 const MAX_SPREAD: f64 = 1.5;
 const ROUNDS: usize = 6;
 
@@ -35,14 +35,14 @@ pub struct Arranged {
     pub height: f64,
     /// The upper left corner of each vertex.
     pub positions: Vec<(f64, f64)>,
-    /// The points of each link.
+    /// The points of each edge.
     pub lines: Vec<Vec<(f64, f64)>>,
 }
 
-/// Arranges a graph without cycles from left to right.
+/// Lays out an acyclic graph from left to right.
 pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>]) -> Arranged {
     let layers = layers(vertices.len(), links);
-    // Where a link crosses a layer it is a small vertex of its own, so that others make room.
+    // An edge gets a dummy vertex in each layer that it crosses, which reserves space for it.
     let mut sizes: Vec<(u32, (f64, f64))> = Vec::new();
     let mut add = |height: f64, width: f64| {
         let number = sizes.len() as u32;
@@ -87,7 +87,7 @@ pub fn arrange<K>(vertices: &[Vertex], links: &[Edge<K>]) -> Arranged {
     Arranged { width, height, positions, lines }
 }
 
-/// The layer of each vertex: one more than that of the last one before it.
+/// The layer of each vertex: the length of the longest path to it.
 pub fn layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
     let (mut layers, mut open) = (vec![0; count], vec![0; count]);
     let mut targets = vec![Vec::new(); count];
@@ -108,7 +108,7 @@ pub fn layers<K>(count: usize, links: &[Edge<K>]) -> Vec<usize> {
     layers
 }
 
-/// The centre of each vertex. Parts that are not connected stand below each other.
+/// The center of each vertex. Connected components are stacked vertically.
 fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)> {
     let config = Config { vertex_spacing: GAP, ranking_type: RankingType::Up, ..Config::default() };
     let mut parts = from_vertices_and_edges(sizes, edges, &config);
@@ -121,7 +121,7 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
     }
     for (mut positions, ..) in parts {
         compact(&mut positions, &|vertex| sizes[vertex].1.0 + GAP, &neighbors);
-        // The library draws downwards, so both directions change places.
+        // The library lays out top to bottom, so the axes are swapped.
         let half = |vertex: usize| (sizes[vertex].1.1 / 2.0, sizes[vertex].1.0 / 2.0);
         let edge = |first: &dyn Fn(&Position) -> f64| {
             positions.iter().map(first).fold(f64::INFINITY, f64::min)
@@ -139,8 +139,8 @@ fn centers(sizes: &[(u32, (f64, f64))], edges: &[(u32, u32)]) -> Vec<(f64, f64)>
     centers
 }
 
-/// Draws a loose part together, and keeps the order in each layer. The library makes long links
-/// straight at any cost in room.
+/// Compacts a sparse component, keeping the order in each layer. The library straightens long edges
+/// however much space that takes.
 fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors: &[Vec<usize>]) {
     positions
         .sort_by(|(_, one), (_, other)| one.1.total_cmp(&other.1).then(one.0.total_cmp(&other.0)));
@@ -158,7 +158,7 @@ fn compact(positions: &mut [Position], extent: &dyn Fn(usize) -> f64, neighbors:
             let others = &neighbors[*vertex];
             others.iter().map(|other| at[other]).sum::<f64>() / others.len().max(1) as f64
         };
-        // Vertices that are too near give way downwards or upwards; the mean of both fits, too.
+        // Overlaps are resolved once downwards and once upwards; the mean has none either.
         let mut down: Vec<f64> = layer.iter().map(middle).collect();
         let mut up = down.clone();
         let apart = |place: usize| f64::midpoint(extent(layer[place - 1]), extent(layer[place]));

@@ -1,26 +1,25 @@
-//! The places of steps and lines: each section in layers from left to right, inner ones in boxes.
+//! Graph layout: each section in layers from left to right, with nested sections in boxes.
 
 use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
 use crate::layers::{Edge, Vertex, arrange, layers};
 
-/// The width of a letter, the room in a step for its symbol and its sides, and that around the
-/// content of a box.
+/// Sizes in pixels.
 pub const CHAR_WIDTH: f64 = 7.85;
 const STEP_HEIGHT: f64 = 28.0;
 const STEP_MARGIN: f64 = 34.0;
 const HEAD: f64 = 30.0;
 const PADDING: f64 = 12.0;
-/// A longer condition is cut.
+/// Longer conditions are truncated.
 const CONDITION_CHARS_MAX: usize = 24;
 
-/// A graph with a place for everything, in pixels.
+/// A laid-out graph, in pixels.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Diagram {
     pub width: f64,
     pub height: f64,
-    /// Boxes stand before their content.
+    /// Boxes precede their content.
     pub shapes: Vec<Shape>,
     pub lines: Vec<Line>,
 }
@@ -30,7 +29,7 @@ pub struct Shape {
     /// The dot path, in which `*` stands for every item of a map.
     pub path: String,
     pub name: String,
-    /// The way in which a composite runs its content, `each region of regions`, and a condition.
+    /// The mode of a composite, such as `each region of regions`, and its condition.
     pub note: String,
     pub kind: ShapeKind,
     pub x: f64,
@@ -55,7 +54,7 @@ pub struct Line {
     pub points: Vec<(f64, f64)>,
 }
 
-/// Places a whole graph. Terminals are left out: every pipeline has them.
+/// Lays out a graph. Terminal nodes are omitted, since every pipeline has them.
 pub fn diagram(graph: &Graph) -> Diagram {
     section(graph, SectionNo(0))
 }
@@ -78,7 +77,7 @@ fn section(graph: &Graph, number: SectionNo) -> Diagram {
     }
     let vertices: Vec<Vertex> =
         inner.iter().map(|it| Vertex { width: it.width, height: it.height }).collect();
-    // A link that is not drawn puts each step for the end of a section behind all others.
+    // Invisible edges place the steps that run at the end of a section after all others.
     let (drawn, layers) = (links.len(), layers(nodes.len(), &links));
     let condition = |place: &usize| graph.condition(number, nodes[*place]);
     let others = (0..nodes.len()).filter(|it| condition(it).is_none_or(|it| it.closing.is_none()));
@@ -126,7 +125,7 @@ fn step(graph: &Graph, section: SectionNo, node: NodeNo) -> Diagram {
     boxed(path, name, note, ShapeKind::Box, parts)
 }
 
-/// Puts pictures below each other into a box with a heading.
+/// Stacks diagrams in a box with a heading.
 fn boxed(
     path: String,
     name: String,

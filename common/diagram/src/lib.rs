@@ -1,4 +1,4 @@
-//! Pictures of graphs and runs: where each step stands, and the formats in which it is drawn.
+//! Diagrams of graphs and runs: SVG, DOT, Mermaid and JSON, timelines, and metric charts.
 
 mod formats;
 mod layers;
@@ -21,10 +21,10 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Graph;
 use dagmar_common::record::RunLogEntry;
 
-/// Steps in one picture. Larger graphs have no picture that somebody could read.
+/// A diagram with more steps would be unreadable.
 const STEPS_MAX: usize = 5_000;
 
-/// Draws a graph with the states of its steps; without entries, there are none.
+/// Renders a graph as SVG, with step states if there are run log entries.
 pub fn draw(
     graph: &Graph,
     entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
@@ -32,9 +32,9 @@ pub fn draw(
 ) -> Result<String, Error> {
     let steps = graph.step_count();
     if steps > STEPS_MAX {
-        let message = format!("{steps} steps are too many for a picture that somebody can read");
+        let message = format!("{steps} steps are too many for a readable diagram");
         return Err(Error::new(Code::Usage, message)
-            .with_detail(format!("pictures have at most {STEPS_MAX}"))
+            .with_detail(format!("the limit is {STEPS_MAX}"))
             .with_help("dagmar graph -o dot    for other programs"));
     }
     let diagram = diagram(graph);

@@ -1,4 +1,4 @@
-//! Metrics of several runs as SVG: a panel for each metric, in it a curve or a point for each run.
+//! SVG charts of metrics: one panel for each metric, with a curve or a point for each run.
 
 use std::fmt::Write;
 
@@ -7,11 +7,11 @@ use crate::svg::{SvgLinks, escape_xml, open_svg};
 
 const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 150.0;
-/// Room above a panel for its title, and below it for its axis.
+/// Space for a panel's title and for its axis.
 const ABOVE: f64 = 28.0;
 const BELOW: f64 = 30.0;
 
-/// Colours that people tell apart who do not see all of them, in light and dark.
+/// A colorblind-safe palette that works on light and dark backgrounds.
 const COLORS: [&str; 7] =
     ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#8a8a8a"];
 
@@ -23,7 +23,7 @@ pub struct MetricPanel {
     pub curves: Vec<(String, Vec<(f64, f64)>)>,
 }
 
-/// Draws panels below each other, and the names of the runs beside them.
+/// Renders the panels in a column, with a legend of the runs.
 pub fn metrics_svg(panels: &[MetricPanel]) -> String {
     let mut runs: Vec<&str> = Vec::new();
     for (run, _) in panels.iter().flat_map(|panel| &panel.curves) {
@@ -56,7 +56,7 @@ pub fn metrics_svg(panels: &[MetricPanel]) -> String {
 }
 
 fn draw(out: &mut String, panel: &MetricPanel, runs: &[&str], (left, top): (f64, f64)) {
-    // Runs with one value each stand beside each other, in their order.
+    // Runs with a single value are plotted side by side.
     let is_single = panel.curves.iter().all(|(_, points)| points.len() == 1);
     let place = |run: &str| runs.iter().position(|one| *one == run).unwrap_or(0);
     let at = |run: &str, at: f64| if is_single { place(run) as f64 } else { at };
@@ -117,7 +117,7 @@ fn color(place: usize) -> &'static str {
     COLORS[place % COLORS.len()]
 }
 
-/// The smallest and the largest number, never the same.
+/// The minimum and maximum, widened if they are equal.
 fn range(numbers: impl Iterator<Item = f64>) -> (f64, f64) {
     let start = (f64::INFINITY, f64::NEG_INFINITY);
     let (low, high) = numbers.fold(start, |(low, high), it| (low.min(it), high.max(it)));
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_with_one_value_stand_beside_each_other() {
+    fn single_values_are_plotted_side_by_side() {
         let curves = vec![("a".to_owned(), vec![(0.0, 1.0)]), ("b&b".to_owned(), vec![(0.0, 2.0)])];
         let drawn = metrics_svg(&[MetricPanel { title: "loss".to_owned(), curves }]);
         assert!(drawn.contains("<title>b&amp;b: 2</title>"), "{drawn}");

@@ -1,4 +1,4 @@
-//! The states of a run's steps as its picture shows them: all items of a map together.
+//! Step states for a diagram, aggregated over the items of each map.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,13 +10,13 @@ use dagmar_common::record::{Counts, NodeRecord, NodeStatus, RunLogEntry};
 
 use crate::Diagram;
 
-/// How often each shape of a picture has which status.
+/// Status counts for each shape of a diagram.
 #[derive(Clone, Debug, Default)]
 pub struct StepStates {
     counts: HashMap<String, Counts>,
-    /// The first failure of each shape, as its picture tells it.
+    /// The first failure of each shape, for its tooltip.
     failures: HashMap<String, String>,
-    /// Keys of frames that stand in the picture by themselves, such as branches.
+    /// Frames that have a shape of their own, such as branches.
     known: HashSet<String>,
 }
 
@@ -25,7 +25,7 @@ impl StepStates {
         StepStates::of_paths(diagram.shapes.iter().map(|shape| &*shape.path))
     }
 
-    /// The states of a run for pictures in other languages; without entries, there are none.
+    /// Collects the states from a run log, for the formats that need no layout.
     pub fn read(
         graph: &Graph,
         entries: impl IntoIterator<Item = Result<RunLogEntry, Error>>,
@@ -46,7 +46,7 @@ impl StepStates {
         for path in paths {
             let path = path.as_ref();
             let ends = path.match_indices('.').map(|(end, _)| end).chain([path.len()]);
-            // Names of steps and keys of frames take turns.
+            // Path components alternate between step names and frame keys.
             known.extend(ends.skip(1).step_by(2).map(|end| path[..end].to_owned()));
         }
         StepStates { known, ..StepStates::default() }
@@ -56,7 +56,7 @@ impl StepStates {
         self.counts.is_empty()
     }
 
-    /// The state of a shape in one word; empty if nothing of it is known.
+    /// The state of a shape in one word; empty if it is unknown.
     pub fn label(&self, path: &str) -> &'static str {
         self.get(path).map_or("", |counts| class(counts).0)
     }
@@ -97,7 +97,6 @@ impl StepStates {
         shown
     }
 
-    /// The counts of one shape; None if nothing of it is known.
     pub fn get(&self, path: &str) -> Option<&Counts> {
         self.counts.get(path)
     }
@@ -108,7 +107,7 @@ impl StepStates {
     }
 }
 
-/// The class and the symbol of a shape.
+/// The CSS class and the symbol of a shape.
 pub fn class(counts: &Counts) -> (&'static str, &'static str) {
     match counts {
         it if it.failed > 0 => ("failed", "✗ "),

@@ -1,4 +1,4 @@
-//! Pictures of graphs as SVG, with the states of a run if there is one.
+//! Renders a diagram as SVG.
 
 use std::fmt::Write;
 
@@ -9,17 +9,17 @@ use crate::layout::{CHAR_WIDTH, width_of};
 use crate::states::class;
 use crate::{Diagram, Line, Shape, ShapeKind, StepStates};
 
-/// The colours of pictures, for light and for dark screens.
+/// The style sheet of all diagrams, with light and dark themes.
 pub const DIAGRAM_CSS: &str = include_str!("style.css");
 
 const MARGIN: f64 = 10.0;
 
-/// The surroundings of a picture.
+/// Whether steps are hyperlinks.
 #[derive(Clone, Copy, Debug)]
 pub enum SvgLinks<'a> {
-    /// A file by itself, which brings its style.
+    /// A standalone file with an embedded style sheet.
     None,
-    /// A part of a page: a step leads to this address and its path.
+    /// Embedded in the web UI: each step links to this URL followed by its path.
     To(&'a str),
 }
 
@@ -29,7 +29,7 @@ pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> Strin
     for shape in &diagram.shapes {
         draw(&mut out, shape, states, links);
     }
-    // Lines come last: those inside of a box would disappear behind it.
+    // Lines come last, or boxes would hide the lines inside them.
     for line in &diagram.lines {
         draw_line(&mut out, line);
     }
@@ -37,7 +37,7 @@ pub fn svg(diagram: &Diagram, states: &StepStates, links: SvgLinks<'_>) -> Strin
     out
 }
 
-/// The head of every picture, with the mark at the end of its lines.
+/// The opening tags of every diagram, including the arrowhead marker.
 pub fn open_svg(width: f64, height: f64, links: SvgLinks<'_>) -> String {
     let style = match links {
         SvgLinks::None => format!("<style>{DIAGRAM_CSS}</style>"),
@@ -107,7 +107,7 @@ fn draw_line(out: &mut String, line: &Line) {
     out.push_str("\"/>\n");
 }
 
-/// The class, the symbol and the words for a shape.
+/// The CSS class, the symbol and the tooltip suffix of a shape.
 fn state(counts: Option<&Counts>) -> (&'static str, &'static str, String) {
     let Some(counts) = counts else { return ("", "", String::new()) };
     let (class, symbol) = class(counts);
@@ -129,7 +129,7 @@ fn state(counts: Option<&Counts>) -> (&'static str, &'static str, String) {
     (class, symbol, format!(": {}", words.join(", ")))
 }
 
-/// Text that can stand between tags and in attributes. Control characters are not allowed in XML.
+/// Escapes text and attribute values. Control characters, which XML forbids, are replaced.
 pub fn escape_xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
@@ -145,7 +145,6 @@ pub fn escape_xml(text: &str) -> String {
     out
 }
 
-/// A path as one part of an address.
 fn percent_encode(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {

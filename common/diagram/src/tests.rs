@@ -1,4 +1,4 @@
-//! Tests of pictures: nothing overlaps, lines go around steps, and text from outside stays text.
+//! Shapes do not overlap, edges avoid steps, and untrusted text is escaped.
 
 use dagmar_common::graph::{
     Branch, Composite, CompositeMode, EdgeKind, NodeKind, Section, SectionBuilder,
@@ -84,7 +84,7 @@ fn check(graph: &Graph) -> Diagram {
 }
 
 #[test]
-fn steps_stand_apart_and_inner_ones_in_their_boxes() {
+fn steps_do_not_overlap_and_stay_in_their_boxes() {
     let diagram = check(&nested());
     assert_eq!(diagram.shapes.len(), 2 + 1 + 2 * (1 + 1 + 3));
     assert!(diagram.shapes.iter().any(|shape| shape.path == "<both>.a.each.*.step-2"));
@@ -96,7 +96,7 @@ fn steps_stand_apart_and_inner_ones_in_their_boxes() {
 }
 
 #[test]
-fn a_tangled_graph_is_drawn_together() {
+fn a_dense_graph_is_compacted() {
     let back =
         |to: u32| [to * to % 13, to * to * to % 29].map(|by| (to.saturating_sub(by + 1), to));
     let edges: Vec<(u32, u32)> = (1..200).flat_map(back).collect();
@@ -161,7 +161,7 @@ fn all_items_of_a_map_share_one_step() {
 }
 
 #[test]
-fn other_programs_read_the_same_graph() {
+fn text_formats_describe_the_same_graph() {
     let graph = nested();
     let ends = [("step-0", NodeStatus::Succeeded), ("<both>.a.each.7.step-1", NodeStatus::Failed)];
     let states = StepStates::read(&graph, ends.map(|(path, status)| Ok(node(path, status))));

@@ -24,7 +24,7 @@ struct Bar {
     tooltip: String,
 }
 
-/// Draws rows on an axis from `start` to `end`; running steps reach to its end.
+/// Renders rows on an axis from `start` to `end`. Running steps extend to `end`.
 pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
     let name = |row: &Row| match &*row.label {
         "" => row.path.rsplit('.').next().unwrap_or_default().to_owned(),
@@ -94,8 +94,8 @@ fn took(from: WallTime, to: WallTime) -> String {
     format_span_short(Span(u64::try_from(to.0 - from.0).unwrap_or_default()))
 }
 
-/// A mark for attempts before the start, which belong to an earlier generation of the run. Then
-/// waiting and each attempt, with the pauses between them.
+/// The bars of a row: a marker for attempts of earlier generations, then each attempt and the wait
+/// before it.
 fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
     let (mut bars, mut before) = (Vec::new(), Vec::new());
     let mut last = row.ready;

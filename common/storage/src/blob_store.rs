@@ -1,4 +1,4 @@
-//! A store of blobs: one file for each, named by the SHA-256 of its content.
+//! The local blob store: one file for each blob, named by the SHA-256 of its content.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -14,27 +14,25 @@ use tempfile::TempDir;
 
 use crate::files;
 
-/// The beginning of the names of directories with blobs that are still arriving.
+/// Directories with this prefix hold the uncommitted blobs of a [`BlobWriter`].
 const STAGING_PREFIX: &str = "new-";
 const READ_BYTES: usize = 64 << 10;
-/// The age at which a blob that no run names is removed.
+/// Blobs that no run references are garbage-collected at this age.
 pub const BLOB_RETENTION: Duration = Duration::from_secs(8 * 24 * 3600);
 
-/// How often a cache is looked through while as much arrives as it holds.
+/// How often a cache is scanned while it receives as many bytes as its limit.
 const SCANS_PER_FILL: u64 = 16;
-/// Blobs that were used this recently stay in a cache, whatever its size.
+/// Blobs used more recently than this are not evicted, even if the cache is over its limit.
 const MIN_CACHE_AGE: Duration = Duration::from_secs(600);
 
-/// The bound of a store that holds copies only.
 #[derive(Debug)]
 struct CacheLimit {
     bytes_max: u64,
-    /// Bytes that came since the last look at all blobs.
+    /// Bytes added since the last scan.
     grown: AtomicU64,
 }
 
-/// A directory of blobs. A blob appears in it complete, and never changes. Several processes can
-/// share the directory.
+/// A directory of immutable blobs, which appear atomically. Several processes can share it.
 #[derive(Debug)]
 pub struct BlobStore {
     root: PathBuf,
@@ -42,7 +40,7 @@ pub struct BlobStore {
 }
 
 impl BlobStore {
-    /// Opens the directory, and removes blobs that a process did not receive before it died.
+    /// Opens the directory, and removes the uncommitted blobs of dead processes.
     pub fn open(root: &Path) -> Result<BlobStore, Error> {
         let to_error = |error| Error::storage("open", root, &error);
         fs::create_dir_all(root).map_err(to_error)?;
@@ -52,7 +50,7 @@ impl BlobStore {
                 return Err(Error::link_in_state(&entry.path()));
             }
             let is_staging = entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX);
-            // An intake that is alive holds a lock on its directory.
+            // A live writer holds a lock on its directory.
             if is_staging && lock(&entry.path()).is_ok_and(|lock| lock.is_some()) {
                 let _ = fs::remove_dir_all(entry.path());
             }
@@ -60,8 +58,7 @@ impl BlobStore {
         Ok(BlobStore { root: root.to_owned(), cache: None })
     }
 
-    /// Opens a directory of copies. Beyond `bytes_max` those that were used longest ago are
-    /// removed.
+    /// Opens a cache, which evicts the least recently used blobs beyond `bytes_max`.
     pub fn open_cache(root: &Path, bytes_max: u64) -> Result<BlobStore, Error> {
         let cache = Some(CacheLimit { bytes_max, grown: AtomicU64::new(0) });
         Ok(BlobStore { cache, ..BlobStore::open(root)? })
@@ -75,29 +72,29 @@ impl BlobStore {
         self.root.join(blob.to_string())
     }
 
-    /// Whether a blob is stored. Only [`read`](Self::read) finds damage.
+    /// Does not detect corruption; [`read`](Self::read) does.
     pub fn has(&self, blob: Digest) -> bool {
         self.path(blob).exists()
     }
 
-    /// Those of the blobs that are there, each with its bytes.
+    /// The size of each of these blobs that exists.
     pub fn sizes(&self, blobs: &[Digest]) -> Vec<(Digest, u64)> {
         let size = |blob: &Digest| Some((*blob, fs::metadata(self.path(*blob)).ok()?.len()));
         blobs.iter().filter_map(size).collect()
     }
 
-    /// Whether a blob is stored and somebody who needs it can rely on that: it then counts as new.
+    /// Restarts the retention period of a blob. Returns false if the blob does not exist.
     pub fn renew(&self, blob: Digest) -> bool {
         let file = File::open(self.path(blob));
         file.and_then(|file| file.set_modified(SystemTime::now())).is_ok()
     }
 
-    /// The time at which a blob was stored or renewed last; None if it is not there.
+    /// When a blob was last stored or renewed; None if it does not exist.
     pub fn used(&self, blob: Digest) -> Option<SystemTime> {
         fs::metadata(self.path(blob)).and_then(|found| found.modified()).ok()
     }
 
-    /// The blobs that nobody has stored or renewed since this time.
+    /// The blobs that have not been stored or renewed since `time`.
     pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
         let to_error = |error| Error::storage("read", &self.root, &error);
         let mut found = Vec::new();
@@ -110,7 +107,7 @@ impl BlobStore {
         Ok(found)
     }
 
-    /// Removes blobs; those that are not there are no error.
+    /// Missing blobs are ignored.
     pub fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         for path in blobs.iter().map(|blob| self.path(*blob)) {
             match fs::remove_file(&path) {
@@ -123,8 +120,7 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Opens a blob after a check of its whole content. A damaged one is removed, so that it can be
-    /// stored again.
+    /// Verifies a blob and opens it. A corrupt blob is removed, so that it can be stored again.
     pub fn read(&self, blob: Digest) -> Result<File, Error> {
         let to_error = |error: io::Error| self.read_error(blob, &error);
         let mut file = File::open(self.path(blob)).map_err(to_error)?;
@@ -136,26 +132,23 @@ impl BlobStore {
         Ok(file)
     }
 
-    /// The whole content of a blob.
     pub fn content(&self, blob: Digest) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
         let read = self.read(blob)?.read_to_end(&mut content);
         read.map(|_| content).map_err(|error| self.read_error(blob, &error))
     }
 
-    /// The content of a blob that is text.
     pub fn text(&self, blob: Digest) -> Result<String, Error> {
         let mut text = String::new();
         let read = self.read(blob)?.read_to_string(&mut text);
         read.map(|_| text).map_err(|error| self.read_error(blob, &error))
     }
 
-    /// Begins to receive blobs.
     pub fn writer(&self) -> Result<BlobWriter<'_>, Error> {
         loop {
             let directory = TempDir::with_prefix_in(STAGING_PREFIX, &self.root)
                 .map_err(|error| Error::storage("write into", &self.root, &error))?;
-            // A process that opens the store right now may take the directory for a leftover.
+            // A concurrent `open` may have removed the directory before it was locked.
             if let Ok(Some(lock)) = lock(directory.path())
                 && directory.path().exists()
             {
@@ -171,8 +164,8 @@ impl BlobStore {
         }
     }
 
-    /// Writes a blob to a new file, and checks it on the way. A damaged one is removed, so that it
-    /// can be stored again.
+    /// Copies a blob to a file and verifies it. A corrupt blob is removed, so that it can be stored
+    /// again.
     pub fn copy(&self, blob: Digest, to: &Path) -> Result<(), Error> {
         let from = self.path(blob);
         let source = File::open(&from).map_err(|error| self.read_error(blob, &error))?;
@@ -203,12 +196,12 @@ impl BlobStore {
             .with_help(HELP_RETRY_STEP)
     }
 
-    /// Notes that a blob is in use, so that a cache keeps it.
+    /// Marks a blob as recently used, which delays its eviction from a cache.
     pub fn touch(&self, blob: Digest) {
         if self.cache.is_some()
             && let Ok(file) = File::open(self.path(blob))
         {
-            // A blob that looks older than it is may only be fetched once more.
+            // At worst, the blob is evicted early and downloaded again.
             let _ = file.set_modified(SystemTime::now());
         }
     }
@@ -218,13 +211,13 @@ impl BlobStore {
         if grown.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
             grown.store(0, Ordering::Relaxed);
             if let Err(error) = self.shrink(|all| all.saturating_sub(*bytes_max), MIN_CACHE_AGE) {
-                tracing::warn!("cannot bound the files in {}: {error}", self.root.display());
+                tracing::warn!("cannot evict files from {}: {error}", self.root.display());
             }
         }
     }
 
-    /// Frees up to `bytes` of a cache, least recently used blobs first. Without `is_idle` recently
-    /// used ones stay: a step may be about to read them.
+    /// Evicts up to `bytes` from a cache, least recently used first. Unless `is_idle`, recently
+    /// used blobs stay, because a step may be about to read them.
     pub fn evict(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         if self.cache.is_none() {
             return Ok(());
@@ -233,7 +226,7 @@ impl BlobStore {
         evicted.map_err(|error| Error::storage("evict files from", &self.root, &error))
     }
 
-    /// `excess` gives the bytes to remove from the bytes of all blobs.
+    /// `excess` maps the total size of the cache to the number of bytes to evict.
     fn shrink(&self, excess: impl Fn(u64) -> u64, min_age: Duration) -> io::Result<()> {
         let (mut blobs, mut all) = (Vec::new(), 0);
         for entry in fs::read_dir(&self.root)? {
@@ -256,8 +249,8 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Removes copies that a removed run has left, except for those that were used of late: a step
-    /// may be about to read them. Returns whether all are gone.
+    /// Removes cached blobs, except recently used ones, which a step may be about to read. Returns
+    /// whether all were removed.
     pub fn forget_unused(&self, blobs: &[Digest]) -> Result<bool, Error> {
         let is_used = |blob: &Digest| {
             let used = self.used(*blob);
@@ -269,12 +262,11 @@ impl BlobStore {
     }
 }
 
-/// The ways to get back a blob that is lost.
 pub(crate) const HELP_RESUBMIT: &str = "the same run again    sends the files of the project again";
 pub(crate) const HELP_RETRY_STEP: &str =
     "dagmar retry RUN --step NAME    with the step that has put the file";
 
-/// Locks a directory; None if a process holds the lock.
+/// Returns None if another process holds the lock.
 fn lock(directory: &Path) -> io::Result<Option<File>> {
     let file = File::open(directory)?;
     match file.try_lock() {
@@ -284,7 +276,7 @@ fn lock(directory: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Blobs on their way into a store, piece by piece. Only [`commit`](Self::commit) stores them.
+/// Stages blobs, which become visible in the store on [`commit`](Self::commit).
 pub struct BlobWriter<'a> {
     store: &'a BlobStore,
     directory: TempDir,
@@ -301,7 +293,8 @@ struct PartialBlob {
 }
 
 impl BlobWriter<'_> {
-    /// Adds a piece. The pieces of a blob follow one another, and the last one completes the check.
+    /// Appends a chunk to a blob. Blobs cannot be interleaved, and the last chunk verifies the
+    /// hash.
     pub fn append(&mut self, blob: Digest, bytes: &[u8], is_last: bool) -> Result<(), Error> {
         let mut partial = match self.open.take() {
             Some(partial) if partial.blob == blob => partial,
@@ -317,7 +310,7 @@ impl BlobWriter<'_> {
         }
         let found = Digest(partial.hash.finalize().into());
         if found != blob {
-            let message = format!("blob {blob} arrived with other content");
+            let message = format!("blob {blob} does not match its hash");
             return Err(Error::new(Code::Damaged, message)
                 .with_detail(format!("its content has the hash {found}")));
         }
@@ -331,7 +324,7 @@ impl BlobWriter<'_> {
         Ok(PartialBlob { blob, path, file, hash: Sha256::new() })
     }
 
-    /// Forgets the pieces of a blob whose rest does not come.
+    /// Abandons an incomplete blob.
     pub fn discard(&mut self, blob: Digest) {
         self.open.take_if(|partial| partial.blob == blob);
     }
@@ -342,7 +335,7 @@ impl BlobWriter<'_> {
         self.add_open_file(source, from)
     }
 
-    /// The same for the open file `from`.
+    /// Like [`add_file`](Self::add_file). `from` is used only in error messages.
     pub fn add_open_file(&mut self, source: File, from: &Path) -> Result<(Digest, u64), Error> {
         let path = self.directory.path().join("file");
         let to_error = |error| Error::storage("copy into the catalog", from, &error);
@@ -354,12 +347,12 @@ impl BlobWriter<'_> {
         Ok((blob, size))
     }
 
-    /// The blobs that have arrived.
+    /// The complete blobs.
     pub fn blobs(&self) -> impl Iterator<Item = Digest> + use<'_> {
         self.complete.iter().copied()
     }
 
-    /// Makes everything that has arrived durable, and keeps it.
+    /// Commits so that the blobs survive a power failure.
     pub fn commit_durably(self) -> Result<(), Error> {
         self.staged_paths().iter().try_for_each(|path| files::sync(path))?;
         let store = self.store;
@@ -367,7 +360,7 @@ impl BlobWriter<'_> {
         files::sync(&store.root)
     }
 
-    /// The files that have arrived. To survive a power failure they are synced before `keep`.
+    /// The files of the complete blobs, for callers that sync them before the commit.
     pub fn staged_paths(&self) -> Vec<PathBuf> {
         self.complete.iter().map(|blob| self.directory.path().join(blob.to_string())).collect()
     }
@@ -391,15 +384,14 @@ impl BlobWriter<'_> {
 }
 
 fn truncated(blob: Digest) -> Error {
-    Error::new(Code::Damaged, format!("blob {blob} ends too early"))
+    Error::new(Code::Damaged, format!("blob {blob} is truncated"))
 }
 
-/// Hashes everything that can be read.
 pub fn hash(content: impl Read) -> io::Result<Digest> {
     hash_into(content, &mut io::sink())
 }
 
-/// Copies everything that can be read, and hashes it on the way.
+/// Copies and hashes in one pass.
 pub(crate) fn hash_into(mut content: impl Read, copy: &mut dyn Write) -> io::Result<Digest> {
     let mut hash = Sha256::new();
     let mut bytes = vec![0; READ_BYTES];
@@ -426,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_arrive_in_pieces_and_appear_together() {
+    fn chunked_blobs_appear_on_commit() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one and two"), Digest::of(b""));
@@ -442,13 +434,13 @@ mod tests {
     }
 
     #[test]
-    fn files_are_copied_in_and_out_and_checked_on_the_way() {
+    fn copies_are_verified_in_both_directions() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(&dir.path().join("store")).unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::write(&from, "text").unwrap();
         let mut writer = store.writer().unwrap();
-        // Another process that opens the store leaves this intake alone.
+        // Opening the store again must not remove the files of a live writer.
         BlobStore::open(store.root()).unwrap();
         let (blob, size) = writer.add_file(&from).unwrap();
         assert_eq!((blob, size), (Digest::of(b"text"), 4));
@@ -458,14 +450,14 @@ mod tests {
         fs::write(store.path(blob), "texT").unwrap();
         assert_eq!(store.copy(blob, &to).unwrap_err().code, Code::Damaged);
         assert_eq!(store.copy(blob, &to).unwrap_err().code, Code::NotFound);
-        // The rest of a process that died.
+        // Left by a dead process.
         fs::create_dir(store.root().join("new-1-0")).unwrap();
         BlobStore::open(store.root()).unwrap();
         assert_eq!(fs::read_dir(store.root()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_cache_forgets_what_was_used_longest_ago() {
+    fn a_cache_evicts_least_recently_used_blobs() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open_cache(dir.path(), 100).unwrap();
         let blobs = [1, 2, 3, 4].map(|number| {
@@ -487,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_with_other_content_is_never_stored() {
+    fn a_blob_with_the_wrong_hash_is_never_stored() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
@@ -504,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blob_that_was_damaged_on_disk_is_never_read_and_can_be_stored_again() {
+    fn a_corrupt_blob_is_never_read_and_can_be_stored_again() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(dir.path()).unwrap();
         let blob = Digest::of(b"text");

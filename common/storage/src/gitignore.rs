@@ -1,6 +1,6 @@
-//! Directories that are no part of the project around them, for git and for code snapshots.
+//! Directories that git and code snapshots ignore.
 //!
-//! Each holds a `.gitignore` that excludes everything, as virtual environments and caches do.
+//! Each contains a `.gitignore` that excludes everything, as virtual environments and caches do.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::regular;
 
 const FILE: &str = ".gitignore";
-/// A larger file has other rules than `*`.
+/// A larger file certainly has other rules than `*`.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 pub fn is_ignored_dir(directory: &Path) -> bool {
@@ -21,7 +21,7 @@ pub fn is_ignored_dir(directory: &Path) -> bool {
     text.lines().any(|line| line.trim() == "*") && lines.all(|line| line == "*" || is_comment(line))
 }
 
-/// Takes a new directory out of the project around it. One with files may be the project itself.
+/// Marks a directory as ignored, unless it has files: it could then be the project itself.
 pub fn ignore_if_empty(directory: &Path) -> io::Result<()> {
     let is_new = fs::read_dir(directory)?.next().is_none();
     if is_new { fs::write(directory.join(FILE), "*\n") } else { Ok(()) }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_directory_that_excludes_everything_is_left_out() {
+    fn only_a_directory_that_excludes_everything_is_ignored() {
         let dir = TempDir::new().unwrap();
         assert!(!is_ignored_dir(dir.path()));
         ignore_if_empty(dir.path()).unwrap();

@@ -1,4 +1,5 @@
-//! The catalog: files stored by the hash of their content, and the manifests that name them.
+//! File storage: content-addressed blobs, object stores, code manifests, log segments, and atomic
+//! file writes.
 //!
 //! # Threads
 //!

@@ -26,16 +26,16 @@ const VERSION: u16 = 1;
 const FILE: u8 = 0;
 const EXECUTABLE: u8 = 1;
 const LINK: u8 = 2;
-/// Permissions of files that can be executed.
 const EXECUTABLE_MODE: u32 = 0o755;
-/// The time of change of all files that a step finds in its workspace, in seconds: the year 2000.
+/// The mtime of project files in a workspace (the year 2000), which shows that a step has not
+/// written them.
 const PROJECT_FILE_MTIME: u64 = 946_684_800;
-/// The same for files that earlier steps have handed on.
+/// The same for the artifacts of earlier steps.
 const ARTIFACT_MTIME: u64 = PROJECT_FILE_MTIME + 1;
-/// Files named in the error about a project that is too large.
+/// In the error about a project that is too large.
 const LARGEST_FILES_SHOWN: usize = 3;
 
-/// The files and links of a project. No path and no link leads out of it.
+/// The files and links of a project. No path or link target escapes the project.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CodeManifest {
     entries: Vec<ManifestEntry>,
@@ -60,12 +60,12 @@ impl CodeManifest {
         if let Some(entry) = entries.iter().find(|entry| !entry.is_inside()) {
             return Err(invalid(&format!("{} leads out of the project", entry.path.display())));
         }
-        // In this order a path stands right before everything that lies below it. Without this rule
-        // a file could be written through a link.
+        // Sorting puts a path directly before its descendants. Without this check, a file could be
+        // written through a link.
         let is_below = |pair: &&[ManifestEntry]| pair[1].path.starts_with(&pair[0].path);
         if let Some(pair) = entries.windows(2).find(is_below) {
             let (upper, lower) = (pair[0].path.display(), pair[1].path.display());
-            return Err(invalid(&format!("{upper} is no directory, and {lower} lies in it")));
+            return Err(invalid(&format!("{upper} is not a directory, but contains {lower}")));
         }
         check_size(entries.iter().map(|entry| match &entry.content {
             ManifestContent::File { size, .. } => (&*entry.path, *size),
@@ -78,8 +78,8 @@ impl CodeManifest {
         &self.entries
     }
 
-    /// Whether a step found this file in its copy of the project, and has not written it. Copies
-    /// that a step makes of such files may have their times, but have other names.
+    /// Whether `copy` is the unmodified project file `path`. The content is compared too, because a
+    /// step can copy another file over it along with its mtime.
     pub fn has(&self, path: &Path, copy: &Path) -> bool {
         let found = self.entries.binary_search_by(|entry| (*entry.path).cmp(path));
         let Some(ManifestContent::File { blob, .. }) =
@@ -91,7 +91,6 @@ impl CodeManifest {
             && crate::regular::open(copy).and_then(hash).is_ok_and(|found| found == *blob)
     }
 
-    /// The blobs of all files.
     pub fn blobs(&self) -> BTreeSet<Digest> {
         let blob = |entry: &ManifestEntry| match entry.content {
             ManifestContent::File { blob, .. } => Some(blob),
@@ -134,8 +133,7 @@ impl CodeManifest {
         CodeManifest::new(entries)
     }
 
-    /// Writes a copy of the project into a directory. Blobs that were changed after `checked` are
-    /// checked anew.
+    /// Writes the project into a directory. Blobs modified after `checked` are verified again.
     pub fn unpack(&self, store: &BlobStore, into: &Path, checked: SystemTime) -> Result<(), Error> {
         let make = |directory: &Path| {
             let made = fs::create_dir_all(directory);
@@ -173,8 +171,8 @@ impl ManifestEntry {
     }
 }
 
-/// Whether a link leads to a place inside its project. `..` may only stand in front: behind a name
-/// its meaning would depend on where that name leads.
+/// Whether a link points inside its project. `..` is allowed only at the start, because after a
+/// name its meaning depends on whether that name is a link.
 pub fn stays_inside(link: &Path, target: &Path) -> bool {
     let depth = link.components().count().saturating_sub(1);
     let mut steps = target.components().filter(|step| *step != Component::CurDir).peekable();
@@ -185,7 +183,7 @@ pub fn stays_inside(link: &Path, target: &Path) -> bool {
     up <= depth && steps.all(|step| matches!(step, Component::Normal(_)))
 }
 
-/// Refuses a project that is too large for a copy in each step, and names its largest files.
+/// Rejects a project that is too large to copy for each step, and lists its largest files.
 pub fn check_size<'a>(files: impl Iterator<Item = (&'a Path, u64)>) -> Result<(), Error> {
     let mut files: Vec<(&Path, u64)> = files.collect();
     let bytes = files.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
@@ -216,7 +214,7 @@ fn invalid(why: &str) -> Error {
     Error::new(Code::BadProject, "this code snapshot cannot be used").with_detail(why)
 }
 
-/// Takes the first entry; None if it is malformed.
+/// Consumes one entry; None if it is malformed.
 fn entry(rest: &mut &[u8]) -> Option<ManifestEntry> {
     let (kind, after) = rest.split_first()?;
     *rest = after;
@@ -242,7 +240,7 @@ fn path(rest: &mut &[u8]) -> Option<PathBuf> {
     Some(path)
 }
 
-/// Marks a file as one that a step finds in its workspace, and that an earlier step has handed on.
+/// Marks a file in a workspace as an artifact of an earlier step.
 pub fn mark_as_input(file: &File) -> io::Result<()> {
     set_mtime(file, ARTIFACT_MTIME)
 }
@@ -251,7 +249,7 @@ fn set_mtime(file: &File, time: u64) -> io::Result<()> {
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(time))
 }
 
-/// Whether a step found the file in its workspace as it is now, and has not written it.
+/// Whether a file was placed in the workspace for the step, and the step has not written it.
 pub fn is_unmodified_input(metadata: &fs::Metadata) -> bool {
     has_mtime(metadata, ARTIFACT_MTIME) || has_mtime(metadata, PROJECT_FILE_MTIME)
 }
@@ -261,7 +259,7 @@ fn has_mtime(metadata: &fs::Metadata, time: u64) -> bool {
     metadata.modified().is_ok_and(|modified| modified == at)
 }
 
-/// Copies a file; the system shares its blocks until one copy changes, if it can.
+/// `io::copy` uses a reflink where the file system supports it.
 fn copy(
     store: &BlobStore,
     (blob, checked): (Digest, SystemTime),
@@ -306,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_project_comes_back_as_it_was() {
+    fn a_project_round_trips() {
         let dir = TempDir::new().unwrap();
         let store = BlobStore::open(&dir.path().join("blobs")).unwrap();
         let mut writer = store.writer().unwrap();
@@ -327,7 +325,7 @@ mod tests {
         assert_eq!(fs::read_to_string(project.join("data/latest")).unwrap(), "1,2\n");
         let mode = |name: &str| fs::metadata(project.join(name)).unwrap().permissions().mode();
         assert_eq!((mode("run.sh") & 0o777, mode("data/a b/table.csv") & 0o111), (0o755, 0));
-        // A change of the copy stays in the copy, and is noticed.
+        // Modifying the copy is detected, and does not affect the blob.
         let is_found = || is_unmodified_input(&fs::metadata(project.join("run.sh")).unwrap());
         assert!(is_found());
         fs::write(project.join("run.sh"), "changed").unwrap();
@@ -353,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_leads_out_of_a_project() {
+    fn paths_and_links_cannot_escape_the_project() {
         let refused: [&[ManifestEntry]; 10] = [
             &[file("../a", "", false)],
             &[file("/etc/a", "", false)],

@@ -17,7 +17,7 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// Rejects anything but a regular file: a pipe would block its reader, and a device may not end.
 pub fn checked(file: File) -> io::Result<File> {
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is no regular file"));
+        return Err(io::Error::other("it is not a regular file"));
     }
     Ok(file)
 }

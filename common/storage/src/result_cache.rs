@@ -1,4 +1,4 @@
-//! Notes on the results of steps, so that later runs can take them: small JSON files by name.
+//! The result cache: small JSON files, by key, that let later runs reuse the results of steps.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -9,20 +9,19 @@ use serde::Deserialize;
 
 use crate::files::{AtomicFile, Durability};
 
-/// The name of their folder beside the catalog.
 const DIRECTORY: &str = "results";
 const NAME_BYTES_MAX: usize = 100;
-/// The note with the bytes that are hashed with each secret. It goes with no run.
+/// The entry with the salt for hashing secrets. It belongs to no run.
 pub const SALT: &str = "salt";
 
-/// A folder of notes. Each names the run from which it comes, and goes with that run.
+/// Each entry records the run that produced it, and is removed with that run.
 #[derive(Clone, Debug)]
 pub struct ResultCache {
     directory: PathBuf,
 }
 
 impl ResultCache {
-    /// The notes beside a store of blobs. Nothing is made before the first one.
+    /// The cache next to a blob store. Its directory is created by the first write.
     pub fn beside(store: &Path) -> ResultCache {
         ResultCache { directory: store.with_file_name(DIRECTORY) }
     }
@@ -31,7 +30,6 @@ impl ResultCache {
         self.directory.join(name)
     }
 
-    /// Returns None if there is no such note.
     pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         match fs::read(self.path(name)) {
             Ok(text) => Ok(Some(text)),
@@ -40,8 +38,7 @@ impl ResultCache {
         }
     }
 
-    /// The first salt stays, so that all who write one at once go on with the same. Other notes
-    /// are replaced.
+    /// Replaces an entry. For [`SALT`] the first write wins, so that concurrent writers agree.
     pub fn write(&self, name: &str, text: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let path = self.path(name);
@@ -57,7 +54,7 @@ impl ResultCache {
         AtomicFile::write(&path, text, Durability::None).map(drop)
     }
 
-    /// Removes everything that these runs have left, and returns the names.
+    /// Removes the entries of these runs, and returns their names.
     pub fn forget(&self, is_removed: impl Fn(&RunId) -> bool) -> io::Result<Vec<String>> {
         #[derive(Deserialize)]
         struct Source {
@@ -72,7 +69,7 @@ impl ResultCache {
         );
         for entry in entries {
             let entry = entry?;
-            // Another thread may be writing a note. Its unfinished file has a name of its own.
+            // Skips the temporary files of concurrent writes.
             if !entry.file_name().to_str().is_some_and(is_valid_entry_name) {
                 continue;
             }
@@ -86,7 +83,7 @@ impl ResultCache {
     }
 }
 
-/// Whether a name from outside can be that of a note.
+/// Validates an untrusted name, which becomes a file name.
 pub fn is_valid_entry_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_plain)
@@ -99,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_go_with_their_run() {
+    fn entries_are_removed_with_their_run() {
         let dir = TempDir::new().unwrap();
         let cache = ResultCache::beside(&dir.path().join("catalog"));
         assert_eq!(cache.forget(|_| true).unwrap(), [""; 0]);
@@ -112,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn all_who_write_a_salt_at_once_get_the_same() {
+    fn concurrent_writers_agree_on_the_salt() {
         for _ in 0..100 {
             let dir = TempDir::new().unwrap();
             let cache = ResultCache::beside(&dir.path().join("catalog"));
@@ -135,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn names_lead_nowhere_else() {
+    fn names_cannot_escape_the_directory() {
         assert!(is_valid_entry_name("latest-0af3"));
         for bad in ["", "../x", "a/b", ".", "a.b", &"a".repeat(101)] {
             assert!(!is_valid_entry_name(bad), "{bad}");

@@ -1,4 +1,5 @@
-//! A store of blobs that hosts share: a mounted directory, a bucket, or the memory of a process.
+//! The object store that the hosts of a cluster share: a mounted directory, an S3 bucket, or
+//! memory. It holds blobs by their hash, and files by name.
 
 mod errors;
 
@@ -26,37 +27,34 @@ use tokio_stream::StreamExt;
 
 use crate::blob_store::{BlobStore, BlobWriter, HELP_RESUBMIT, HELP_RETRY_STEP};
 
-/// Larger blobs go in parts of this size, so that a fault costs one part.
+/// Larger blobs are transferred in parts of this size, so that a failure repeats only one part.
 const PART_BYTES: u64 = 8 << 20;
-/// Blobs and parts on their way at the same time.
 const MAX_CONCURRENCY: usize = 16;
-/// A store that is silent for this long in the middle of an answer is asked again.
+/// A request is retried if its response stalls for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long one request is repeated while the store fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time in which a store has to show that it works.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one request is repeated meanwhile, so that the reason of a failure is known in time.
+/// Shorter than [`PROBE_TIMEOUT`], so that a probe reports the real error instead of a timeout.
 const PROBE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
-/// An object cannot be touched, so a blob of this age that is needed again is stored again. See
-/// [`BLOB_RETENTION`](crate::OLD_AFTER).
+/// The time of an object cannot be updated, so a blob of this age is uploaded again when it is
+/// reused. Must be less than [`BLOB_RETENTION`](crate::BLOB_RETENTION).
 pub const REUPLOAD_AFTER: Duration = Duration::from_secs(6 * 24 * 3600);
-/// Attempts at a blob that arrives damaged, or is not there right after it was stored.
+/// For blobs that arrive corrupt, or are not visible right after their upload.
 const ATTEMPTS: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The object that names the store, so that a host notices if its URL leads elsewhere.
+/// Identifies the store, so that a host can detect that its URL points to a different one.
 const NAME_KEY: &str = "dagmar-store";
 const PROBE_KEY: &str = "dagmar-probe";
 
-/// Up to this size, storing a blob takes little longer than asking for it.
+/// Up to this size, an upload takes little longer than a HEAD request.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 
-/// Work that takes longer is looked after, so that its reader hears of a fault within 5 seconds.
+/// With [`HEALTH_CHECK_TIMEOUT`], this reports an outage to the user within 5 seconds.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A store behind a URL. Clones share its connections.
+/// An object store, addressed by a URL. Clones share connections.
 #[derive(Clone, Debug)]
 pub struct SharedStore {
     url: String,
@@ -65,14 +63,13 @@ pub struct SharedStore {
 }
 
 impl SharedStore {
-    /// Opens `file:///DIRECTORY`, `s3://BUCKET/PREFIX` or `memory:`. Credentials come from the
-    /// environment or the role of this host. So does the server of a bucket, unless the URL ends
-    /// with `?endpoint=http://…`. Nothing is asked yet.
+    /// Opens `file:///DIRECTORY`, `s3://BUCKET/PREFIX` or `memory:` without sending a request.
+    /// Credentials come from the environment or the role of this host. So does the S3 endpoint,
+    /// unless the URL ends with `?endpoint=http://…`.
     pub fn open(url: &str) -> Result<SharedStore, Error> {
         SharedStore::open_with_retry_timeout(url, RETRY_TIMEOUT)
     }
 
-    /// Opens a store whose requests are repeated for `retry_timeout` while they fail.
     fn open_with_retry_timeout(url: &str, retry_timeout: Duration) -> Result<SharedStore, Error> {
         let cannot = |error: StoreError| {
             Error::new(Code::Usage, format!("cannot use {url} as a store"))
@@ -100,7 +97,7 @@ impl SharedStore {
                 (Arc::new(open_bucket(bucket, endpoint, retry_timeout).map_err(cannot)?), prefix)
             }
             _ => {
-                let message = format!("{url} is no store that this version knows");
+                let message = format!("{url} is not a supported store URL");
                 return Err(Error::new(Code::Usage, message)
                     .with_help("file:///DIRECTORY, s3://BUCKET/PREFIX or memory:"));
             }
@@ -117,8 +114,8 @@ impl SharedStore {
         &self.url
     }
 
-    /// Checks that this host can write and read, and returns the name of the store; `new_name` is
-    /// written if it has none yet. With `None` the name has to be there.
+    /// Checks that this host can write and read, and returns the name of the store. An unnamed
+    /// store gets `new_name`; without one, the result is empty.
     pub async fn probe(&self, new_name: Option<&str>) -> Result<String, Error> {
         let store = if self.is_private() {
             self.clone()
@@ -131,7 +128,7 @@ impl SharedStore {
 
     fn timeout_error(&self, waited: Duration) -> Error {
         Error::new(Code::Unreachable, format!("{} does not answer", self.url))
-            .with_detail(format!("nothing came within {} seconds", waited.as_secs()))
+            .with_detail(format!("no response within {} seconds", waited.as_secs()))
             .with_help("AWS_ENDPOINT_URL, AWS_REGION and credentials in the environment")
     }
 
@@ -142,7 +139,7 @@ impl SharedStore {
         let read = async |key: &Key| self.store.get(key).await?.bytes().await;
         let mut attempt = 1;
         while let Err(error) = read(&probe).await {
-            // Some stores do not show an object at once.
+            // Some stores are eventually consistent.
             if attempt == ATTEMPTS || !matches!(error, StoreError::NotFound { .. }) {
                 return Err(self.error("reading", &error));
             }
@@ -162,7 +159,7 @@ impl SharedStore {
         }
     }
 
-    /// The blobs that the store does not have.
+    /// The blobs that need an upload: missing, or older than [`REUPLOAD_AFTER`].
     pub async fn missing(&self, blobs: &[Digest]) -> Result<Vec<Digest>, Error> {
         let mut missing = Vec::new();
         let stat = |blob: Digest| {
@@ -177,7 +174,7 @@ impl SharedStore {
         Ok(missing)
     }
 
-    /// Brings blobs into the store of this host, checked.
+    /// Downloads blobs into a local store and verifies them.
     pub async fn fetch(&self, into: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
         let mut writer = into.writer()?;
         let mut large = Vec::new();
@@ -199,7 +196,7 @@ impl SharedStore {
         writer.commit()
     }
 
-    /// Removes blobs; those that are not there are no error.
+    /// Missing blobs are ignored.
     pub async fn remove(&self, blobs: &[Digest]) -> Result<(), Error> {
         let remove = |blob: Digest| {
             let shared = self.clone();
@@ -218,7 +215,7 @@ impl SharedStore {
         self.prefix.clone().join("blobs").join(&name[..2]).join(&*name)
     }
 
-    /// The blobs that nobody has stored since this time.
+    /// The blobs that were last uploaded before `time`.
     pub async fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
         let mut objects = self.store.list(Some(&self.prefix.clone().join("blobs")));
         let mut found = Vec::new();
@@ -230,7 +227,7 @@ impl SharedStore {
         Ok(found)
     }
 
-    /// The size of a blob; None if it is not there, or older than `age_max`.
+    /// Returns None if the blob is missing or older than `age_max`.
     async fn size_of(&self, blob: Digest, age_max: Duration) -> Result<Option<u64>, Error> {
         let key = self.key(blob);
         for attempt in 1.. {
@@ -244,7 +241,7 @@ impl SharedStore {
                 Err(error) => self.error("reading", &error),
             };
             if error.code == Code::Forbidden {
-                // The refusal of a HEAD has no body, and so no reason.
+                // A HEAD response has no body, so another request has to find the reason.
                 let explained = self.check().await.err().filter(|it| it.code == error.code);
                 return Err(explained.unwrap_or(error));
             }
@@ -256,7 +253,7 @@ impl SharedStore {
         Ok(None)
     }
 
-    /// Stores a file. The outer error is that of the file.
+    /// Uploads a file. The outer error comes from reading the local file.
     async fn write(&self, key: &Key, path: &Path) -> Result<Result<(), StoreError>, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         if fs::metadata(path).map_err(read_error)?.len() > PART_BYTES {
@@ -291,9 +288,9 @@ impl SharedStore {
         errors::error(&self.url, what, error)
     }
 
-    /// Stores blobs that are not there yet. When this returns, all of them can be fetched.
+    /// Uploads the missing blobs. When this returns, all of them can be fetched (decision 0039).
     pub async fn send(&self, from: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        // Blobs in a row that were new and showed at once: the next one is likely to be so, too.
+        // After a series of new, immediately visible blobs, the next one is probably new too.
         let new_in_a_row = AtomicUsize::new(0);
         let send = |blob: Digest| {
             let (shared, path) = (self.clone(), from.path(blob));
@@ -311,8 +308,8 @@ impl SharedStore {
         for_each_concurrent(blobs.iter().copied(), send, count).await
     }
 
-    /// Stores a small blob with one request. True if the answer has the checksum of the content.
-    /// Faults are left to [`Self::upload_and_verify`], which meets them again.
+    /// Uploads a small blob with one request, and returns whether the ETag confirms its checksum.
+    /// Errors are left to the fallback, [`Self::upload_and_verify`].
     async fn upload_with_checksum(&self, blob: Digest, path: &Path) -> bool {
         if !fs::metadata(path).is_ok_and(|file| file.len() <= SMALL_BYTES_MAX) {
             return false;
@@ -324,13 +321,14 @@ impl SharedStore {
         u128::from_str_radix(tag.trim_matches('"'), 16) == Ok(checksum)
     }
 
-    /// Looks for a blob, stores it, and looks again. True if the blob was new and showed at once.
+    /// Uploads a blob unless it exists, then checks its size. Returns whether the blob was new and
+    /// immediately visible.
     async fn upload_and_verify(&self, blob: Digest, path: &Path) -> Result<bool, Error> {
         let read_error = |error| Error::storage("read", path, &error);
         let size = fs::metadata(path).map_err(read_error)?.len();
         let (key, mut last) = (self.key(blob), None);
         for attempt in 1..=ATTEMPTS {
-            // Some stores do not show an object at once, and some show half of one.
+            // Some stores are eventually consistent, and some expose partial objects.
             if self.size_of(blob, REUPLOAD_AFTER).await? == Some(size) {
                 return Ok(false);
             }
@@ -346,12 +344,12 @@ impl SharedStore {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(last.unwrap_or_else(|| {
-            let message = format!("{} does not show what was stored there", self.url);
+            let message = format!("{} does not return an uploaded blob", self.url);
             Error::new(Code::Unreachable, message).with_detail(format!("blob {blob} is missing"))
         }))
     }
 
-    /// The content of a blob, checked; None if it is large.
+    /// Downloads and verifies a blob; None if it needs a download in parts.
     async fn fetch_small(&self, blob: Digest) -> Result<Option<Vec<u8>>, Error> {
         let mut failures = Vec::new();
         for _ in 0..ATTEMPTS {
@@ -368,7 +366,7 @@ impl SharedStore {
                 Ok((hash, _)) => {
                     self.damaged(blob).with_detail(format!("its content has the hash {hash}"))
                 }
-                // Right after it was stored, a blob may not be visible everywhere.
+                // A new blob may not be visible everywhere yet.
                 Err(error) => self.read_error(blob, &error),
             });
         }
@@ -388,7 +386,7 @@ impl SharedStore {
         Err(self.final_error(blob, failures).await)
     }
 
-    /// Returns false if the store has not shown the whole object.
+    /// Returns false if the object is missing or truncated.
     async fn fetch_parts(&self, blob: Digest, writer: &mut BlobWriter<'_>) -> Result<bool, Error> {
         let Some(size) = self.size_of(blob, Duration::MAX).await? else { return Ok(false) };
         let (key, mut from) = (self.key(blob), 0);
@@ -405,8 +403,8 @@ impl SharedStore {
         Ok(true)
     }
 
-    /// The last fault. The same wrong hash in all attempts is no accident on the way: such an
-    /// object is removed, because no writer replaces an object of the right size.
+    /// Returns the last error. If every attempt saw the same wrong hash, the object itself is
+    /// corrupt. It is then deleted, because no upload replaces an object of the right size.
     async fn final_error(&self, blob: Digest, failures: Vec<Error>) -> Error {
         let Some(last) = failures.last() else { return self.damaged(blob) };
         let alike = failures.iter().filter(|failure| *failure == last).count();
@@ -436,7 +434,7 @@ impl SharedStore {
         Error::new(Code::Damaged, format!("{} has other content for blob {blob}", self.url))
     }
 
-    /// Those of the blobs that are there, however old, each with its bytes.
+    /// The size of each of these blobs that exists, whatever its age.
     pub async fn sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
         let mut found = Vec::new();
         let stat = |blob: Digest| {
@@ -451,8 +449,7 @@ impl SharedStore {
         Ok(found)
     }
 
-    /// Copies files to names in the store, for programs that look for them there. Blocks until all
-    /// are stored.
+    /// The blocking version of [`put_files`](Self::put_files).
     pub fn copy(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| {
@@ -461,7 +458,7 @@ impl SharedStore {
         runtime.block_on(self.put_files(files))
     }
 
-    /// Copies files to names in the store, one after another.
+    /// Uploads files under the given names, in order.
     pub async fn put_files(&self, files: &[(String, PathBuf)]) -> Result<(), Error> {
         for (name, path) in files {
             let written = self.write(&self.file_key(name), path).await?;
@@ -470,7 +467,7 @@ impl SharedStore {
         Ok(())
     }
 
-    /// Stores an empty file, whose name says everything.
+    /// Creates an empty object.
     pub async fn put_marker(&self, name: &str) -> Result<(), Error> {
         self.put_bytes(name, Vec::new()).await
     }
@@ -480,7 +477,7 @@ impl SharedStore {
         stored.map(|_| ()).map_err(|error| self.error("writing", &error))
     }
 
-    /// The names of all files in a directory of the store that come after `name`, in order.
+    /// Lists the files in a directory that sort after `name`, in order.
     pub async fn list_after(&self, directory: &str, name: &str) -> Result<Vec<String>, Error> {
         let directory = self.file_key(directory);
         let mut found = match name {
@@ -498,7 +495,6 @@ impl SharedStore {
         Ok(names)
     }
 
-    /// Copies a file of the store to a new path.
     pub async fn get_file(&self, name: &str, path: &Path) -> Result<(), Error> {
         let bytes = self.get_bytes(name).await?;
         fs::write(path, bytes).map_err(|error| Error::storage("write", path, &error))
@@ -509,7 +505,7 @@ impl SharedStore {
         read.await.map(Vec::from).map_err(|error| self.error("reading", &error))
     }
 
-    /// Removes a file; one that is not there is no error.
+    /// A missing file is ignored.
     pub async fn remove_file(&self, name: &str) -> Result<(), Error> {
         match self.store.delete(&self.file_key(name)).await {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
@@ -521,7 +517,7 @@ impl SharedStore {
         name.split('/').fold(self.prefix.clone(), |key, part| key.join(part))
     }
 
-    /// Does work with the store, for as long as the store answers small questions meanwhile.
+    /// Runs `work`, and fails early if the store stops responding to health checks.
     pub async fn with_health_checks<T>(
         &self,
         work: impl Future<Output = Result<T, Error>>,
@@ -538,7 +534,7 @@ impl SharedStore {
         }
     }
 
-    /// Checks with one small request that this host can read a store that has a name.
+    /// Checks read access with one request. The store must have a name.
     pub async fn check(&self) -> Result<(), Error> {
         let read = timeout(HEALTH_CHECK_TIMEOUT, self.get_bytes(NAME_KEY)).await;
         read.map_err(|_| self.timeout_error(HEALTH_CHECK_TIMEOUT))?.map(drop)
@@ -558,7 +554,6 @@ impl SharedStore {
     }
 }
 
-/// A bucket with the settings of this host's environment.
 fn open_bucket(
     name: &str,
     endpoint: Option<&str>,
@@ -578,7 +573,7 @@ fn open_bucket(
     builder.with_client_options(options).with_retry(retry).build()
 }
 
-/// Works on several blobs at the same time, and takes the results in any order.
+/// Runs `work` for several blobs concurrently, and passes on the results in completion order.
 async fn for_each_concurrent<T, F>(
     blobs: impl Iterator<Item = Digest>,
     work: impl Fn(Digest) -> F,
@@ -591,7 +586,7 @@ where
     let mut tasks = JoinSet::new();
     let mut done = |ended: Result<Result<T, Error>, tokio::task::JoinError>| match ended {
         Ok(result) => result.and_then(&mut take),
-        Err(error) => Err(Error::new(Code::Internal, format!("a transfer broke: {error}"))),
+        Err(error) => Err(Error::new(Code::Internal, format!("a transfer failed: {error}"))),
     };
     for blob in blobs {
         if tasks.len() == MAX_CONCURRENCY
@@ -619,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_of_any_size_come_back_from_a_shared_directory() {
+    fn blobs_of_any_size_round_trip() {
         let dir = TempDir::new().unwrap();
         let directory = |name: &str| {
             let path = dir.path().join(name);
@@ -646,7 +641,7 @@ mod tests {
             assert_eq!(shared.missing(&blobs).await.unwrap().len(), 3);
             shared.send(&one, &blobs).await.unwrap();
             assert_eq!(shared.missing(&blobs).await.unwrap(), []);
-            // A blob that looks old, by its age or by a wrong clock, is still there.
+            // A blob that looks expired, perhaps because of a wrong clock, can still be fetched.
             let large = directory("shared").join(shared.key(blobs[2]).as_ref());
             File::open(large).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
             shared.fetch(&other, &blobs).await.unwrap();
@@ -660,11 +655,11 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_cannot_be_is_refused_in_one_sentence() {
+    fn invalid_urls_are_rejected() {
         for (url, message) in [
-            ("ftp://x", "ftp://x is no store that this version knows"),
-            ("s3://", "s3:// is no store that this version knows"),
-            ("file://relative", "file://relative is no store that this version knows"),
+            ("ftp://x", "ftp://x is not a supported store URL"),
+            ("s3://", "s3:// is not a supported store URL"),
+            ("file://relative", "file://relative is not a supported store URL"),
             ("file:///nowhere/at/all", "there is no directory /nowhere/at/all here"),
         ] {
             assert_eq!(

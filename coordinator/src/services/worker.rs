@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Caller;
 use super::leases::{Responses, WorkerDoor};
 use crate::output::WorkerLogs;
-use dagmar_daemon::clock::before_all_clocks;
+use dagmar_daemon::clock::minus_max_skew;
 
 /// One message of a worker: many outcomes, or a piece of a log segment.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
@@ -75,7 +75,7 @@ impl WorkerService for Workers {
         let v1::FindRemovalRequest { worker_id: worker, after } = request.into_inner();
         let worker = own(&caller, &worker)?;
         let found = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
-        let before = self.logs.horizon().map(|time| timestamp(before_all_clocks(time)));
+        let before = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
         let removal = found.map_or_else(v1::Removal::default, |(number, notice)| v1::Removal {
             number,
             attempts: notice.attempts.iter().map(|fence| fence.0).collect(),

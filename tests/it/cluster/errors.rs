@@ -121,5 +121,5 @@ fn a_store_that_cannot_be_used_is_named_at_the_start() {
     let nowhere = "http://127.0.0.1:9";
     told(|| start("s3://files", nowhere), "writing fails in s3://files", "AWS_ENDPOINT_URL");
     told(|| start("file:///nowhere", nowhere), "there is no directory /nowhere", "mount it");
-    told(|| start("ftp://files", nowhere), "is no store that this version knows", "s3://BUCKET");
+    told(|| start("ftp://files", nowhere), "is not a supported store URL", "s3://BUCKET");
 }

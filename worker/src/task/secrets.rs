@@ -10,7 +10,7 @@ use dagmar_common::graph::{SecretPlace, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{Output, OutputKind};
 use dagmar_common::value::Value;
-use dagmar_daemon::program::ANSWER_BYTES_MAX;
+use dagmar_daemon::program::OUTPUT_BYTES_MAX;
 use dagmar_integrations::secrets::without_line_end;
 use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::Packed;
@@ -211,7 +211,7 @@ impl<'a> Source<'a> {
                 Source::Environment { variables, prefix, suffix }
             }
             SecretSource::Dotenv { file } => {
-                let text = regular::read(&path(file), ANSWER_BYTES_MAX).ok();
+                let text = regular::read(&path(file), OUTPUT_BYTES_MAX).ok();
                 let text = text.and_then(|text| String::from_utf8(text).ok());
                 let outside = |name: &str| Some(variable(variables, name)?.to_str()?.to_owned());
                 Source::Dotenv(file, text.map(|text| dotenv::read(&text, &outside)))
@@ -243,10 +243,10 @@ impl<'a> Source<'a> {
             Source::Files(folder) => {
                 // The operator has chosen this folder, so it is read with the daemon's rights.
                 let file = dagmar_storage::regular::open(&folder.join(name)).ok()?;
-                dagmar_storage::regular::read(file, ANSWER_BYTES_MAX).ok().map(without_line_end)
+                dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(without_line_end)
             }
             Source::NamedFiles(folder) => {
-                regular::read(&folder.join(name), ANSWER_BYTES_MAX).ok().map(without_line_end)
+                regular::read(&folder.join(name), OUTPUT_BYTES_MAX).ok().map(without_line_end)
             }
             Source::Asked(vault, source) => vault.find(source, name)?.ok(),
         }

@@ -71,9 +71,10 @@ impl FileFingerprint {
     ) -> io::Result<FileFingerprint> {
         // No program can set back the time of the last change of a file, unlike that of the last
         // write. Yet each new link to a large file, such as those of the catalog, changes it.
-        let (seconds, rest) = match metadata.len() > HASHED_BYTES_MAX {
-            true => (metadata.mtime(), metadata.mtime_nsec()),
-            false => (metadata.ctime(), metadata.ctime_nsec()),
+        let (seconds, rest) = if metadata.len() > HASHED_BYTES_MAX {
+            (metadata.mtime(), metadata.mtime_nsec())
+        } else {
+            (metadata.ctime(), metadata.ctime_nsec())
         };
         let changed = seconds.saturating_mul(1_000_000_000) + rest;
         let is_program = Some(metadata.mode() & 0o111 != 0);

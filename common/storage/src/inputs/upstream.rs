@@ -1,4 +1,4 @@
-//! Files that a run makes itself: one of its steps writes them, and a later one reads them.
+//! Files that one step of a run writes and a later step reads.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use dagmar_common::graph::{Function, Graph, Task, TaskCommand};
 
 use crate::inputs::paths::{self, is_separator, resolved, seen_by};
 
-/// The files that a task writes, as far as its command tells: `> NAME`, and what it hands on.
+/// The files that a task appears to write: `> NAME` in its command, and its artifacts.
 pub struct Written<'a> {
     task: &'a Task,
     names: BTreeSet<String>,
@@ -64,7 +64,7 @@ fn script(task: &Task) -> &str {
     }
 }
 
-/// The files that the steps of a graph hand on to later ones.
+/// The files that the steps of a graph produce for later steps.
 pub struct UpstreamArtifacts<'g> {
     graph: &'g Graph,
     by: Vec<(String, Written<'g>)>,
@@ -92,9 +92,12 @@ impl<'g> UpstreamArtifacts<'g> {
         if self.has_copies && !gets(&seen_by(task, file)) {
             return false;
         }
-        self.by.iter().any(|(other, by)| match self.all_run {
-            true => by.makes(file) && (other == path || self.graph.precedes(other, path)),
-            false => by.puts(file) && self.graph.precedes(other, path),
+        self.by.iter().any(|(other, by)| {
+            if self.all_run {
+                by.makes(file) && (other == path || self.graph.precedes(other, path))
+            } else {
+                by.puts(file) && self.graph.precedes(other, path)
+            }
         })
     }
 }
@@ -120,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_earlier_steps_hand_files_on() {
+    fn only_earlier_steps_provide_files() {
         let make = task("date > out.txt; date > left.txt; date >> log.txt", [&[], &["out.txt"]]);
         let mut root = SectionBuilder::default();
         let nodes = ["make", "read", "other"].into_iter().zip(0..);

@@ -17,7 +17,7 @@ const PIECE_HEAD_BYTES: usize = 21;
 /// Bytes that a stream writes within this time share a piece, and the time of the first of them.
 const PIECE_US: i64 = 1_000;
 
-/// The body of an attempt's next chunk, gathered in memory.
+/// Buffers the next chunk of an attempt.
 #[derive(Debug)]
 pub struct ChunkBuilder {
     bytes: Vec<u8>,
@@ -87,7 +87,7 @@ impl ChunkBuilder {
     }
 }
 
-/// Reads the first chunk in `bytes`: the attempt's fence, its pieces, and the bytes behind it.
+/// Parses the first chunk in `bytes` into its fence, its pieces, and the remaining bytes.
 pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkPieces<'_>, &[u8]), EnvelopeError> {
     let (_, body, remainder) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
     let Some((fence, rest)) = body.split_first_chunk() else {
@@ -96,7 +96,7 @@ pub fn open_first(bytes: &[u8]) -> Result<(Fence, ChunkPieces<'_>, &[u8]), Envel
     Ok((Fence(u64::from_le_bytes(*fence)), ChunkPieces { rest }, remainder))
 }
 
-/// The same chunk, as long as it was and without its text.
+/// The chunk with the same length and its text zeroed.
 pub fn redacted(bytes: &[u8]) -> Result<Vec<u8>, EnvelopeError> {
     let (_, body, _) = envelope::open_first(Kind::LogChunk, VERSION, bytes)?;
     let mut body = body.to_vec();
@@ -123,7 +123,7 @@ pub fn whole_chunks(bytes: &[u8]) -> Result<Vec<(Fence, Range<usize>)>, Envelope
     Ok(chunks)
 }
 
-/// The fence of the chunk that begins with these bytes, unchecked: reading the chunk checks it.
+/// The fence in a chunk's header, without verifying the checksum.
 pub fn fence_of(head: &[u8; HEAD_BYTES + FENCE_BYTES]) -> Fence {
     Fence(head[HEAD_BYTES..].iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte)))
 }

@@ -1,4 +1,4 @@
-//! Reading stored logs: the output of one attempt, found in a directory of segments.
+//! Reads the output of an attempt from a directory of log segments.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,7 +18,6 @@ use crate::segments::{LogText, chunk};
 /// The size of one read; larger than any chunk.
 const READ_BYTES: usize = 1 << 20;
 
-/// Why a log cannot be read.
 #[derive(Debug, Error)]
 pub enum LogError {
     #[error("log segment {0} is no longer here")]
@@ -27,7 +26,7 @@ pub enum LogError {
     Read(io::Error),
     #[error("log segment {0} is damaged: it {1}")]
     Damaged(u32, EnvelopeError),
-    #[error("log segment {0} is damaged: a chunk of {1} bytes is longer than any")]
+    #[error("log segment {0} is damaged: a chunk of {1} bytes exceeds the limit")]
     TooLong(u32, usize),
 }
 
@@ -59,8 +58,8 @@ pub fn segments_in(directory: &Path) -> io::Result<Vec<u32>> {
     Ok(numbers)
 }
 
-/// Reads the output of the attempt with `fence` at the place that its outcome names. Damage is an
-/// error; the output before it has then been visited.
+/// Reads the output of an attempt at the location in its outcome. On corruption, the output before
+/// it is visited and an error is returned.
 pub fn read(
     directory: &Path,
     fence: Fence,
@@ -100,7 +99,7 @@ pub fn chunks_in(directory: &Path, number: u32) -> Result<Vec<(Fence, Range<u64>
     Ok(chunks)
 }
 
-/// Visits the same chunks, each with the number of bytes that its attempt wrote.
+/// Like [`chunks_in`], with the payload size of each chunk.
 pub fn visit_chunks(
     directory: &Path,
     number: u32,
@@ -115,8 +114,8 @@ pub fn visit_chunks(
     }
 }
 
-/// Overwrites the output of some attempts in a segment. All other chunks keep their places. A
-/// segment that was last written before `since` has none of it.
+/// Overwrites the output of these attempts in place, so that other chunks keep their offsets. Skips
+/// a segment that was last written before `since`.
 pub fn redact(
     directory: &Path,
     number: u32,
@@ -145,7 +144,7 @@ pub fn redact(
     file.set_modified(written).and_then(|()| file.sync_all()).map_err(LogError::Read)
 }
 
-/// Whether the whole place is in these segments and begins with a chunk of its attempt.
+/// Whether these segments contain the whole range, starting with a chunk of its attempt.
 pub fn holds(directory: &Path, place: &LogPlace) -> bool {
     let Ok(file) = File::open(segment_path(directory, place.segment)) else { return false };
     let length = file.metadata().map_or(0, |found| found.len());
@@ -155,7 +154,7 @@ pub fn holds(directory: &Path, place: &LogPlace) -> bool {
         && chunk::fence_of(&head) == place.fence
 }
 
-/// Finds the place of that output; None if no output was kept.
+/// Finds the location of an attempt's output; None if there is none.
 pub fn locate(directory: &Path, fence: Fence) -> Result<Option<LogPlace>, LogError> {
     let mut place: Option<LogPlace> = None;
     search_chunks(directory, |segment, chunk, found, _| {
@@ -185,7 +184,7 @@ fn search_chunks(
     Ok(())
 }
 
-/// Visits every chunk that begins in `range`.
+/// Visits every chunk that starts in `range`.
 fn walk(
     directory: &Path,
     number: u32,
@@ -228,8 +227,7 @@ fn walk(
         }
         let used = have - rest.len();
         if read == 0 {
-            // A file cut between two chunks looks whole; only the range shows that some are
-            // missing.
+            // A file truncated between two chunks looks intact; only the range reveals the loss.
             return match range.end {
                 u64::MAX => Ok(()),
                 end if next + used as u64 == end => Ok(()),

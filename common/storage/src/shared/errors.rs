@@ -1,18 +1,18 @@
-//! Errors of a shared store as problems: what it denies, and what to type next.
+//! Turns object store errors into messages with a suggested fix.
 
 use std::io::{self, ErrorKind};
 
 use dagmar_common::error::{Code, Error, describe_io_error};
 use object_store::Error as StoreError;
 
-/// A longer answer of a server is no sentence.
+/// Servers may respond with a whole HTML page.
 const CAUSE_CHARACTERS_MAX: usize = 300;
 
-/// Words with which servers refuse credentials that were right once.
+/// How servers report expired credentials.
 const EXPIRED: [&str; 3] = ["ExpiredToken", "TokenRefreshRequired", "token has expired"];
 const CLOCK_SKEW: &str = "RequestTimeTooSkewed";
 
-/// One sentence that names the store and what it denies; `what` is writing, reading or removing.
+/// `what` is the operation: writing, reading, listing or removing.
 pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
     let why = cause(error);
     let of = |code, message: String| Error::new(code, message).with_detail(&why);
@@ -33,7 +33,7 @@ pub fn error(url: &str, what: &str, error: &StoreError) -> Error {
             of(Code::Forbidden, denies()).with_help("chmod, or the same as the user who owns it")
         }
         _ if os_error(error).is_some_and(|it| it.kind() == ErrorKind::StorageFull) => {
-            of(Code::Unreachable, format!("{url} is full")).with_help("make room there")
+            of(Code::Unreachable, format!("{url} is full")).with_help("free some space there")
         }
         StoreError::PermissionDenied { .. } => {
             of(Code::Forbidden, denies()).with_help(HELP_CREDENTIALS)
@@ -58,12 +58,11 @@ fn chain(error: &StoreError) -> impl Iterator<Item = &(dyn std::error::Error + '
     std::iter::successors(Some(error as &(dyn std::error::Error + 'static)), |it| it.source())
 }
 
-/// The error of the operating system behind it, if there is one.
 fn os_error(error: &StoreError) -> Option<&io::Error> {
     chain(error).find_map(|error| error.downcast_ref())
 }
 
-/// The innermost cause, which names the system's or the store's own reason, on one line.
+/// The root cause, on one line.
 pub fn cause(error: &StoreError) -> String {
     let text = match (os_error(error), chain(error).last()) {
         (Some(error), _) => describe_io_error(error),
