@@ -194,7 +194,6 @@ mod tests {
 
     use dagmar_common::graph::SecretSource;
     use dagmar_common::ids::{Digest, RunNo};
-    use dagmar_common::value::Value;
     use dagmar_common::view::Scope;
 
     use super::*;

@@ -34,6 +34,7 @@ nav:
       - The first workflow on Argo: docs/argo-tutorial.md
       - Argo: docs/argo.md
       - AWS Step Functions: docs/step-functions.md
+  - Extending Dagmar: docs/extending.md
   - Dagmar and others: docs/compared.md
   - Inside:
       - What is promised: docs/contract.md

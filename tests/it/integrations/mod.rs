@@ -4,5 +4,6 @@ pub mod deliveries;
 pub mod destinations;
 pub mod mlflow;
 pub mod notifications;
+pub mod plugins;
 pub mod schedules;
 pub mod sql;

@@ -1,0 +1,222 @@
+//! Plugins: the examples in `examples/plugins`, and what `docs/extending.md` promises. The scaler
+//! is tested in `worker/scaling.rs`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value as Json, json};
+
+use super::destinations::{configured, submit};
+use crate::docs::transcripts::block;
+use crate::support::project::{CommandOutput, RunningCommand, TestProject, example, until};
+
+/// A copy of the example project, without the programs.
+fn example_project() -> TestProject {
+    let project = TestProject::new();
+    for name in ["pipeline.yaml", "services.yaml", "example.ini"] {
+        project.write(name, &example_file(name));
+    }
+    project
+}
+
+fn example_file(name: &str) -> String {
+    fs::read_to_string(example(&format!("plugins/{name}"))).expect("the example exists")
+}
+
+/// A PATH with the programs in the project, the example plugins, and those of this process.
+pub fn search_path(project: &TestProject) -> String {
+    let inherited = std::env::var("PATH").expect("PATH is set");
+    format!("{}:{}:{inherited}", project.path("").display(), example("plugins"))
+}
+
+fn install(project: &TestProject, name: &str, text: &str) {
+    project.write(name, text);
+    fs::set_permissions(project.path(name), Permissions::from_mode(0o755)).expect("it is ours");
+}
+
+fn start(project: &TestProject) -> RunningCommand {
+    let mut command = project.command(&["run", "--run-id", "r", "-c", "services.yaml"]);
+    command.env("PATH", search_path(project));
+    RunningCommand::start(command)
+}
+
+fn run(project: &TestProject) -> CommandOutput {
+    start(project).end()
+}
+
+/// Runs another program in the project, and returns its stdout.
+#[track_caller]
+fn output_of(project: &TestProject, command: &mut Command) -> String {
+    let output = command.current_dir(project.path("")).output().expect("it starts");
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).expect("it prints text")
+}
+
+/// Checks what the example stores and the example notifier have written for the run `r`.
+#[track_caller]
+pub fn check_sinks(project: &TestProject) {
+    let python = |code: &str| output_of(project, Command::new("python3").args(["-c", code]));
+    let run_log = python("import gzip; print(gzip.open('run-logs/r.json.gz', 'rt').read())");
+    let run_log: Json = serde_json::from_str(&run_log).expect("it is JSON");
+    assert_eq!(run_log["run_id"], "r");
+    assert_eq!(run_log["steps"]["report"]["status"], "SUCCESS");
+    let read = "import zipfile; print(zipfile.ZipFile('artifacts/r.zip').read('report.txt'))";
+    assert_eq!(python(read), "b'the token has 15 characters\\n'\n");
+    assert!(project.read("notifications.log").starts_with("run.ended r succeeded after "));
+}
+
+#[test]
+fn the_guide_starts_with_a_working_plugin() {
+    let project = TestProject::new();
+    let plugin = block("docs/extending.md", "Write a plugin", 1);
+    assert_eq!(plugin, example_file("dagmar-logfile"));
+    fs::create_dir(project.path("bin")).expect("the project is ours");
+    project.write("bin/dagmar-logfile", &plugin);
+    project.write("services.yaml", &block("docs/extending.md", "Write a plugin", 2));
+    let dagmar = project.command(&[]).get_program().to_owned();
+    std::os::unix::fs::symlink(dagmar, project.path("bin/dagmar")).expect("the project is ours");
+    let script = block("docs/extending.md", "Write a plugin", 3)
+        + &block("docs/extending.md", "Write a plugin", 4);
+    let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
+    assert!(output.contains("run.ended first succeeded after "), "{output}");
+    assert!(output.ends_with(r#"{"protocol": 1, "result": {}}"#), "{output}");
+    assert_eq!(project.read("test.log"), "run.ended a test\n");
+}
+
+#[test]
+fn the_example_plugins_serve_a_local_run() {
+    let project = example_project();
+    let output = run(&project);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(project.dagmar(&["logs", "r/report"]).out, "niceness 19, token ***\n");
+    check_sinks(&project);
+}
+
+#[test]
+fn a_python_pipeline_uses_plugins() {
+    let project = example_project();
+    let program = r#"
+import os
+import dagmar
+
+@dagmar.task(secrets=["API_TOKEN"], catalog={"put": ["report.txt"]})
+def report():
+    assert os.nice(0) == 19
+    with open("report.txt", "w") as file:
+        print("the token has", len(os.environ["API_TOKEN"]), "characters", file=file)
+
+if __name__ == "__main__":
+    dagmar.Pipeline([report]).run(config="services.yaml", run_id="r")
+"#;
+    project.write("flow.py", program);
+    let mut python = Command::new("python3");
+    python.args(["-B", "flow.py"]).env("PATH", search_path(&project));
+    python.env("DAGMAR_BIN", project.command(&[]).get_program());
+    python.env("PYTHONPATH", Path::new(&example("")).join("../sdk/python/src"));
+    output_of(&project, &mut python);
+    check_sinks(&project);
+}
+
+#[test]
+fn a_cluster_runs_only_the_sinks_that_its_operator_defines() {
+    let project = example_project();
+    let (path, definitions) =
+        (search_path(&project), block("docs/extending.md", "Where plugins run", 1));
+    let cluster = configured(project, &definitions, &[("PATH", &path)]);
+    let services = example_file("services.yaml");
+    let services: Vec<&str> = services.lines().collect();
+    let (on_workers, on_coordinators) = services.split_at(2);
+    for service in on_coordinators {
+        let refused = submit(&cluster, "r", service);
+        assert!(refused.code == Some(4) && refused.err.contains("does not allow"), "{refused:?}");
+    }
+    let named = block("docs/extending.md", "Where plugins run", 2);
+    let submitted = submit(&cluster, "r", &(named + &on_workers.join("\n")));
+    assert_eq!(submitted.code, Some(0), "{submitted:?}");
+    assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
+    until("the output has arrived", || {
+        (cluster.dagmar(&["logs", "r/report"]).out == "niceness 19, token ***\n").then_some(())
+    });
+    until("all sinks have the run", || {
+        let exists = |name| cluster.project.path(name).exists();
+        let is_notified = !cluster.project.read("notifications.log").is_empty();
+        (is_notified && exists("run-logs/r.json.gz") && exists("artifacts/r.zip")).then_some(())
+    });
+    check_sinks(&cluster.project);
+}
+
+#[test]
+fn an_executor_gets_the_requirements_of_every_task_also_in_generated_sections() {
+    let pipeline = r#"
+steps:
+  write:
+    command: |
+      echo 'plan={"steps": {"inner": {"command": "true"}}}' > $DAGMAR_OUTPUT
+    container: tools:1
+    env: {COLOR: red}
+    resources: {cpus: 0.5, memory: 1MiB}
+    timeout: 90s
+  generated: {type: section, from: plan, needs: [write]}
+"#;
+    let plugin = r#"#!/usr/bin/env python3
+import json, sys
+request = json.load(sys.stdin)
+json.dump(request, open(request["params"]["step"] + ".json", "w"))
+print(json.dumps({"protocol": 1, "result": {"command": request["params"]["command"]}}))
+"#;
+    let project = TestProject::with(pipeline);
+    install(&project, "dagmar-record", plugin);
+    project.write("services.yaml", "executor: {type: 'exec:record', a: 1, config: {b: [true]}}");
+    let output = run(&project);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let mut request: Json = serde_json::from_str(&project.read("write.json")).expect("it is JSON");
+    assert_eq!(request["params"]["command"].take()[0], "/bin/sh");
+    let variables = request["params"]["variables"].take().to_string();
+    assert!(variables.contains("\"COLOR\"") && !variables.contains("\"PATH\""), "{variables}");
+    let directory = request["params"]["directory"].take();
+    assert!(Path::new(directory.as_str().expect("it is text")).join("write.json").exists());
+    let expected = json!({
+        "protocol": 1, "kind": "executor", "operation": "prepare", "config": {"a": 1, "b": [true]},
+        "params": {
+            "command": null, "variables": null, "directory": null, "image": "tools:1", "cpus": 0.5,
+            "memory_mib": 1, "gpus": 0, "time_limit_seconds": 90, "run_id": "r", "step": "write",
+        },
+    });
+    assert_eq!(request, expected);
+    assert!(project.path("generated.dag.inner.json").exists());
+}
+
+#[test]
+fn the_time_limit_of_a_step_ends_its_command_and_a_hanging_executor() {
+    for executor in ["nice", "hangs"] {
+        let project = TestProject::with("steps: {a: {command: sleep 1000, timeout: 1s}}");
+        install(&project, "dagmar-hangs", "#!/bin/sh\nsleep 1000\n");
+        project.write("services.yaml", &format!("executor: {{type: 'exec:{executor}'}}"));
+        let output = run(&project);
+        assert!(output.code == Some(1) && output.err.contains("timed out"), "{output:?}");
+        project.until_nothing_runs();
+    }
+}
+
+#[test]
+fn a_failing_plugin_is_named_and_only_fails_the_steps_that_need_it() {
+    for (service, plugin, code, expected) in [
+        ("executor", "missing", 1, "the executor plugin `dagmar-missing` is not in PATH"),
+        ("executor", "empty", 1, "expected a list of strings in `result.command`"),
+        ("secrets", "newer", 1, "the secrets plugin `dagmar-newer` speaks protocol 2"),
+        ("catalog", "garbage", 0, "the catalog plugin `dagmar-garbage` did not print one JSON"),
+        ("run_log_store", "nice", 0, "`dagmar-nice` reports: unsupported request"),
+        ("notifier", "logfile", 0, "`dagmar-logfile` failed with exit 1: KeyError: 'file'"),
+    ] {
+        let project = TestProject::with("steps: {a: {command: 'true', secrets: [PATH]}}");
+        install(&project, "dagmar-empty", "#!/bin/sh\necho '{\"protocol\": 1, \"result\": {}}'\n");
+        install(&project, "dagmar-newer", "#!/bin/sh\necho '{\"protocol\": 2}'\n");
+        install(&project, "dagmar-garbage", "#!/bin/sh\necho done\n");
+        project.write("services.yaml", &format!("{service}: {{type: 'exec:{plugin}'}}"));
+        let output = run(&project);
+        let printed = output.err.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(output.code == Some(code) && printed.contains(expected), "{output:?}");
+    }
+}
