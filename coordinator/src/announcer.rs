@@ -15,8 +15,8 @@ use dagmar_daemon::panics;
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
-use crate::messenger::Messenger;
 use crate::notes;
+use crate::run_sinks::RunSinks;
 use crate::services::summary;
 use dagmar_runs::notify;
 
@@ -26,11 +26,11 @@ const ANNOUNCED: &str = "announced ";
 /// Returns the queue of ended runs. The thread ends with it.
 pub fn start(
     driver: Handle,
-    messenger: Messenger,
+    run_sinks: RunSinks,
     archiver: Sender<RunNo>,
 ) -> io::Result<Sender<RunNo>> {
     let (ended, runs) = unbounded();
-    let mut announcer = Announcer { driver, messenger, queued: BTreeSet::new() };
+    let mut announcer = Announcer { driver, run_sinks, queued: BTreeSet::new() };
     let work = move || {
         for run in runs {
             match panics::isolate(|| announcer.announce(run)) {
@@ -48,7 +48,7 @@ pub fn start(
 
 struct Announcer {
     driver: Handle,
-    messenger: Messenger,
+    run_sinks: RunSinks,
     /// Runs in the state whose notifications are queued. Each new term reports them again.
     queued: BTreeSet<RunNo>,
 }
@@ -71,13 +71,13 @@ impl Announcer {
         } else {
             RunContext::default()
         };
-        let notifiers = self.messenger.notifiers(&summary.run_id, &context);
+        let notifiers = self.run_sinks.notifiers(&summary.run_id, &context);
         if notifiers.is_empty() {
             return Ok(());
         }
         let message = notify::ended(&summary, &self.failed_steps(run, &summary)?);
         let driver = self.driver.clone();
-        self.messenger.notify(&summary.run_id, notifiers, message, move || note(&driver, run));
+        self.run_sinks.notify(&summary.run_id, notifiers, message, move || note(&driver, run));
         self.queued.insert(run);
         self.forget_archived()
     }

@@ -15,8 +15,8 @@ use dagmar_coordinator_core::effect::Reply;
 
 use crate::announcer;
 use crate::handle::{Handle, Stopped};
-use crate::messenger::Messenger;
 use crate::mirror::Mirror;
+use crate::run_sinks::RunSinks;
 use crate::services::{folded_story, summary};
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::archive::{self, Extras};
@@ -38,13 +38,13 @@ impl Archiver {
     /// `mirror` brings each archive to the other coordinators, if there are any.
     pub fn start(
         (history, mirror): (History, Option<Arc<Mirror>>),
-        messenger: Messenger,
+        run_sinks: RunSinks,
         driver: Handle,
     ) -> io::Result<Archiver> {
         let (ended, runs) = unbounded();
-        let ended = announcer::start(driver.clone(), messenger.clone(), ended)?;
+        let ended = announcer::start(driver.clone(), run_sinks.clone(), ended)?;
         let written = BTreeSet::new();
-        let work = move || Work { history, mirror, driver, messenger, written }.serve(&runs);
+        let work = move || Work { history, mirror, driver, run_sinks, written }.serve(&runs);
         std::thread::Builder::new().name("archiver".to_owned()).spawn(work)?;
         Ok(Archiver { ended })
     }
@@ -59,7 +59,7 @@ struct Work {
     history: History,
     mirror: Option<Arc<Mirror>>,
     driver: Handle,
-    messenger: Messenger,
+    run_sinks: RunSinks,
     /// Archived runs that clients still read.
     written: BTreeSet<RunNo>,
 }
@@ -163,7 +163,7 @@ impl Work {
         if let Some(mirror) = &self.mirror {
             mirror.send(&summary)?;
         }
-        self.messenger.export(&self.history, &manifest.record);
+        self.run_sinks.export(&self.history, &manifest.record);
         Ok(())
     }
 }

@@ -17,9 +17,9 @@ use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamA
 
 use dagmar_common::record::again::RetrySelection;
 
-use crate::messenger::Messenger;
 use crate::mirror::Mirror;
 use crate::room;
+use crate::run_sinks::RunSinks;
 use crate::services::Beginning;
 use crate::services::{Blobs, LiveRuns};
 use dagmar_api::{NewCode, RunAccess, StartMode, Started};
@@ -66,8 +66,8 @@ impl ClusterBackend {
     }
 
     /// Accepts runs with the destinations that this messenger delivers to.
-    pub fn allowing(self, messenger: &Messenger) -> Self {
-        ClusterBackend { destinations: messenger.destinations().clone(), ..self }
+    pub fn allowing(self, run_sinks: &RunSinks) -> Self {
+        ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
     }
 
     /// The files of a project, by its code snapshot.

@@ -20,10 +20,10 @@ use crate::disk::Disk;
 use crate::driver::{Driver, DriverError, Parts, Snapshotting};
 use crate::handle::{DriverInput, Handle};
 use crate::links::Links;
-use crate::messenger::Messenger;
 use crate::mirror::Mirror;
 use crate::opening::OpenLog;
 use crate::peers::{Network, Newcomer, Peers, Roster};
+use crate::run_sinks::RunSinks;
 use crate::services::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::History;
@@ -56,7 +56,7 @@ pub struct CoordinatorConfig {
     /// Shares the archives with other coordinators.
     pub mirror: Option<Arc<Mirror>>,
     /// Delivers notifications and ended runs.
-    pub messenger: Messenger,
+    pub run_sinks: RunSinks,
     /// Reads the texts of large values.
     pub texts: large::Read,
 }
@@ -159,7 +159,7 @@ fn drive<L: Links>(
         lost_after,
         history,
         mirror,
-        messenger,
+        run_sinks,
         texts,
     } = config;
     let log = match begin {
@@ -186,9 +186,9 @@ fn drive<L: Links>(
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;
     let disk = Disk::start(log, handle.clone()).map_err(DriverError::Thread)?;
-    let decider = Decider::new(handle.clone(), texts, messenger.clone());
+    let decider = Decider::new(handle.clone(), texts, run_sinks.clone());
     let archiver =
-        history.map(|history| Archiver::start((history, mirror), messenger, handle.clone()));
+        history.map(|history| Archiver::start((history, mirror), run_sinks, handle.clone()));
     let archiver = archiver.transpose().map_err(DriverError::Thread)?;
     let peers = peers.map(|(roster, network, log)| {
         roster.belongs_to(owner.cluster);

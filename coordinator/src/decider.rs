@@ -16,8 +16,8 @@ use dagmar_daemon::panics::isolate;
 use serde_json::Value as Json;
 
 use crate::handle::{Handle, Stopped};
-use crate::messenger::Messenger;
 use crate::notes;
+use crate::run_sinks::RunSinks;
 use crate::services::stage;
 use dagmar_runs::notify;
 
@@ -28,14 +28,14 @@ const ASKED: &str = "asked ";
 pub struct Decider {
     driver: Handle,
     texts: large::Read,
-    messenger: Messenger,
+    run_sinks: RunSinks,
     open: Option<Sender<Box<Question>>>,
 }
 
 impl Decider {
     /// Reads large values with `texts`.
-    pub fn new(driver: Handle, texts: large::Read, messenger: Messenger) -> Self {
-        Decider { driver, texts, messenger, open: None }
+    pub fn new(driver: Handle, texts: large::Read, run_sinks: RunSinks) -> Self {
+        Decider { driver, texts, run_sinks, open: None }
     }
 
     pub fn decide(&mut self, question: Box<Question>) -> io::Result<()> {
@@ -44,8 +44,8 @@ impl Decider {
             None => {
                 let (open, questions) = unbounded();
                 let (driver, texts) = (self.driver.clone(), self.texts.clone());
-                let (messenger, conditions) = (self.messenger.clone(), Conditions::default());
-                let mut work = Work { driver, texts, messenger, conditions };
+                let (run_sinks, conditions) = (self.run_sinks.clone(), Conditions::default());
+                let mut work = Work { driver, texts, run_sinks, conditions };
                 let work = move || work.serve(&questions).unwrap_or_default();
                 let thread = std::thread::Builder::new().name("decider".to_owned());
                 thread.stack_size(CONDITION_THREAD_STACK_BYTES).spawn(work)?;
@@ -61,7 +61,7 @@ impl Decider {
 struct Work {
     driver: Handle,
     texts: large::Read,
-    messenger: Messenger,
+    run_sinks: RunSinks,
     conditions: Conditions,
 }
 
@@ -99,14 +99,14 @@ impl Work {
             Some((record, path, subject))
         };
         let Some((record, path, subject)) = self.driver.read(look)? else { return Ok(()) };
-        let notifiers = self.messenger.notifiers(&record.run_id, &record.context);
+        let notifiers = self.run_sinks.notifiers(&record.run_id, &record.context);
         if notifiers.is_empty() {
             return Ok(());
         }
         self.driver.propose_all(self.driver.read(|state| notes::outdated(state, ASKED))?)?;
         let message = notify::approval(&record.run_id, &path, &message);
         let driver = self.driver.clone();
-        self.messenger.notify(&record.run_id, notifiers, message, move || {
+        self.run_sinks.notify(&record.run_id, notifiers, message, move || {
             if let Err(error) = notes::write(&driver, &subject, &Json::Null) {
                 tracing::debug!("the next leader tells of {path} again: {error}");
             }

@@ -5,7 +5,7 @@
 //! * `coordinator.rs`: `driver`, which owns the member
 //! * `archiver.rs`: `archiver`, which writes the archives of ended runs
 //! * `announcer.rs`: `announcer`, which queues the notifications of ended runs
-//! * `messenger/queues.rs`: `delivery`, one for each destination that has deliveries
+//! * `run_sinks/queues.rs`: `delivery`, one for each destination that has deliveries
 //! * `backup.rs`: `backup`, which stores one backup after another
 //! * `decider.rs`: `decider`, which evaluates conditions, once there was one
 //! * `disk.rs`: `disk`, which makes one write after another durable
@@ -54,7 +54,6 @@ pub mod disk;
 pub mod driver;
 pub mod handle;
 pub mod links;
-pub mod messenger;
 pub mod mirror;
 mod notes;
 mod notices;
@@ -67,6 +66,7 @@ mod removal;
 pub mod replay;
 pub mod restore;
 mod room;
+pub mod run_sinks;
 pub mod services;
 pub mod store;
 mod sweeper;

@@ -26,9 +26,9 @@ use dagmar_proto::v1;
 use prost::Message as _;
 
 use crate::handle::Handle;
-use crate::messenger::Messenger;
 use crate::notes;
 use crate::peers::{Leader, Roster};
+use crate::run_sinks::RunSinks;
 use dagmar_api::RunService;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
@@ -60,7 +60,7 @@ pub struct Needs {
     pub runs: Arc<dyn RunService>,
     /// The coordinators of the cluster; None if this one is alone.
     pub roster: Option<Arc<Roster>>,
-    pub messenger: Messenger,
+    pub run_sinks: RunSinks,
 }
 
 impl Scheduler {
@@ -304,7 +304,7 @@ impl Needs {
 
     fn tell(&self, event: &str, text: &str) {
         tracing::warn!("{text}");
-        self.messenger.event(event, text);
+        self.run_sinks.event(event, text);
     }
 }
 

@@ -14,8 +14,8 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::time::{BootTime, WallTime};
 use dagmar_coordinator::handle::Handle;
 use dagmar_coordinator::links::Links;
-use dagmar_coordinator::messenger::Messenger;
 use dagmar_coordinator::opening::OpenLog;
+use dagmar_coordinator::run_sinks::RunSinks;
 use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
 use dagmar_coordinator_core::command::{Command, Payload, Submit};
 use dagmar_coordinator_core::effect::Reply;
@@ -76,7 +76,7 @@ fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
         lost_after: None,
         history: Some(History::at(data)),
         mirror: None,
-        messenger: Messenger::new(Default::default(), Default::default()),
+        run_sinks: RunSinks::new(Default::default(), Default::default()),
         texts: dagmar_common::large::no_texts(),
     };
     Ok(Coordinator::start(config, Handle::new(), NoWorkers)?)

@@ -14,8 +14,8 @@ use dagmar_common::record::follow::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::handle::Handle;
 use dagmar_coordinator::links::Links;
-use dagmar_coordinator::messenger::Messenger;
 use dagmar_coordinator::opening::OpenLog;
+use dagmar_coordinator::run_sinks::RunSinks;
 use dagmar_coordinator::services::LiveRuns;
 use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
 use dagmar_coordinator_core::command::WorkerHello;
@@ -192,7 +192,7 @@ impl Embedded {
             history: None,
             mirror: None,
             // For approvals: the process that owns the run notifies of its end.
-            messenger: Messenger::new(Destinations::unrestricted(), Default::default()),
+            run_sinks: RunSinks::new(Destinations::unrestricted(), Default::default()),
             texts,
         };
         let coordinator = Coordinator::start(config, (handle, inputs), links);

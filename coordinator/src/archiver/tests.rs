@@ -76,8 +76,8 @@ fn a_run_whose_archiving_panics_stays_in_the_state_and_is_tried_again() {
     }
     let scratch = TempDir::new().unwrap();
     let history = History::at(scratch.path());
-    let messenger = Messenger::new(Default::default(), Default::default());
-    let archiver = Archiver::start((history.clone(), None), messenger, handle).unwrap();
+    let run_sinks = RunSinks::new(Default::default(), Default::default());
+    let archiver = Archiver::start((history.clone(), None), run_sinks, handle).unwrap();
     archiver.archive(RunNo(1));
     archiver.archive(RunNo(2));
     let mut left = [(); 2].map(|()| archived.recv_timeout(Duration::from_secs(60)).unwrap());

@@ -44,7 +44,7 @@ fn open(data: &Path) -> Coordinator {
         lost_after: None,
         history: Some(History::at(data)),
         mirror: None,
-        messenger: Messenger::new(Default::default(), Default::default()),
+        run_sinks: RunSinks::new(Default::default(), Default::default()),
         texts: dagmar_common::large::no_texts(),
     };
     Coordinator::start(config, Handle::new(), NoWorkers).unwrap()

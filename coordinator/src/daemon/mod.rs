@@ -38,12 +38,12 @@ use tonic::transport::Server;
 
 use crate::authority::Authority;
 use crate::handle::Handle;
-use crate::messenger::Messenger;
 use crate::opening::OpenLog;
 use crate::output::WorkerLogs;
 use crate::peers::Roster;
 use crate::quarantine::Quarantine;
 use crate::recurring::{Needs, Scheduler};
+use crate::run_sinks::RunSinks;
 use crate::services::{
     self, Blobs, ClusterStatus, Revocations, RunGrpc, Schedules, WorkerList, Workers,
     worker_streams,
@@ -145,7 +145,7 @@ fn work(
     let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
-    let messenger = Messenger::new(arguments.destinations.clone(), driver.quarantine().clone());
+    let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone());
     let config = CoordinatorConfig {
         begin,
         peers: members.as_ref().map(Members::parts),
@@ -154,17 +154,17 @@ fn work(
         lost_after: arguments.lost_after,
         history: Some(history.clone()),
         mirror: mirror.clone(),
-        messenger: messenger.clone(),
+        run_sinks: run_sinks.clone(),
         texts: blobs.texts(),
     };
     let coordinator =
         Coordinator::start(config, (handle, inputs), links).map_err(|error| no_thread(&error))?;
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
     let backend = coordinator.backend(history.clone(), mirror.clone(), output.clone());
-    let service = dagmar_runs::Runs(backend.reading(blobs.clone()).allowing(&messenger));
+    let service = dagmar_runs::Runs(backend.reading(blobs.clone()).allowing(&run_sinks));
     let runs: Arc<dyn RunService> = Arc::new(service.clone());
     let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &service, &blobs));
-    let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &messenger, arguments)?;
+    let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &run_sinks, arguments)?;
     let revocations =
         Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
@@ -174,7 +174,7 @@ fn work(
     let admission = services::Access::server(keys, list, elsewhere(public, address), used);
     let routes = Routes::new(RunGrpc::server(runs.clone(), Some(kept)))
         .add_service(RunGrpc::pictures(runs.clone()))
-        .add_service(Schedules::server(coordinator.handle().clone(), runs, &messenger))
+        .add_service(Schedules::server(coordinator.handle().clone(), runs, &run_sinks))
         .add_service(Workers::server(door, output.clone()))
         .add_service(WorkerList::server(coordinator.live_runs(output), revocations.clone()))
         .add_service(blobs.server())
@@ -211,13 +211,13 @@ fn router(
 fn work_by_itself(
     kept: Arc<Kept>,
     (driver, runs, roster): (&Handle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
-    messenger: &Messenger,
+    run_sinks: &RunSinks,
     arguments: &CoordinatorArguments,
 ) -> Result<(Sweeper, Scheduler), Error> {
     let sweeper = Sweeper::start(kept, arguments.keep_runs, roster.clone());
     let sweeper = sweeper.map_err(|error| no_thread(&error))?;
     let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
-    let scheduler = Scheduler::start(Needs { driver, runs, roster, messenger: messenger.clone() });
+    let scheduler = Scheduler::start(Needs { driver, runs, roster, run_sinks: run_sinks.clone() });
     Ok((sweeper, scheduler.map_err(|error| no_thread(&error))?))
 }
 

@@ -22,9 +22,9 @@ use super::here::{TRIES_MAX, deposed, refused};
 use super::worker::blocking;
 use super::{Caller, source};
 use crate::handle::Handle;
-use crate::messenger::Messenger;
 use crate::notes;
 use crate::recurring::{self, LATE_AFTER, Past, RECENT_MAX, run_at, times_of};
+use crate::run_sinks::RunSinks;
 use dagmar_api::RunService;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
@@ -45,9 +45,9 @@ impl Schedules {
     pub fn server(
         driver: Handle,
         runs: Arc<dyn RunService>,
-        messenger: &Messenger,
+        run_sinks: &RunSinks,
     ) -> ScheduleServiceServer<Schedules> {
-        let destinations = messenger.destinations().clone();
+        let destinations = run_sinks.destinations().clone();
         ScheduleServiceServer::new(Schedules(Arc::new(Kept { driver, runs, destinations })))
     }
 }

@@ -19,15 +19,15 @@ use queues::{Address, Delivery, Queues};
 
 /// A handle to the queues of all destinations. No method waits for a destination.
 #[derive(Clone)]
-pub struct Messenger {
+pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
     queues: Queues,
 }
 
-impl Messenger {
-    pub fn new(destinations: Destinations, quarantine: Quarantine) -> Messenger {
-        Messenger { destinations: Arc::new(destinations), quarantine, queues: Queues::default() }
+impl RunSinks {
+    pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
+        RunSinks { destinations: Arc::new(destinations), quarantine, queues: Queues::default() }
     }
 
     pub fn destinations(&self) -> &Arc<Destinations> {
