@@ -18,7 +18,7 @@ use crate::handle::{Handle, Stopped};
 use crate::notes;
 use crate::run_sinks::RunSinks;
 use crate::services::summary;
-use dagmar_runs::notify;
+use dagmar_integrations::sinks::notifier;
 
 /// The start of the subject of a note that all notifiers know of a run's end. The run follows.
 const ANNOUNCED: &str = "announced ";
@@ -66,7 +66,7 @@ impl Announcer {
             (!is_announced).then(|| (summary(&view), view.record().context))
         };
         let Some((summary, context)) = self.driver.read(look)? else { return Ok(()) };
-        let context = if notify::is_wanted(summary.status, &context) {
+        let context = if notifier::is_wanted(summary.status, &context) {
             context
         } else {
             RunContext::default()
@@ -75,7 +75,7 @@ impl Announcer {
         if notifiers.is_empty() {
             return Ok(());
         }
-        let message = notify::ended(&summary, &self.failed_steps(run, &summary)?);
+        let message = notifier::ended(&summary, &self.failed_steps(run, &summary)?);
         let driver = self.driver.clone();
         self.run_sinks.notify(&summary.run_id, notifiers, message, move || note(&driver, run));
         self.queued.insert(run);
@@ -89,7 +89,7 @@ impl Announcer {
         let (state, begun) = self.driver.copy_of_run(&summary.run_id)?;
         let Some(view) = state.run(run) else { return Ok(Vec::new()) };
         let view = view.with(&begun);
-        Ok(notify::failed_steps(view.node_records().map(Ok)).unwrap_or_default())
+        Ok(notifier::failed_steps(view.node_records().map(Ok)).unwrap_or_default())
     }
 
     fn forget_archived(&mut self) -> Result<(), Stopped> {

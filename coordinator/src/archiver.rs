@@ -163,7 +163,7 @@ impl Work {
         if let Some(mirror) = &self.mirror {
             mirror.send(&summary)?;
         }
-        self.run_sinks.export(&self.history, &manifest.record);
+        self.run_sinks.deliver(&self.history, &manifest.record);
         Ok(())
     }
 }

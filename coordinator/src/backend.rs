@@ -23,8 +23,8 @@ use crate::run_sinks::RunSinks;
 use crate::services::Beginning;
 use crate::services::{Blobs, LiveRuns};
 use dagmar_api::{NewCode, RunAccess, StartMode, Started};
+use dagmar_integrations::destinations::Destinations;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::destinations::Destinations;
 use dagmar_runs::images::Images;
 use dagmar_runs::logs::Logs;
 use dagmar_runs::paging;
@@ -65,7 +65,7 @@ impl ClusterBackend {
         ClusterBackend { blobs: Some(blobs), ..self }
     }
 
-    /// Accepts runs with the destinations that this messenger delivers to.
+    /// Accepts runs with the destinations that these sinks deliver to.
     pub fn allowing(self, run_sinks: &RunSinks) -> Self {
         ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
     }

@@ -19,7 +19,7 @@ use crate::handle::{Handle, Stopped};
 use crate::notes;
 use crate::run_sinks::RunSinks;
 use crate::services::stage;
-use dagmar_runs::notify;
+use dagmar_integrations::sinks::notifier;
 
 /// The beginning of the subject of a note that people were asked. The run and the ticket follow.
 const ASKED: &str = "asked ";
@@ -104,7 +104,7 @@ impl Work {
             return Ok(());
         }
         self.driver.propose_all(self.driver.read(|state| notes::outdated(state, ASKED))?)?;
-        let message = notify::approval(&record.run_id, &path, &message);
+        let message = notifier::approval(&record.run_id, &path, &message);
         let driver = self.driver.clone();
         self.run_sinks.notify(&record.run_id, notifiers, message, move || {
             if let Err(error) = notes::write(&driver, &subject, &Json::Null) {

@@ -1,4 +1,4 @@
-//! The messenger: delivers notifications and ended runs to other services, in the background.
+//! Background deliveries of notifications and ended runs to their sinks.
 
 mod queues;
 
@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use dagmar_common::context::RunContext;
-use dagmar_common::error::Error;
+use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunRecord;
+use dagmar_integrations::destinations::{Destination, Destinations, SinkKind};
+use dagmar_integrations::sinks::{BlobLocator, RunSink, notifier};
+use dagmar_runs::History;
+use dagmar_runs::archive::Archive;
 use serde_json::Value as Json;
 
 use crate::quarantine::Quarantine;
-use dagmar_runs::destinations::{Destination, Destinations, Notifier, Origin, Refusal, Target};
-use dagmar_runs::{History, notify, tables, traces, track};
 
 use queues::{Address, Delivery, Queues};
 
@@ -22,12 +24,21 @@ use queues::{Address, Delivery, Queues};
 pub struct RunSinks {
     destinations: Arc<Destinations>,
     quarantine: Quarantine,
+    locate_blob: Arc<BlobLocator>,
     queues: Queues,
 }
 
 impl RunSinks {
     pub fn new(destinations: Destinations, quarantine: Quarantine) -> RunSinks {
-        RunSinks { destinations: Arc::new(destinations), quarantine, queues: Queues::default() }
+        let locate_blob =
+            Arc::new(|_| Err(Error::new(Code::NotFound, "there is no store of artifacts")));
+        let (destinations, queues) = (Arc::new(destinations), Queues::default());
+        RunSinks { destinations, quarantine, locate_blob, queues }
+    }
+
+    /// Lets sinks read the artifacts of runs.
+    pub fn with_blobs(self, locate_blob: Arc<BlobLocator>) -> RunSinks {
+        RunSinks { locate_blob, ..self }
     }
 
     pub fn destinations(&self) -> &Arc<Destinations> {
@@ -35,8 +46,8 @@ impl RunSinks {
     }
 
     /// The notifier of a run with this context, and that of the coordinator.
-    pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination<Notifier>> {
-        let own = permitted(run, self.destinations.notifier(context));
+    pub fn notifiers(&self, run: &RunId, context: &RunContext) -> Vec<Destination> {
+        let own = self.select(SinkKind::Notifier, run, context);
         own.into_iter().chain(self.destinations.default_notifier()).collect()
     }
 
@@ -44,16 +55,16 @@ impl RunSinks {
     pub fn notify(
         &self,
         run: &RunId,
-        notifiers: Vec<Destination<Notifier>>,
+        notifiers: Vec<Destination>,
         message: Json,
         delivered: impl Fn() + Send + Sync + 'static,
     ) {
         let shared = Arc::new((message, AtomicUsize::new(notifiers.len()), delivered));
         for notifier in notifiers {
             let shared = shared.clone();
-            self.send(Some(run), address(&notifier), move || {
+            self.enqueue(Some(run), notifier, move |sink| {
                 let (message, missing, delivered) = &*shared;
-                notify::send(&notifier.target, message)?;
+                sink.notify(message)?;
                 if missing.fetch_sub(1, Ordering::AcqRel) == 1 {
                     delivered();
                 }
@@ -64,49 +75,41 @@ impl RunSinks {
 
     /// Notifies the coordinator's notifier of an event that belongs to no run.
     pub fn event(&self, event: &str, text: &str) {
-        let Some(notifier) = self.destinations.default_notifier() else { return };
-        let message = notify::event(event, text);
-        self.send(None, address(&notifier), move || notify::send(&notifier.target, &message));
+        let Some(destination) = self.destinations.default_notifier() else { return };
+        let message = notifier::event(event, text);
+        self.enqueue(None, destination, move |sink| sink.notify(&message));
     }
 
-    /// Sends a run from its archive to its tracker, its database and the collector of traces.
-    pub fn export(&self, history: &History, record: &RunRecord) {
-        let (run, context) = (&record.run_id, &record.context);
-        let owned = || (history.clone(), run.clone());
-        if let Some(tracker) = permitted(run, self.destinations.tracker(context)) {
-            let (history, id) = owned();
-            self.send(Some(run), address(&tracker), move || track::end(&history, &id, &tracker));
-        }
-        if let Some(database) = permitted(run, self.destinations.database(context)) {
-            let ((history, id), address) = (owned(), address(&database));
-            self.send(Some(run), address, move || tables::end(&history, &id, &database.target));
-        }
-        if traces::is_wanted() {
-            let (history, id) = owned();
-            let address = Address { queue: "traces".to_owned(), shared: None };
-            self.send(Some(run), address, move || traces::end(&history, &id));
+    /// Sends an archived run to its sinks. Its notifier was served before the archive existed.
+    pub fn deliver(&self, history: &History, record: &RunRecord) {
+        let run = &record.run_id;
+        let kinds = SinkKind::ALL.into_iter().filter(|kind| *kind != SinkKind::Notifier);
+        for destination in kinds.filter_map(|kind| self.select(kind, run, &record.context)) {
+            let (history, id, locate_blob) =
+                (history.clone(), run.clone(), self.locate_blob.clone());
+            self.enqueue(Some(run), destination, move |sink| {
+                match Archive::newest(&history, &id)? {
+                    Some(archive) => sink.deliver(&archive.for_sinks(&*locate_blob)?),
+                    None => Ok(()),
+                }
+            });
         }
     }
 
-    fn send(
+    fn select(&self, kind: SinkKind, run: &RunId, context: &RunContext) -> Option<Destination> {
+        let selected = self.destinations.select(kind, context);
+        selected.inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}")).ok()?
+    }
+
+    fn enqueue(
         &self,
         run: Option<&RunId>,
-        address: Address,
-        attempt: impl Fn() -> Result<(), Error> + Send + 'static,
+        Destination { sink, identity, shared_host }: Destination,
+        attempt: impl Fn(&dyn RunSink) -> Result<(), Error> + Send + 'static,
     ) {
         if !run.is_some_and(|run| self.quarantine.contains(run)) {
-            self.queues.push(address, Delivery::new(run.cloned(), Box::new(attempt)));
+            let delivery = Delivery::new(run.cloned(), Box::new(move || attempt(&*sink)));
+            self.queues.push(Address { queue: identity, shared: shared_host }, delivery);
         }
     }
-}
-
-fn permitted<T>(run: &RunId, selected: Result<Option<T>, Refusal>) -> Option<T> {
-    selected.inspect_err(|refusal| tracing::warn!(%run, "not delivered: {refusal}")).ok()?
-}
-
-fn address<T: Target>(destination: &Destination<T>) -> Address {
-    let Destination { target, origin } = destination;
-    let key = |place: String| format!("{origin:?} {} {place}", T::KIND);
-    let shared = (*origin != Origin::Operator).then(|| key(target.host()));
-    Address { queue: key(target.identity()), shared }
 }

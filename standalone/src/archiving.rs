@@ -6,21 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_api::Completion;
 use dagmar_api::RunLog;
-use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
-use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
 use dagmar_runs::archive::{self, Archive, Extras};
-use dagmar_runs::destinations::Destinations;
-use dagmar_runs::{History, index, notify, tables, traces, track};
+use dagmar_runs::index;
 
 use crate::git::{self, CodeLookup};
 use crate::live::{self, Live, Standing};
-use crate::{Project, copies, logs, sources};
-use dagmar_common::ids::check_run_id;
-
-/// The folder in the state directory with the names of runs that their database does not have yet.
-const WAITING: &str = "untold";
+use crate::{Project, logs, run_sinks, sources};
 
 /// Archives an ended run durably. The caller removes the live directory once the engine is closed.
 pub fn archive(
@@ -43,7 +36,7 @@ pub fn archive(
     let extras = Extras { pipeline: &pipeline, code, logs: Some(&segments), sources };
     let manifest = archive::write(&history, run_log, extras)?;
     tracing::debug!(run = %live.run(), "its archive is durable");
-    let copied = tell_services(project, live.run(), &context);
+    let copied = run_sinks::deliver(project, live.run());
     let summary = RunSummary::of(&manifest.record, &pipeline);
     index::append(&history, &summary)?;
     let is_written = |name: &String| fs::metadata(segments.join(name)).is_ok_and(|it| it.len() > 0);
@@ -70,58 +63,6 @@ pub fn archive(
     })
 }
 
-/// Tells all services that the configuration of an archived run names, and returns the first
-/// problem: a service that is away keeps nothing from the others.
-fn tell_services(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
-    let history = project.history();
-    let told = [
-        // First, so that no upload delays it.
-        notify::end(&history, run, &Destinations::unrestricted()),
-        copies::write(project, run, context),
-        write_metrics(&history, run, context),
-        traces::end(&history, run),
-        tell_database(project, run, context),
-    ];
-    for error in told.iter().filter_map(|told| told.as_ref().err()) {
-        tracing::warn!(%run, %error, "a service does not know of the end of the run");
-    }
-    told.into_iter().collect()
-}
-
-fn write_metrics(history: &History, run: &RunId, context: &RunContext) -> Result<(), Error> {
-    let tracker = Destinations::unrestricted().tracker(context)?;
-    tracker.map_or(Ok(()), |tracker| track::end(history, run, &tracker))
-}
-
-/// Writes a run into the database that its own configuration names.
-fn write_tables(history: &History, run: &RunId) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let database = Destinations::unrestricted().database(&archive.manifest.record.context)?;
-    database.map_or(Ok(()), |database| tables::end(history, run, &database.target))
-}
-
-/// Writes a run into its database, and with it earlier ones that had found the database away.
-fn tell_database(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
-    if matches!(Destinations::unrestricted().database(context), Ok(None)) {
-        return Ok(());
-    }
-    let (history, waiting) = (project.history(), project.dagmar().join(WAITING));
-    if let Err(error) = write_tables(&history, run) {
-        let noted = fs::create_dir_all(&waiting);
-        let noted = noted.and_then(|()| fs::write(waiting.join(run.as_str()), ""));
-        noted.map_err(|error| Error::storage("write", &waiting, &error))?;
-        return Err(error.with_detail("the next run that has this database adds it"));
-    }
-    for entry in fs::read_dir(&waiting).into_iter().flatten().flatten() {
-        let earlier =
-            entry.file_name().into_string().ok().and_then(|name| check_run_id(&name).ok());
-        if earlier.is_some_and(|earlier| write_tables(&history, &earlier).is_ok()) {
-            let _ = fs::remove_file(entry.path());
-        }
-    }
-    Ok(())
-}
-
 /// Completes the clean-up of dead owners: some died between the archive and the removal, some
 /// before their run began.
 pub fn clean_up(project: &Project) -> Result<(), Error> {
@@ -145,7 +86,7 @@ pub fn clean_up(project: &Project) -> Result<(), Error> {
             .any(|known| known.run_id == run && known.generation == generation);
         if !is_listed {
             // Their servers may be away, which must not hold up other runs.
-            _ = tell_services(project, &run, &archive.manifest.record.context);
+            _ = run_sinks::deliver(project, &run);
             index::append(&history, &archive.summary())?;
         }
         live.remove()?;

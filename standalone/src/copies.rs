@@ -1,21 +1,14 @@
 //! Copies of an ended run in the folders where Magnus and runnable keep theirs, for scripts.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use dagmar_common::context::{RunContext, StoreConfig};
-use dagmar_common::data::{DataFile, is_object};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::decode;
-use dagmar_common::ids::RunId;
+use dagmar_common::context::StoreConfig;
+use dagmar_common::error::Error;
 use dagmar_common::lease::LogPlace;
-use dagmar_common::record::json::{Page, RunLogWriter};
-use dagmar_common::record::{RunLogEntry, spread};
-use dagmar_common::value::Value;
+use dagmar_integrations::sinks::EndedRun;
 use dagmar_runs::archive::Archive;
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::{BlobStore, SharedStore};
@@ -28,8 +21,9 @@ enum Place {
     Bucket(SharedStore),
 }
 
-/// Writes the copies that the configuration of a run asks for. `context` has that configuration.
-pub fn write(project: &Project, run: &RunId, context: &RunContext) -> Result<(), Error> {
+/// Writes the copies that the configuration of a run asks for.
+pub fn write(project: &Project, archive: &Archive, ended: &EndedRun<'_>) -> Result<(), Error> {
+    let (run, context) = (&ended.record.run_id, &ended.record.context);
     let place = |store: &Option<StoreConfig>| {
         let place = store.as_ref().and_then(|store| store.location.as_deref());
         // Dagmar's own folders need no copy.
@@ -38,10 +32,6 @@ pub fn write(project: &Project, run: &RunId, context: &RunContext) -> Result<(),
     };
     let logs = place(&context.run_log_store)?;
     let catalog = place(&context.catalog)?;
-    if logs.is_none() && catalog.is_none() {
-        return Ok(());
-    }
-    let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
     if let Some(place) = logs {
         let name = format!("{run}.json");
         let path = match &place {
@@ -52,13 +42,13 @@ pub fn write(project: &Project, run: &RunId, context: &RunContext) -> Result<(),
         make(path.parent().unwrap_or(project.root()))?;
         let fault = |error| Error::storage("write", &path, &error);
         let file = AtomicFile::create(&path).map_err(fault)?;
-        write_log(&archive, file.as_file(), &path)?;
+        ended.write_run_log(file.as_file(), &path)?;
         match &place {
             Place::Folder(_) => drop(file.commit(Durability::None).map_err(fault)?),
             Place::Bucket(bucket) => bucket.copy(&[(name, file.temp_path().to_owned())])?,
         }
     }
-    catalog.map_or(Ok(()), |place| copy_files(project, &archive, &place))
+    catalog.map_or(Ok(()), |place| copy_files(project, archive, ended, &place))
 }
 
 impl Place {
@@ -70,59 +60,39 @@ impl Place {
     }
 }
 
-fn write_log(archive: &Archive, file: &File, path: &Path) -> Result<(), Error> {
-    let fault = |error: io::Error| Error::storage("write", path, &error);
-    let graph = decode(&archive.graph()?)
-        .map_err(|error| Error::new(Code::Damaged, format!("its graph {error}")))?;
-    let manifest = &archive.manifest;
-    let page = Page { record: &manifest.record, graph: &graph, code: &manifest.code };
-    let mut writer = RunLogWriter::begin(BufWriter::new(file), page).map_err(fault)?;
-    for entry in archive.entries() {
-        writer.entry(entry?).map_err(fault)?;
-    }
-    writer.finish().and_then(|mut out| out.flush()).map_err(fault)
-}
-
-/// Copies all files that steps handed on, and the output of each step as `STEP.execution.log`. Of
-/// several files with one name the last in the graph counts.
-fn copy_files(project: &Project, archive: &Archive, place: &Place) -> Result<(), Error> {
-    let (mut files, mut logs) = (BTreeMap::new(), Vec::new());
-    let mut take = |values: &[(Arc<str>, Value)]| {
-        let found = values.iter().filter_map(|(name, value)| DataFile::read(name, value));
-        let found = found.filter(|file| file.is_stored && !is_object(&file.path));
-        files.extend(found.map(|file| (file.path, file.blob)));
-    };
-    for entry in archive.entries() {
-        spread(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = entry {
-                take(&node.outputs);
-                let log = node.attempts.last().and_then(|last| last.log);
-                // The name of a step can hold a slash.
-                let name = format!("{}.execution.log", node.path.replace('/', "_"));
-                logs.extend(log.map(|log| (name, log)));
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
-    take(&archive.manifest.record.parameters_at_end);
-    let (store, run) = (BlobStore::open(&project.catalog())?, &archive.manifest.record.run_id);
+/// Copies all artifacts, and the output of each step as `STEP.execution.log`.
+fn copy_files(
+    project: &Project,
+    archive: &Archive,
+    ended: &EndedRun<'_>,
+    place: &Place,
+) -> Result<(), Error> {
+    let (files, mut logs) = (ended.artifacts()?, Vec::new());
+    ended.each_node(|node| {
+        let log = node.attempts.last().and_then(|last| last.log);
+        // The name of a step can hold a slash.
+        let name = format!("{}.execution.log", node.path.replace('/', "_"));
+        logs.extend(log.map(|log| (name, log)));
+        Ok(())
+    })?;
+    let (store, run) = (BlobStore::open(&project.catalog())?, &ended.record.run_id);
     // A file that a step handed on has its name before a log.
     logs.retain(|(name, _)| !files.contains_key(name.as_str()));
     match place {
         Place::Folder(folder) => {
             let folder = folder.join(run.as_str());
             write_outputs(archive, &logs, &folder)?;
-            files.into_iter().try_for_each(|(path, blob)| {
+            files.into_iter().try_for_each(|(path, file)| {
                 let path = folder.join(&*path);
                 make(path.parent().unwrap_or(&folder))?;
-                store.copy(blob, &path)
+                store.copy(file.blob, &path)
             })
         }
         Place::Bucket(bucket) => {
             let aside = project.root().join(crate::project::DAGMAR).join(format!(".{run}.logs"));
             let written = write_outputs(archive, &logs, &aside);
             let copied = written.and_then(|()| {
-                let files = files.into_iter().map(|(path, blob)| (path, store.path(blob)));
+                let files = files.into_iter().map(|(path, file)| (path, store.path(file.blob)));
                 let logs = logs.iter().map(|(name, _)| (name.as_str().into(), aside.join(name)));
                 let all = files.chain(logs).map(|(name, path)| (format!("{run}/{name}"), path));
                 bucket.copy(&all.collect::<Vec<_>>())

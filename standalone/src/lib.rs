@@ -4,7 +4,7 @@
 
 pub mod archiving;
 pub mod code;
-pub mod copies;
+mod copies;
 mod credentials;
 pub mod damage;
 pub mod detached;
@@ -24,6 +24,7 @@ pub mod owner;
 pub mod pipeline_files;
 mod private;
 mod project;
+mod run_sinks;
 pub mod sent;
 pub mod signals;
 pub mod sources;

@@ -74,7 +74,7 @@ fn postgres_gets_the_runs_of_laptops_and_clusters() {
     }
 
     project.write("config.yaml", "run_log_store: {type: database, name: runs}\n");
-    let cluster = configured(project, &format!("database.runs = '{}'", postgres.url), &[]);
+    let cluster = configured(project, &format!("run-log-store.runs = '{}'", postgres.url), &[]);
     let run = cluster.dagmar(&["run", "-c", "config.yaml", "--run-id", "there"]);
     assert_eq!(run.code, Some(1), "{run:?}");
     let both = "SELECT run, count(*) FROM steps GROUP BY run ORDER BY run";

@@ -384,6 +384,10 @@ impl Exported<'_> {
         run_log.record.submitted = records.began().unwrap_or(run_log.record.submitted);
         run_log.record.graph = Graph::hash(&self.submission.graph);
         run_log.graph = self.submission.graph.clone();
+        if run_log.record.context.catalog_address().is_some() {
+            // The catalog plugin needs them. A failure is reported as its error, not the run's.
+            let _ = records.bring_artifacts(&self.depot);
+        }
         let looking = CodeLookup::known(self.plan.code.clone());
         finish::archive(&self.session.project, &part.live, run_log, looking, None)
     }

@@ -11,7 +11,7 @@ use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::parameter;
 use dagmar_common::record::{Submission, words};
-use dagmar_runs::track;
+use dagmar_integrations::sinks::tracker;
 use dagmar_standalone::{names, nested};
 
 use crate::arguments::{AloneArguments, RunArguments};
@@ -200,7 +200,7 @@ pub fn submission(
             in_place::take_turns(graph).iter().for_each(|line| _ = tell(line));
         })?;
     }
-    match track::begin(&mut context, &arguments.tag, name) {
+    match tracker::begin(&mut context, &arguments.tag, name) {
         Ok(variables) => add_variables(&mut compiled.graph, &variables)?,
         // The metrics are told when the run has ended.
         Err(error) => session.hint(&format!("warning: {error}")),

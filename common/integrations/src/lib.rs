@@ -1,15 +1,17 @@
-//! Clients of the services that a pipeline or a configuration names.
+//! Everything that connects Dagmar to other services: plugins, secret providers and run sinks.
 //!
 //! # Threads
 //!
 //! * `sql/postgres.rs`: a task on the caller's thread, which drives the connection
 
+pub mod destinations;
 mod http;
-pub mod mlflow;
+mod mlflow;
 pub mod plugin;
 pub mod secrets;
-pub mod sql;
+pub mod sinks;
+mod sql;
 mod web_url;
-pub mod webhook;
+mod webhook;
 
-pub use web_url::{InvalidUrl, WebUrl};
+use web_url::{InvalidUrl, WebUrl};

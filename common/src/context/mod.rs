@@ -96,12 +96,12 @@ impl RunContext {
         require("jobs", self.jobs != Some(0))?;
         require("notifier.target", self.notifier.is_none() || self.notifier_address().is_some())?;
         require("tracker.target", self.tracker.is_none() || self.tracker_address().is_some())?;
-        let database = self.run_log_store.as_ref().and_then(|store| store.database.as_ref());
-        require("run_log_store.database", database.is_none_or(|it| it.address.is_some()))?;
-        require("catalog.database", self.catalog.as_ref().is_none_or(|it| it.database.is_none()))?;
-        let config = self.executor.as_ref().and_then(|it| it.plugin_config_json.as_deref());
-        let is_json = |text| serde_json::from_str::<serde_json::Value>(text).is_ok();
-        require("executor.plugin_config_json", config.is_none_or(is_json))?;
+        for (field, store) in
+            [("run_log_store.target", &self.run_log_store), ("catalog.target", &self.catalog)]
+        {
+            let target = store.as_ref().and_then(|store| store.target.as_ref());
+            require(field, target.is_none_or(|target| target.address.is_some()))?;
+        }
         let original = self.original_run_id.as_deref();
         require("original_run_id", original.is_none_or(|run| check_run_id(run).is_ok()))?;
         for replaced in &self.replaced_snapshots {
@@ -132,8 +132,12 @@ impl RunContext {
         self.tracker.as_ref()?.target.as_ref()?.address.as_ref()
     }
 
-    pub fn database_address(&self) -> Option<&ServiceAddress> {
-        self.run_log_store.as_ref()?.database.as_ref()?.address.as_ref()
+    pub fn run_log_store_address(&self) -> Option<&ServiceAddress> {
+        self.run_log_store.as_ref()?.target.as_ref()?.address.as_ref()
+    }
+
+    pub fn catalog_address(&self) -> Option<&ServiceAddress> {
+        self.catalog.as_ref()?.target.as_ref()?.address.as_ref()
     }
 
     /// Makes all steps run in `code_snapshot`.

@@ -72,6 +72,11 @@ impl BlobStore {
         self.root.join(blob.to_string())
     }
 
+    /// The path of a blob, after a check of its whole content.
+    pub fn locate(&self, blob: Digest) -> Result<PathBuf, Error> {
+        self.read(blob).map(|_| self.path(blob))
+    }
+
     /// Does not detect corruption; [`read`](Self::read) does.
     pub fn has(&self, blob: Digest) -> bool {
         self.path(blob).exists()

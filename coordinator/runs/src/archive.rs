@@ -18,6 +18,7 @@ use dagmar_common::record::segment::{
     verify_segment,
 };
 use dagmar_common::record::{CodeIdentity, Folder, RunLogEntry, RunSummary};
+use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::InputFingerprints;
 
 use super::{History, forget};
@@ -264,6 +265,13 @@ impl Archive {
 
     pub fn summary(&self) -> RunSummary {
         RunSummary::of(&self.manifest.record, &self.manifest.pipeline)
+    }
+
+    /// The run as sinks read it.
+    pub fn for_sinks<'a>(&'a self, locate_blob: &'a BlobLocator) -> Result<EndedRun<'a>, Error> {
+        let Manifest { record, pipeline, code, .. } = &self.manifest;
+        let (graph, entries) = (self.graph()?, Box::new(|| self.entries()));
+        Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
     }
 
     /// Gives the log segments a second name in the directory of a later generation, whose worker

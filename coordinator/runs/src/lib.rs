@@ -6,7 +6,6 @@ pub mod archive;
 mod archived_runs;
 mod backend;
 pub mod blobs;
-pub mod destinations;
 pub mod explain;
 mod history;
 pub mod images;
@@ -14,17 +13,13 @@ pub mod index;
 mod lifecycle;
 pub mod logs;
 pub mod missed;
-pub mod notify;
 pub mod paging;
 mod resolve;
 pub mod retry;
 mod service;
 pub mod snapshots;
-pub mod tables;
 #[cfg(test)]
 mod testing;
-pub mod traces;
-pub mod track;
 
 pub use archived_runs::ArchivedRuns;
 pub use backend::{Backend, ImportedSteps, Launch, Recovery};

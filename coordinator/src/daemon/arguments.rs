@@ -11,7 +11,7 @@ use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
 use dagmar_replica::ELECT_AFTER_WITHIN;
 
-use dagmar_runs::destinations::Destinations;
+use dagmar_integrations::destinations::Destinations;
 
 /// How a coordinator daemon is started.
 #[derive(Clone, Debug, clap::Args)]

@@ -145,7 +145,8 @@ fn work(
     let (mirror, backups) = mirror.transpose()?.unzip();
     let blobs = Blobs::open(&data.join("blobs"), shared, runtime.handle())?;
     let ((links, door), driver) = (worker_streams(handle.clone()), handle.clone());
-    let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone());
+    let run_sinks = RunSinks::new(arguments.destinations.clone(), driver.quarantine().clone())
+        .with_blobs(blobs.locator());
     let config = CoordinatorConfig {
         begin,
         peers: members.as_ref().map(Members::parts),

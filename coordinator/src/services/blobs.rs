@@ -18,6 +18,7 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large;
 use dagmar_common::limits::BLOB_CACHE_BYTES_MAX;
 use dagmar_common::time::WallTime;
+use dagmar_integrations::sinks::BlobLocator;
 use dagmar_proto::convert::{Malformed, blob_piece, digest_bytes, digests, from_status, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::blob_service_server::{BlobService, BlobServiceServer};
@@ -87,6 +88,12 @@ impl Blobs {
             blobs.bring(text)?;
             blobs.store.text(text)
         })
+    }
+
+    /// Finds the files of blobs. For threads outside of the runtime.
+    pub fn locator(&self) -> Arc<BlobLocator> {
+        let blobs = self.clone();
+        Arc::new(move |blob| blobs.bring(blob).and_then(|()| blobs.store.locate(blob)))
     }
 
     /// Reads a blob. For threads outside of the runtime.

@@ -28,7 +28,7 @@ use crate::run_sinks::RunSinks;
 use dagmar_api::RunService;
 use dagmar_daemon::clock;
 use dagmar_daemon::panics::isolated;
-use dagmar_runs::destinations::Destinations;
+use dagmar_integrations::destinations::Destinations;
 
 /// Room for the moment in the name of a run.
 const NAME_BYTES_MAX: usize = 40;

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::segment::{SegmentName, SegmentWriter, Unreadable, read_segment};
@@ -153,6 +154,13 @@ impl Records {
     pub fn to_import(&self) -> Result<Vec<u8>, Error> {
         let nodes = self.steps.values().map(|step| step.node.clone());
         Ok(gathered(nodes))
+    }
+
+    /// Downloads the artifacts of all steps.
+    pub fn bring_artifacts(&self, depot: &Depot) -> Result<(), Error> {
+        let outputs = self.steps.values().flat_map(|step| &step.node.outputs);
+        let files = outputs.filter_map(|(name, value)| DataFile::read(name, value));
+        depot.bring(files.filter(|file| file.is_stored).map(|file| file.blob).collect())
     }
 
     /// Copies the output of all steps to the log segments in `directory`, and changes the records

@@ -153,7 +153,7 @@ fn invalid_urls_and_headers_in_variables_fail_only_their_delivery() {
 #[test]
 fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
     let cluster = Cluster::with(SUCCEEDS);
-    let database = |key: &str, value: &str| json!({"runLogStore": {"kind": "database", "database": {key: value}}});
+    let database = |key: &str, value: &str| json!({"runLogStore": {"kind": "database", "target": {key: value}}});
     for context in [
         database("url", "sqlite:stolen.db"),
         database("url", "postgres://me@127.0.0.1/runs"),
@@ -162,7 +162,9 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
         json!({"tracker": {"target": {"url": "http://127.0.0.1:1"}}}),
         json!({"notifier": {"target": {"url": "http://127.0.0.1:1"}}}),
         json!({"notifier": {"target": {"url_variable": "HOME"}}}),
-        json!({"notifier": {"target": {"program": "mail"}}}),
+        json!({"notifier": {"target": {"plugin": "exec:mail"}}}),
+        json!({"runLogStore": {"target": {"plugin": "exec:gzip"}}}),
+        json!({"catalog": {"target": {"plugin": "exec:zip"}}}),
         json!({"notifier": {"target": {"url": "exec:mail"}}}),
     ] {
         assert_refused(&cluster, &context, "does not allow");
@@ -173,7 +175,7 @@ fn by_default_a_run_cannot_use_the_rights_of_the_coordinator() {
         "no notifier named `team`",
     );
     let said = submit(&cluster, "r", "run_log_store: {type: database, url: 'sqlite:stolen.db'}");
-    assert!(said.code == Some(4) && said.err.contains("--database NAME=URL"), "{said:?}");
+    assert!(said.code == Some(4) && said.err.contains("--run-log-store NAME=TARGET"), "{said:?}");
 }
 
 #[test]
@@ -193,8 +195,7 @@ fn a_local_run_that_is_sent_to_a_cluster_is_checked_too() {
 #[test]
 fn a_run_selects_what_the_operator_has_defined() {
     let (server, project) = (Recorder::start(), TestProject::with(SUCCEEDS));
-    project
-        .write("dagmar-mail", &format!("#!/bin/sh\ncat > '{}'\n", project.path("mail").display()));
+    project.write("dagmar-mail", "#!/bin/sh\ncat > mail\necho '{\"protocol\": 1, \"result\": {}}'");
     fs::set_permissions(project.path("dagmar-mail"), Permissions::from_mode(0o755)).expect("ours");
     let path =
         format!("{}:{}", project.path("").display(), std::env::var("PATH").unwrap_or_default());

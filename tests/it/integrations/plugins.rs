@@ -8,8 +8,9 @@ use std::process::Command;
 
 use serde_json::{Value as Json, json};
 
-use super::destinations::{configured, submit};
-use crate::docs::transcripts::block;
+use super::destinations::submit;
+use crate::support::cluster::configured;
+use crate::support::docs::block;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, example, until};
 
 /// A copy of the example project, without the programs.
@@ -21,7 +22,7 @@ fn example_project() -> TestProject {
     project
 }
 
-fn example_file(name: &str) -> String {
+pub fn example_file(name: &str) -> String {
     fs::read_to_string(example(&format!("plugins/{name}"))).expect("the example exists")
 }
 
@@ -64,7 +65,7 @@ pub fn check_sinks(project: &TestProject) {
     assert_eq!(run_log["steps"]["report"]["status"], "SUCCESS");
     let read = "import zipfile; print(zipfile.ZipFile('artifacts/r.zip').read('report.txt'))";
     assert_eq!(python(read), "b'the token has 15 characters\\n'\n");
-    assert!(project.read("notifications.log").starts_with("run.ended r succeeded after "));
+    assert!(project.read("notifications.log").starts_with("run.ended r done after "));
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn the_guide_starts_with_a_working_plugin() {
     let script = block("docs/extending.md", "Write a plugin", 3)
         + &block("docs/extending.md", "Write a plugin", 4);
     let output = output_of(&project, Command::new("sh").args(["-ec", &script]));
-    assert!(output.contains("run.ended first succeeded after "), "{output}");
+    assert!(output.contains("run.ended first done after "), "{output}");
     assert!(output.ends_with(r#"{"protocol": 1, "result": {}}"#), "{output}");
     assert_eq!(project.read("test.log"), "run.ended a test\n");
 }
@@ -195,7 +196,7 @@ fn the_time_limit_of_a_step_ends_its_command_and_a_hanging_executor() {
         install(&project, "dagmar-hangs", "#!/bin/sh\nsleep 1000\n");
         project.write("services.yaml", &format!("executor: {{type: 'exec:{executor}'}}"));
         let output = run(&project);
-        assert!(output.code == Some(1) && output.err.contains("timed out"), "{output:?}");
+        assert!(output.code == Some(1) && output.err.contains("time limit"), "{output:?}");
         project.until_nothing_runs();
     }
 }

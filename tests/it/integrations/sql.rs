@@ -50,5 +50,5 @@ rows = sqlite3.connect('away/runs.db').execute('SELECT run FROM runs ORDER BY 1'
 print(*[run for run, in rows])";
     let said = python(&project, &["-c", script]).output().expect("there is Python");
     assert_eq!(String::from_utf8_lossy(&said.stdout), "first second third\n");
-    assert_eq!(project.names(".dagmar/untold"), [""; 0]);
+    assert_eq!(project.names(".dagmar/undelivered"), [""; 0]);
 }

@@ -115,17 +115,8 @@ struct Store {
     kind: String,
     /// The folder that gets a copy when a run has ended.
     folder: Option<String>,
-    database: Option<Database>,
-}
-
-/// The place of a database.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Database {
-    /// One that the operator of a cluster has defined.
-    Named(String),
-    Url(String),
-    /// The URL has a password, so the run log names only its variable.
-    UrlVariable(String),
+    /// The database or plugin that gets a copy.
+    target: Option<ServiceAddress>,
 }
 
 /// A tracking server of MLflow.
@@ -233,18 +224,6 @@ impl Configuration {
         }
     }
 
-    /// `copies` says where run logs are without a database.
-    fn explain_logs(&self, copies: String) -> String {
-        match self.run_log_store.as_ref().and_then(|store| store.database.as_ref()) {
-            Some(Database::Named(name)) => format!("in the cluster, and its database `{name}`"),
-            Some(Database::Url(url)) => format!(".dagmar, and tables in {url}"),
-            Some(Database::UrlVariable(name)) => {
-                format!(".dagmar, and tables in the database that `{name}` names")
-            }
-            None => copies,
-        }
-    }
-
     /// The services with a sentence each on what they do.
     pub fn explain(&self) -> Vec<(&'static str, String)> {
         let executor = match &self.executor {
@@ -273,8 +252,18 @@ impl Configuration {
             }
         };
         let copies = |store: &Option<Store>, own: &str, path: &str| {
-            let folder = store.as_ref().and_then(|store| store.folder.as_deref());
-            folder.map_or_else(|| own.to_owned(), |at| format!("{own}, and a copy in {at}/{path}"))
+            let copy = store.as_ref().and_then(|store| match (&store.target, &store.folder) {
+                (Some(ServiceAddress::Name(name)), _) => {
+                    Some(format!("a copy in the cluster's store `{name}`"))
+                }
+                (Some(ServiceAddress::Url(url)), _) => Some(format!("tables in {url}")),
+                (Some(ServiceAddress::UrlVariable(name)), _) => {
+                    Some(format!("tables in the database that `{name}` names"))
+                }
+                (Some(ServiceAddress::Plugin(plugin)), _) => Some(format!("a copy to {plugin}")),
+                (None, folder) => folder.as_ref().map(|at| format!("a copy in {at}/{path}")),
+            });
+            copy.map_or_else(|| own.to_owned(), |copy| format!("{own}, and {copy}"))
         };
         let catalog = match &self.catalog {
             Some(store) if store.kind == DO_NOTHING => {
@@ -307,7 +296,7 @@ impl Configuration {
         };
         vec![
             ("executor", executor),
-            ("run log", self.explain_logs(copies(&self.run_log_store, ".dagmar", "RUN.json"))),
+            ("run log", copies(&self.run_log_store, ".dagmar", "RUN.json")),
             ("catalog", catalog),
             ("secrets", secrets),
             ("metrics", metrics),
@@ -318,15 +307,10 @@ impl Configuration {
 
 impl Store {
     fn record(&self) -> StoreConfig {
-        let database = self.database.clone().map(|database| match database {
-            Database::Named(name) => ServiceAddress::Name(name),
-            Database::Url(url) => ServiceAddress::Url(url),
-            Database::UrlVariable(name) => ServiceAddress::UrlVariable(name),
-        });
         StoreConfig {
             kind: self.kind.clone(),
             location: self.folder.clone(),
-            database: database.map(Into::into),
+            target: self.target.clone().map(Into::into),
         }
     }
 }
@@ -354,7 +338,7 @@ impl Notifier {
             ServiceAddress::Name(name) => format!("the cluster's notifier `{name}`"),
             ServiceAddress::Url(url) => url.clone(),
             ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
-            ServiceAddress::Program(name) => format!("the program dagmar-{name}"),
+            ServiceAddress::Plugin(plugin) => plugin.clone(),
         };
         let what = if self.is_for_failures { "has failed" } else { "has ended" };
         format!("{told} is told when a run {what}")

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use dagmar_common::plugin::Plugin;
-
 use super::template::{fill, first_name};
 use super::{
-    CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Database, Executor, ExportTarget,
-    LOG_FOLDER, Local, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo,
-    containers, step_functions,
+    CATALOG_LOCATION, Configuration, DATABASE, DO_NOTHING, Executor, ExportTarget, LOG_FOLDER,
+    Local, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
+    step_functions,
 };
 use crate::diagnostic::{Code, Finding, Report, shown};
 use crate::source::Spanned;
@@ -32,8 +30,10 @@ const ELSEWHERE: [(&[&str], &str); 4] = [
 const NAMED: [(&[&str], &str); 3] = [
     (&["notifier"], "webhook"),
     (&["experiment-tracker", "experiment_tracker"], "mlflow"),
-    (&["run-log-store", "run_log_store"], DATABASE),
+    (&["run-log-store", "run_log_store", "catalog"], NAMED_STORE),
 ];
+/// The type of a store of which only the cluster knows what it is.
+const NAMED_STORE: &str = "named";
 
 /// One service with its type and options.
 pub(super) struct Service<'t> {
@@ -234,14 +234,26 @@ fn store(
     (option, default): (&str, &str),
     report: &mut Report<'_>,
 ) -> Option<Store> {
+    let at =
+        |target| Store { kind: service.kind.value.to_owned(), folder: None, target: Some(target) };
+    if plugin::is_plugin(service.kind) {
+        let options = plugin::options(service.block, report);
+        return Some(at(ServiceAddress::Plugin(
+            plugin::read(service.kind, &options, report)?.to_string(),
+        )));
+    }
+    if service.kind.value == NAMED_STORE
+        && let Some(name) = name(service.options(keys::NAMED_STORE, report).as_ref(), &[], report)
+    {
+        return Some(at(ServiceAddress::Name(name)));
+    }
     let kind = service.check_kind(&[kinds, &BUCKETS].concat(), report)?;
     if BUCKETS.contains(&kind) {
         let folder = Some(bucket(service, kind, report)?);
-        return Some(Store { kind: kind.to_owned(), folder, database: None });
+        return Some(Store { kind: kind.to_owned(), folder, target: None });
     }
     if kind == DATABASE {
-        let database = Some(database(service, report)?);
-        return Some(Store { kind: kind.to_owned(), folder: None, database });
+        return database(service, report).map(at);
     }
     let folder = service.options(keys::STORE, report).and_then(|options| options.get(option));
     let folder = match folder {
@@ -249,22 +261,22 @@ fn store(
         None => default.to_owned(),
     };
     let folder = (kind == "file-system").then_some(folder);
-    Some(Store { kind: kind.to_owned(), folder, database: None })
+    Some(Store { kind: kind.to_owned(), folder, target: None })
 }
 
 /// Reads where a database is: its URL, or the variable that has it.
-fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<Database> {
+fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAddress> {
     let options = service.options(keys::DATABASE, report);
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
-        return Some(Database::Named(name));
+        return Some(ServiceAddress::Name(name));
     }
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
     match (text("url"), text("url_variable")) {
-        (_, Some(name)) => Some(Database::UrlVariable(name.value.to_owned())),
+        (_, Some(name)) => Some(ServiceAddress::UrlVariable(name.value.to_owned())),
         (Some(url), None) => {
             let schemes = ["sqlite:", "postgres://", "postgresql://"];
             if schemes.iter().any(|scheme| url.value.starts_with(scheme)) {
-                return Some(Database::Url(url.value.to_owned()));
+                return Some(ServiceAddress::Url(url.value.to_owned()));
             }
             let message = format!("`{}` is no address of a database", shown(url.value));
             let finding = Finding::error(Code::Service, url.span, message);
@@ -311,35 +323,26 @@ fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
 }
 
 fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> {
-    let program = service
-        .kind
-        .value
-        .strip_prefix("exec:")
-        .filter(|_| service.kind.value.parse::<Plugin>().is_ok());
-    if program.is_none() && service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
+    if plugin::is_plugin(service.kind) {
+        let options = plugin::options(service.block, report);
+        let when = options.iter().copied().rfind(|option| option.key.value == "when");
+        let way = ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
+        return Some(Notifier { way, is_for_failures: is_for_failures(when, report)? });
+    }
+    if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
     }
     let options = service.options(keys::NOTIFIER, report);
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
-    let (url, variable, when) = (text("url"), text("url_variable"), text("when"));
-    let is_for_failures = match when.map(|when| (when.value, when.span)) {
-        None | Some(("always", _)) => false,
-        Some(("failure", _)) => true,
-        Some((other, span)) => {
-            let message = format!("`when: {}` is unknown", shown(other));
-            let finding = Finding::error(Code::Service, span, message);
-            report.add(finding.help("`when: failure` or `when: always`"));
-            return None;
-        }
-    };
+    let (url, variable) = (text("url"), text("url_variable"));
+    let is_for_failures = is_for_failures(options.and_then(|it| it.get("when")), report)?;
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
         return Some(Notifier { way: ServiceAddress::Name(name), is_for_failures });
     }
-    let way = match (program, url, variable) {
-        (Some(name), _, _) => ServiceAddress::Program(name.to_owned()),
-        (None, _, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
-        (None, Some(url), None) => ServiceAddress::Url(web_address(url, "a webhook", report)?),
-        (None, None, None) => {
+    let way = match (url, variable) {
+        (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
+        (Some(url), None) => ServiceAddress::Url(web_address(url, "a webhook", report)?),
+        (None, None) => {
             let message = "the notifier has no `url`";
             let finding = Finding::error(Code::MissingKey, service.kind.span, message);
             let help = "`url_variable: NAME` reads it from the environment when a run ends, so \
@@ -349,6 +352,18 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
         }
     };
     Some(Notifier { way, is_for_failures })
+}
+
+fn is_for_failures(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
+    let Some(when) = when else { return Some(false) };
+    let when = when.text(report)?;
+    if !["always", "failure"].contains(&when.value) {
+        let message = format!("`when: {}` is unknown", shown(when.value));
+        let finding = Finding::error(Code::Service, when.span, message);
+        report.add(finding.help("`when: failure` or `when: always`"));
+        return None;
+    }
+    Some(when.value == "failure")
 }
 
 /// Reads the name of a service that a cluster's operator has defined, which replaces `others`.

@@ -403,6 +403,9 @@ pub(crate) const STORE: Keys = Keys {
     is_free: false,
 };
 
+pub(crate) const NAMED_STORE: Keys =
+    Keys { known: &["name", "compute_data_folder"], later: &[], is_free: false };
+
 pub(crate) const DATABASE: Keys =
     Keys { known: &["type", "name", "url", "url_variable"], later: &[], is_free: false };
 

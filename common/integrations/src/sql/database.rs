@@ -38,6 +38,17 @@ impl Database {
         Ok(Database::Postgres(Box::new(config)))
     }
 
+    /// A text that tells this database from others, without its password.
+    pub fn identity(&self) -> String {
+        match self {
+            Database::Sqlite(path) => format!("sqlite:{path}"),
+            Database::Postgres(config) => {
+                let server = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
+                format!("{server:?} {:?} {:?}", config.get_user(), config.get_dbname())
+            }
+        }
+    }
+
     /// Host and port, if the URL leads to exactly one server over TCP. Files and Unix sockets are
     /// opened with the identity of this process.
     pub fn server(&self) -> Option<(String, u16)> {

@@ -50,9 +50,10 @@ fn services(context: &RunContext) -> Json {
         });
         service("executor", &executor.kind, options)
     });
-    let store = |service_type, store: &Option<StoreConfig>, location_key: &str, database| {
+    let store = |service_type, store: &Option<StoreConfig>, location_key: &str| {
         let store = store.as_ref()?;
-        let options = with_address(json!({ location_key: store.location }), database, "url");
+        let address = store.target.as_ref().and_then(|target| target.address.as_ref());
+        let options = with_address(json!({ location_key: store.location }), address, "url");
         Some(service(service_type, &store.kind, options))
     };
     let secrets = context.secrets.as_ref();
@@ -64,13 +65,12 @@ fn services(context: &RunContext) -> Json {
         }
         None => service("experiment_tracker", "do-nothing", Json::Null),
     };
-    let database = context.database_address();
     json!({
         "executor": executor,
-        "run_log_store": store("run_log_store", &context.run_log_store, "log_folder", database),
+        "run_log_store": store("run_log_store", &context.run_log_store, "log_folder"),
         "secrets_handler":
             secrets.map(|it| service("secrets", &it.kind, json!({ "location": it.location }))),
-        "catalog_handler": store("catalog", &context.catalog, "catalog_location", None),
+        "catalog_handler": store("catalog", &context.catalog, "catalog_location"),
         "experiment_tracker": tracker,
     })
 }
@@ -86,7 +86,7 @@ fn with_address(mut options: Json, address: Option<&ServiceAddress>, url_key: &s
         Some(ServiceAddress::Name(name)) => ("name", name),
         Some(ServiceAddress::Url(url)) => (url_key, url),
         Some(ServiceAddress::UrlVariable(name)) => ("url_variable", name),
-        Some(ServiceAddress::Program(name)) => ("program", name),
+        Some(ServiceAddress::Plugin(text)) => ("plugin", text),
         None => return options,
     };
     options[key] = value.as_str().into();

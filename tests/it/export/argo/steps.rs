@@ -1,5 +1,6 @@
 //! Single processes of exported runs, in an order that the test chooses.
 
+use crate::integrations::plugins;
 use crate::support::export::{export, project};
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
 
@@ -11,7 +12,9 @@ fn execute(project: &TestProject, words: &[&str]) -> CommandOutput {
     let store = format!("file://{}", project.path(".store").display());
     let run = ["execute-step", "--run", "r", "--store", &store, "--plan", plan.expect("a hash")];
     let pod = TestProject::new();
-    RunningCommand::start(pod.command(&[&run, words].concat())).end()
+    let mut command = pod.command(&[&run, words].concat());
+    command.env("PATH", plugins::search_path(&pod));
+    RunningCommand::start(command).end()
 }
 
 #[test]
@@ -99,4 +102,22 @@ fn a_step_that_the_plan_lacks_is_refused() {
     export(&project);
     let said = execute(&project, &["b"]);
     assert!(said.code == Some(7) && said.err.contains("the run has no step b"), "{said:?}");
+}
+
+#[test]
+fn plugins_run_in_the_containers_of_an_exported_run() {
+    let project = project(&plugins::example_file("pipeline.yaml"));
+    project.write("example.ini", &plugins::example_file("example.ini"));
+    let services = plugins::example_file("services.yaml");
+    let services: Vec<_> = services.lines().filter(|it| !it.starts_with("executor")).collect();
+    // The directory of a container is gone when it ends.
+    let here = project.path("").display().to_string();
+    let absolute = |text: String, key| text.replace(key, &format!("{key}{here}/"));
+    let services = ["file: ", "folder: "].into_iter().fold(services.join("\n"), absolute);
+    project.write("argo.yaml", &format!("{}\n{services}", project.read("argo.yaml")));
+    export(&project);
+    for output in [execute(&project, &["report"]), execute(&project, &[])] {
+        assert_eq!(output.code, Some(0), "{output:?}");
+    }
+    plugins::check_sinks(&project);
 }

@@ -7,14 +7,13 @@ use std::env;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::{AttemptStatus, NodeRecord, RunLogEntry, RunStatus, spread, words};
+use dagmar_common::record::{AttemptStatus, NodeRecord, RunStatus, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::trace::{ENDPOINT, TRACES_ENDPOINT, span_id, trace_id};
-use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
-use super::History;
-use super::archive::Archive;
+use super::{EndedRun, RunSink};
+use crate::webhook;
 
 /// Attempts in one trace. Viewers of traces show no more.
 const ATTEMPTS_MAX: usize = 20_000;
@@ -24,35 +23,37 @@ const SPANS_A_REQUEST: usize = 2_000;
 const STATUS_OK: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 
-/// The address for traces; None if there is none, or if traces are switched off.
-fn endpoint() -> Option<String> {
-    let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-    let is_off = variable("OTEL_SDK_DISABLED").is_some_and(|it| it.eq_ignore_ascii_case("true"))
-        || variable("OTEL_TRACES_EXPORTER").is_some_and(|it| it == "none");
-    let below = |base: String| format!("{}/v1/traces", base.trim_end_matches('/'));
-    let found = variable(TRACES_ENDPOINT).or_else(|| variable(ENDPOINT).map(below));
-    found.filter(|_| !is_off)
+/// A collector of OpenTelemetry.
+#[derive(Debug)]
+pub struct TraceCollector {
+    url: String,
 }
 
-pub fn is_wanted() -> bool {
-    endpoint().is_some()
-}
-
-/// Sends the trace of an archived run.
-pub fn end(history: &History, run: &RunId) -> Result<(), Error> {
-    let Some(url) = endpoint() else { return Ok(()) };
-    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let spans = spans(&archive)?;
-    let headers = pairs("OTEL_EXPORTER_OTLP_HEADERS");
-    for some in spans.chunks(SPANS_A_REQUEST) {
-        webhook::tell(&url, &headers, &message(some)).map_err(|why| {
-            let message = format!("the trace of {run} was not taken: {why}");
-            Error::new(Code::Unreachable, message)
-                .at(url.clone())
-                .with_help(format!("{ENDPOINT}=http://HOST:4318    the port for HTTP; or unset it"))
-        })?;
+impl TraceCollector {
+    /// None if the environment names none, or switches traces off.
+    pub fn from_environment() -> Option<TraceCollector> {
+        let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
+        let is_off = variable("OTEL_SDK_DISABLED")
+            .is_some_and(|it| it.eq_ignore_ascii_case("true"))
+            || variable("OTEL_TRACES_EXPORTER").is_some_and(|it| it == "none");
+        let below = |base: String| format!("{}/v1/traces", base.trim_end_matches('/'));
+        let url = variable(TRACES_ENDPOINT).or_else(|| variable(ENDPOINT).map(below))?;
+        (!is_off).then_some(TraceCollector { url })
     }
-    Ok(())
+}
+
+impl RunSink for TraceCollector {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let headers = pairs("OTEL_EXPORTER_OTLP_HEADERS");
+        for some in spans(run)?.chunks(SPANS_A_REQUEST) {
+            webhook::tell(&self.url, &headers, &message(some)).map_err(|why| {
+                let message = format!("the trace of {} was not taken: {why}", run.record.run_id);
+                let help = format!("{ENDPOINT}=http://HOST:4318    the port for HTTP; or unset it");
+                Error::new(Code::Unreachable, message).at(self.url.clone()).with_help(help)
+            })?;
+        }
+        Ok(())
+    }
 }
 
 fn message(spans: &[Json]) -> Json {
@@ -98,28 +99,23 @@ fn unescaped(text: &str) -> String {
 }
 
 /// The spans of a run: of itself, of each attempt, and of what holds steps.
-fn spans(archive: &Archive) -> Result<Vec<Json>, Error> {
-    let record = &archive.manifest.record;
+fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
+    let record = archived.record;
     let run = &record.run_id;
     let ended = record.ended.unwrap_or(record.submitted);
     let retried = (record.generation > 0).then_some(record.submitted);
     let mut trace = Trace { run, retried, ended, spans: Vec::new(), around: BTreeMap::new() };
-    for entry in archive.entries() {
-        spread(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = entry {
-                trace.add(&node);
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
+    archived.each_node(|node| {
+        trace.add(node);
+        Ok(())
+    })?;
     let Trace { mut spans, around, .. } = trace;
     let ids = |path: &str| (span_id(run, path, 0), parent_of(run, path));
     for (path, (began, ended)) in &around {
         let (id, parent) = ids(path);
         spans.push(span((&id, Some(&parent)), path, (*began, *ended)));
     }
-    let name =
-        if archive.manifest.pipeline.is_empty() { "run" } else { &archive.manifest.pipeline };
+    let name = if archived.pipeline.is_empty() { "run" } else { archived.pipeline };
     let mut root = span((&span_id(run, "", 0), None), name, (record.submitted, ended));
     root["attributes"] = json!([
         text("dagmar.run", run.as_str()),

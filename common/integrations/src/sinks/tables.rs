@@ -2,17 +2,15 @@
 
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
 use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, spread, words};
+use dagmar_common::record::{NodeRecord, RunRecord, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_integrations::sql::Kind::{Real, Text, Time, Whole};
-use dagmar_integrations::sql::{Database, Row, Table, Take};
 
-use super::History;
-use super::archive::Archive;
+use super::{EndedRun, RunSink};
+use crate::sql::Kind::{Real, Text, Time, Whole};
+use crate::sql::{self, Database, Row, Table, Take};
 
 /// The tables, as docs/configuration.md describes them. Columns are only ever added at the end.
 const TABLES: [Table; 6] = [
@@ -81,34 +79,30 @@ const TABLES: [Table; 6] = [
     },
 ];
 
-/// Writes an archived run into a database.
-pub fn end(history: &History, run: &RunId, database: &Database) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let rows = |table: &Table, take: Take<'_>| rows(&archive, table.name, take);
-    let written = dagmar_integrations::sql::replace(database, &TABLES, run.as_str(), &rows);
-    written.map_err(|why| {
-        Error::new(Code::Unreachable, format!("the database does not take the run: {why}"))
-            .with_detail("its run log is complete all the same")
-            .with_help(format!("dagmar show {run}"))
-    })
+impl RunSink for Database {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let id = &run.record.run_id;
+        let rows = |table: &Table, take: Take<'_>| rows(run, table.name, take);
+        sql::replace(self, &TABLES, id.as_str(), &rows).map_err(|why| {
+            Error::new(Code::Unreachable, format!("the database does not take the run: {why}"))
+                .with_detail("its run log is complete all the same")
+                .with_help(format!("dagmar show {id}"))
+        })
+    }
 }
 
-fn rows(archive: &Archive, table: &str, take: Take<'_>) -> Result<(), String> {
-    let record = &archive.manifest.record;
+fn rows(run: &EndedRun<'_>, table: &str, take: Take<'_>) -> Result<(), String> {
     match table {
-        "runs" => return take(of_run(record, &archive.manifest.pipeline)),
-        "parameters" => return of_parameters(record, take),
-        _ => {}
+        "runs" => take(of_run(run.record, run.pipeline)),
+        "parameters" => of_parameters(run.record, take),
+        _ => {
+            let taken = run.each_node(|node| {
+                let mut rows = of_node(run.record.run_id.as_str(), node, table).into_iter();
+                rows.try_for_each(&mut *take).map_err(|why| Error::new(Code::Unreachable, why))
+            });
+            taken.map_err(|error| error.to_string())
+        }
     }
-    let run = record.run_id.as_str();
-    for entry in archive.entries() {
-        let entry = entry.map_err(|error| error.to_string())?;
-        spread(entry, &mut |entry| {
-            let RunLogEntry::Node(node) = entry else { return Ok(()) };
-            of_node(run, &node, table).into_iter().try_for_each(&mut *take)
-        })?;
-    }
-    Ok(())
 }
 
 fn of_run(record: &RunRecord, pipeline: &str) -> Row {

@@ -1,20 +1,19 @@
-//! Notifications: their messages, and one attempt to deliver them to a webhook or a program.
+//! Notifications: their messages, and one attempt to deliver them to a webhook or a plugin.
 
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::ids::RunId;
+use dagmar_common::plugin::Plugin;
 use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::{
     NodeRecord, NodeStatus, RunLogEntry, RunStatus, RunSummary, spread, words,
 };
 use dagmar_daemon::program;
-use dagmar_integrations::plugin::{PluginCall, PluginOperation};
-use dagmar_integrations::webhook;
 use serde_json::{Value as Json, json};
 
-use super::History;
-use super::archive::Archive;
-use crate::destinations::{Destinations, Notifier};
+use super::{EndedRun, RunSink};
+use crate::plugin::{PluginCall, PluginOperation};
+use crate::{WebUrl, webhook};
 
 /// Failed steps that a notice names.
 const FAILED_MAX: usize = 10;
@@ -24,37 +23,39 @@ pub fn is_wanted(status: RunStatus, context: &RunContext) -> bool {
     context.notifier.as_ref().is_some_and(|it| !it.failures_only || status != RunStatus::Succeeded)
 }
 
-/// Notifies the notifier of an archived run of its end.
-pub fn end(history: &History, run: &RunId, destinations: &Destinations) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let (summary, context) = (archive.summary(), &archive.manifest.record.context);
-    if !is_wanted(summary.status, context) {
-        return Ok(());
-    }
-    let Some(notifier) = destinations.notifier(context)? else { return Ok(()) };
-    let failed = match summary.counts.failed {
-        0 => Vec::new(),
-        _ => failed_steps(archive.entries())?,
-    };
-    send(&notifier.target, &ended(&summary, &failed))
-        .map_err(|error| error.with_help("dagmar config check    shows the notifier"))
+#[derive(Debug)]
+pub(crate) enum Notifier {
+    Webhook(WebUrl),
+    Plugin(Plugin),
 }
 
-pub fn send(notifier: &Notifier, message: &Json) -> Result<(), Error> {
-    let sent = match notifier {
-        Notifier::Program(name) => {
-            let plugin = &format!("exec:{name}")
-                .parse()
-                .map_err(|_| Error::new(Code::Usage, "invalid plugin"))?;
-            let call =
-                PluginCall { plugin, operation: PluginOperation::Notify, params: message.clone() };
-            call.send(program::command).map(drop).map_err(|why| why.to_string())
-        }
-        // The address can be a secret, so the reason does not name it.
-        Notifier::Webhook(url) => webhook::tell(url.as_str(), &[], message)
-            .map_err(|why| format!("the webhook says: {why}")),
-    };
-    sent.map_err(|why| Error::new(Code::Unreachable, format!("a notification failed: {why}")))
+impl RunSink for Notifier {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let summary = RunSummary::of(run.record, run.pipeline);
+        let failed = match summary.counts.failed {
+            0 => Vec::new(),
+            _ => failed_steps((run.entries)())?,
+        };
+        self.notify(&ended(&summary, &failed))
+            .map_err(|error| error.with_help("dagmar config check    shows the notifier"))
+    }
+
+    fn notify(&self, event: &Json) -> Result<(), Error> {
+        let sent = match self {
+            Notifier::Plugin(plugin) => {
+                let call = PluginCall {
+                    plugin,
+                    operation: PluginOperation::Notify,
+                    params: event.clone(),
+                };
+                call.send(program::command).map(drop).map_err(|error| error.to_string())
+            }
+            // The address can be a secret, so the reason does not name it.
+            Notifier::Webhook(url) => webhook::tell(url.as_str(), &[], event)
+                .map_err(|why| format!("the webhook says: {why}")),
+        };
+        sent.map_err(|why| Error::new(Code::Unreachable, format!("a notification failed: {why}")))
+    }
 }
 
 /// The message that a step waits for an approval.

@@ -3,18 +3,17 @@
 
 use dagmar_common::context::{RunContext, ServiceAddress};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::RunId;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{NodeRecord, RunLogEntry, RunRecord, RunStatus, spread};
+use dagmar_common::record::{NodeRecord, RunRecord, RunStatus};
 use dagmar_common::time::WallTime;
-use dagmar_integrations::WebUrl;
-use dagmar_integrations::mlflow::{Credentials, Ended, Mlflow, Point};
 use serde_json::Value as Json;
 
-use super::History;
-use super::archive::Archive;
-use crate::destinations::{Destination, Origin};
 use dagmar_daemon::clock;
+
+use super::{EndedRun, RunSink};
+use crate::WebUrl;
+use crate::destinations::Origin;
+use crate::mlflow::{Credentials, Ended, Mlflow, Point};
 
 /// The experiment of runs without a tag.
 const EXPERIMENT: &str = "Default";
@@ -48,32 +47,33 @@ pub fn begin(
     Ok(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-/// Tells MLflow the metrics and the end of an archived run.
-pub fn end(history: &History, run: &RunId, tracker: &Destination<WebUrl>) -> Result<(), Error> {
-    let Some(archive) = Archive::newest(history, run)? else { return Ok(()) };
-    let record = &archive.manifest.record;
-    let begun = record.context.tracker.as_ref().and_then(|it| it.mlflow_run_id.as_deref());
-    let (credentials, begun) = match tracker.origin {
-        // A submitter must not choose the run of MLflow that the operator's credentials change.
-        Origin::Operator => (Credentials::FromEnvironment, None),
-        Origin::TrustedRun => (Credentials::FromEnvironment, begun),
-        Origin::Run => (Credentials::None, begun),
-    };
-    let (mut points, mut others) = (Vec::new(), Vec::new());
-    for entry in archive.entries() {
-        spread(entry?, &mut |entry| {
-            if let RunLogEntry::Node(node) = entry {
-                collect(&node, &mut points, &mut others);
-            }
-            Ok::<(), Error>(())
-        })?;
-    }
-    let told = Mlflow::at(&tracker.target, credentials)
-        .and_then(|mlflow| tell(&mlflow, record, begun, &points, &others));
-    told.map_err(|why| unreachable(&why))
+#[derive(Debug)]
+pub(crate) struct Tracker {
+    pub url: WebUrl,
+    pub origin: Origin,
 }
 
-fn tell(
+impl RunSink for Tracker {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let begun = run.record.context.tracker.as_ref().and_then(|it| it.mlflow_run_id.as_deref());
+        let (credentials, begun) = match self.origin {
+            // A submitter must not choose the run of MLflow that the operator's credentials change.
+            Origin::Operator => (Credentials::FromEnvironment, None),
+            Origin::TrustedRun => (Credentials::FromEnvironment, begun),
+            Origin::Run => (Credentials::None, begun),
+        };
+        let (mut points, mut others) = (Vec::new(), Vec::new());
+        run.each_node(|node| {
+            collect(node, &mut points, &mut others);
+            Ok(())
+        })?;
+        Mlflow::at(&self.url, credentials)
+            .and_then(|mlflow| report(&mlflow, run.record, begun, &points, &others))
+            .map_err(|why| unreachable(&why))
+    }
+}
+
+fn report(
     mlflow: &Mlflow,
     record: &RunRecord,
     begun: Option<&str>,

@@ -1,0 +1,52 @@
+//! Plugins that store the run log or the artifacts of an ended run.
+
+use std::path;
+
+use dagmar_common::error::Error;
+use dagmar_common::plugin::Plugin;
+use dagmar_daemon::program;
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use super::{EndedRun, RunSink};
+use crate::plugin::{PluginCall, PluginOperation};
+
+#[derive(Debug)]
+pub struct RunLogPlugin(pub Plugin);
+
+impl RunSink for RunLogPlugin {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let file = NamedTempFile::with_suffix(".json")
+            .map_err(|error| Error::storage("write", &std::env::temp_dir(), &error))?;
+        run.write_run_log(file.as_file(), file.path())?;
+        let params =
+            json!({ "run_id": run.record.run_id.as_str(), "file": file.path().to_string_lossy() });
+        PluginCall { plugin: &self.0, operation: PluginOperation::PutRunLog, params }
+            .send(program::command)?;
+        Ok(())
+    }
+}
+
+#[derive(Debug)]
+pub struct CatalogPlugin(pub Plugin);
+
+impl RunSink for CatalogPlugin {
+    fn deliver(&self, run: &EndedRun<'_>) -> Result<(), Error> {
+        let mut artifacts = Vec::new();
+        for artifact in run.artifacts()?.into_values() {
+            let file = (run.locate_blob)(artifact.blob)?;
+            let file =
+                path::absolute(&file).map_err(|error| Error::storage("read", &file, &error))?;
+            artifacts.push(json!({
+                "path": &*artifact.path,
+                "file": file.to_string_lossy(),
+                "sha256": artifact.blob.to_string(),
+                "bytes": artifact.size,
+            }));
+        }
+        let params = json!({ "run_id": run.record.run_id.as_str(), "artifacts": artifacts });
+        PluginCall { plugin: &self.0, operation: PluginOperation::PutArtifacts, params }
+            .send(program::command)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! The delivery of an ended local run to its sinks: one attempt for each.
+
+use std::fs;
+
+use dagmar_common::error::Error;
+use dagmar_common::ids::{RunId, check_run_id};
+use dagmar_integrations::destinations::{Destinations, SinkKind};
+use dagmar_integrations::sinks::{BlobLocator, EndedRun, notifier};
+use dagmar_runs::archive::Archive;
+use dagmar_storage::BlobStore;
+
+use crate::{Project, copies};
+
+/// The folder in the state directory that names the runs which their run log store still lacks.
+const UNDELIVERED: &str = "undelivered";
+
+/// Delivers an archived run to all its sinks, also if some fail, and returns the first error.
+pub fn deliver(project: &Project, run: &RunId) -> Result<(), Error> {
+    with_run(project, run, |archive, run| {
+        let sinks = SinkKind::ALL.map(|kind| match kind {
+            SinkKind::Notifier if !notifier::is_wanted(run.record.status, &run.record.context) => {
+                Ok(())
+            }
+            SinkKind::RunLogStore => store_run_logs(project, run),
+            _ => send(kind, run),
+        });
+        let results = sinks.into_iter().chain([copies::write(project, archive, run)]);
+        let errors: Vec<Error> = results.filter_map(Result::err).collect();
+        for error in &errors {
+            tracing::warn!(run = %run.record.run_id, %error, "not delivered");
+        }
+        errors.into_iter().next().map_or(Ok(()), Err)
+    })
+}
+
+fn with_run(
+    project: &Project,
+    run: &RunId,
+    work: impl FnOnce(&Archive, &EndedRun<'_>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let Some(archive) = Archive::newest(&project.history(), run)? else { return Ok(()) };
+    let catalog = project.catalog();
+    let locate_blob: &BlobLocator = &move |blob| BlobStore::open(&catalog)?.locate(blob);
+    work(&archive, &archive.for_sinks(locate_blob)?)
+}
+
+fn send(kind: SinkKind, run: &EndedRun<'_>) -> Result<(), Error> {
+    let destination = Destinations::unrestricted().select(kind, &run.record.context)?;
+    destination.map_or(Ok(()), |destination| destination.sink.deliver(run))
+}
+
+/// Sends a run to its run log store, and then the earlier runs whose store had failed.
+fn store_run_logs(project: &Project, run: &EndedRun<'_>) -> Result<(), Error> {
+    if run.record.context.run_log_store_address().is_none() {
+        return Ok(());
+    }
+    let undelivered = project.dagmar().join(UNDELIVERED);
+    if let Err(error) = send(SinkKind::RunLogStore, run) {
+        fs::create_dir_all(&undelivered)
+            .and_then(|()| fs::write(undelivered.join(run.record.run_id.as_str()), ""))
+            .map_err(|error| Error::storage("write", &undelivered, &error))?;
+        return Err(error.with_detail("the next run that reaches this store adds it"));
+    }
+    for entry in fs::read_dir(&undelivered).into_iter().flatten().flatten() {
+        let Ok(earlier) = check_run_id(&entry.file_name().to_string_lossy()) else { continue };
+        if with_run(project, &earlier, |_, run| send(SinkKind::RunLogStore, run)).is_ok() {
+            // A file that stays only causes a repeated delivery.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    Ok(())
+}
