@@ -5,9 +5,10 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
+    "dagmar/v1/inspect.proto",
     "dagmar/v1/run.proto",
     "dagmar/v1/picture.proto",
     "dagmar/v1/schedule.proto",

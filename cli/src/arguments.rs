@@ -5,12 +5,12 @@ mod again;
 mod alone;
 mod bench;
 mod cluster;
+mod data;
 mod exported;
+mod graph;
 mod language;
 #[cfg(test)]
 mod page;
-mod parcel;
-mod picture;
 mod runs;
 mod scale;
 mod schedule;
@@ -34,15 +34,13 @@ pub use again::{
 pub use alone::{AloneArguments, ShellArguments};
 pub use bench::{BenchArguments, BenchFunction, Shape};
 pub use cluster::{ClusterAction, ClusterArguments};
-pub use exported::{ExecuteStepArguments, FetchArguments};
+pub use data::{CatalogAction, CatalogArguments, ExportArguments, ImportArguments};
+pub use exported::ExecuteStepArguments;
+pub use graph::{GraphArguments, GraphFormat};
 pub use language::{
     CompileArguments, ConfigAction, ConfigArguments, ConvertArguments, DocsArguments,
     ExplainArguments, InitArguments, Target,
 };
-pub use parcel::{
-    CatalogAction, CatalogArguments, ExportArguments, ImportArguments, OpenArguments,
-};
-pub use picture::{GraphArguments, GraphFormat, TimelineArguments, TimelineFormat};
 pub use runs::{
     DiffArguments, LsArguments, MetricsArguments, MetricsFormat, RemoveArguments, RerunArguments,
     RunFilter, WaitArguments,
@@ -99,24 +97,20 @@ pub enum Command {
     /// Show one run or one step of it
     #[command(alias = "get", alias = "describe")]
     Show(ShowArguments),
-    /// Print what steps wrote
+    /// Print the output of steps
     Logs(LogsArguments),
     /// Wait for the end of runs; the exit code says how they ended
     Wait(WaitArguments),
     /// Run again what an earlier run was: its graph with its parameters
     Rerun(RerunArguments),
-    /// Say where two runs first differ, and why
+    /// Show where two runs first differ, and why
     Diff(DiffArguments),
     #[command(flatten)]
     History(HistoryCommand),
-    /// Remove ended runs for good, with their output and files
+    /// Delete ended runs, with their output and artifacts
     Rm(RemoveArguments),
-    /// Bring ended runs of Argo and other engines into this directory
-    Fetch(FetchArguments),
-    /// Draw a pipeline or a run as a graph
+    /// Draw the graph of a pipeline or a run, or the timeline of a run
     Graph(GraphArguments),
-    /// Draw when the steps of a run waited and ran
-    Timeline(TimelineArguments),
     /// End a run: its steps get SIGTERM, then SIGKILL
     Cancel(CancelArguments),
     /// Let no other step of a run begin, until `dagmar resume`; steps that run end
@@ -153,9 +147,9 @@ pub enum Command {
     Ui(UiArguments),
     /// Show live runs and workers, again every second
     Top(TopArguments),
-    /// Look at everything that runs need here, and say what to mend
-    Doctor,
-    /// Print the lines that teach a shell to complete commands, runs and steps
+    /// Check what runs need on this machine, and suggest fixes
+    Doctor(DoctorArguments),
+    /// Print the script that enables shell completion of commands, runs and steps
     Completion(CompletionArguments),
     /// Write manual pages into a directory
     Man(ManArguments),
@@ -284,7 +278,7 @@ pub enum OutputFormat {
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
-    /// A run, or RUN/STEP: a name, the beginning of one, @latest or @failed
+    /// RUN or RUN/STEP, where RUN is an id, a unique prefix, @latest, @failed or an exported file
     #[arg(add = runs())]
     pub run: String,
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
@@ -342,7 +336,7 @@ pub struct WhyArguments {
     /// A run, or RUN/STEP
     #[arg(add = runs())]
     pub run: String,
-    /// Say whether a step with `cache: true` took an earlier result, or what had changed
+    /// Explain the cache hit or miss of a step with `cache: true`
     #[arg(long)]
     pub cache: bool,
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
@@ -383,6 +377,12 @@ pub enum DevAction {
     Stop,
     /// Print variables with which other commands find this cluster
     Env,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct DoctorArguments {
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Args)]

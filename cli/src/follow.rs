@@ -22,7 +22,7 @@ use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::render::{events, progress};
-use crate::session::{Session, default_cancel_reason, print_line, stdout};
+use crate::session::{Session, Target, default_cancel_reason, print_line, stdout};
 
 /// Minimum time between two redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -234,7 +234,7 @@ pub fn report(session: &Session, completion: Completion, view: View) -> Done {
             }
         }
         let retry = retry_hint(run, summary.status, failures.unsure());
-        let failures = failures.lines(&summary, &session.err);
+        let failures = failures.lines(run.as_str(), &session.err);
         let show = (!failures.is_empty()).then(|| format!("  look   dagmar show {run}"));
         for line in left.lines().into_iter().chain(failures).chain(show).chain(retry) {
             session.hint(&line);
@@ -246,7 +246,7 @@ pub fn report(session: &Session, completion: Completion, view: View) -> Done {
     }
     warnings.iter().for_each(|warning| session.notices().warn(warning));
     if view.answer == OutputFormat::Json {
-        crate::commands::show::run_log(session, run)?;
+        session.print_run_log(&Target::run(run.clone()))?;
     }
     match printed {
         Err(error) if exit == Exit::Success => Err(error.into()),

@@ -1,5 +1,6 @@
 //! References to runs and steps: `etl-42`, `etl`, `@latest`, `etl-42/square[3].work:2`.
 
+pub use dagmar_api::{bracketed, dotted};
 use dagmar_common::error::{Code, Error};
 
 /// A parsed reference. Which run it means is resolved later, by the run service.
@@ -57,52 +58,6 @@ impl Reference {
             }
         }
     }
-}
-
-/// Characters of names that mean something else in a reference, and how a reference writes them.
-const WRITTEN: [(&str, &str); 3] = [(":", "%3A"), ("[", "%5B"), ("]", "%5D")];
-
-/// Converts `square[3].work` to `square.3.work`, and `a%3Ab` to `a:b`; None if brackets hold no
-/// number.
-pub fn dotted(path: &str) -> Option<String> {
-    let mut out = String::with_capacity(path.len());
-    let mut rest = path;
-    while let Some((before, after)) = rest.split_once('[') {
-        let (index, behind) = after.split_once(']')?;
-        let index: u32 = index.parse().ok()?;
-        if before.is_empty() && out.is_empty() {
-            return None;
-        }
-        out += before;
-        out += &format!(".{index}");
-        if !behind.is_empty() && !behind.starts_with('.') {
-            return None;
-        }
-        rest = behind;
-    }
-    out += rest;
-    let read = |out: String, (symbol, written): &(&str, &str)| {
-        out.replace(written, symbol).replace(&written.to_lowercase(), symbol)
-    };
-    Some(WRITTEN.iter().fold(out, read))
-}
-
-/// Formats a dot path as a reference: `square.3.work` as `square[3].work`.
-pub fn bracketed(path: &str) -> String {
-    let write = |path: String, (symbol, written): &(&str, &str)| path.replace(symbol, written);
-    let path = WRITTEN.iter().fold(path.to_owned(), write);
-    let mut out = String::with_capacity(path.len());
-    for (place, part) in path.split('.').enumerate() {
-        match place {
-            0 => out += part,
-            // Odd positions hold frame keys.
-            _ if place % 2 == 1 && part.bytes().all(|byte| byte.is_ascii_digit()) => {
-                out += &format!("[{part}]");
-            }
-            _ => out += &format!(".{part}"),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

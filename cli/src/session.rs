@@ -5,13 +5,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use dagmar_api::{NoticeLevel, Notices, RunService};
+use dagmar_api::{NoticeLevel, Notices, RunService, StepFilter};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_standalone::{Directory, Project};
+use dagmar_proto::v1;
+use dagmar_standalone::{Directory, Project, bundle};
 
 use crate::arguments::ColorChoice;
+use crate::failure::Failure;
 use crate::reference::Reference;
 use crate::render::Screen;
 use crate::render::text::escaped;
@@ -24,12 +26,30 @@ pub struct Session {
     pub directory: Directory,
     /// The coordinator whose runs are meant; None means the runs of this directory.
     pub cluster: Option<Arc<Client>>,
-    /// The exported file whose runs are shown, and no others.
-    pub opened: Option<String>,
+    /// The bundle that the service reads, as the user named it.
+    pub bundle: Option<String>,
     pub color: ColorChoice,
     pub out: Screen,
     pub err: Screen,
     stderr: Arc<Stderr>,
+}
+
+/// The run, step or attempt that an argument refers to.
+pub struct Target {
+    pub run: RunId,
+    /// The dot path of a step, a composite or a frame.
+    pub path: Option<String>,
+    pub attempt: Option<u32>,
+}
+
+impl Target {
+    pub fn run(run: RunId) -> Self {
+        Target { run, path: None, attempt: None }
+    }
+
+    pub fn filter(&self) -> StepFilter {
+        StepFilter::new(self.path.clone(), self.attempt)
+    }
 }
 
 #[derive(Default)]
@@ -48,7 +68,7 @@ impl Session {
             project,
             directory,
             cluster: None,
-            opened: None,
+            bundle: None,
             color,
             out: Screen::stdout(color),
             err: Screen::stderr(color),
@@ -63,20 +83,40 @@ impl Session {
         Ok(Session { service: client.clone(), cluster: Some(client), ..self.clone() })
     }
 
-    /// The same session for the runs of another project.
-    pub fn in_project(&self, project: Project) -> Self {
-        let directory = Directory::new(project.clone(), self.notices());
-        Session { service: directory.service(), project, directory, cluster: None, ..self.clone() }
+    /// The same session for the run in a bundle.
+    pub fn on_bundle(&self, file: &str) -> Result<Self, Error> {
+        let service = bundle::open(Path::new(file), self.notices())?.service();
+        Ok(Session { service, bundle: Some(file.to_owned()), cluster: None, ..self.clone() })
     }
 
     /// The same session for the runs of its project's directory.
     pub fn local(&self) -> Self {
-        self.in_project(self.project.clone())
+        Session { service: self.directory.service(), cluster: None, ..self.clone() }
     }
 
     /// Resolves the argument of `dagmar VERB RUN`, which must name a whole run.
     pub fn resolve_run(&self, verb: &str, argument: &str) -> Result<RunId, Error> {
         self.service.resolve(&Reference::parse_run(verb, argument)?.run)
+    }
+
+    /// Resolves an argument that may also name a step or an attempt.
+    pub fn resolve(&self, argument: &str) -> Result<Target, Error> {
+        let Reference { run, path, attempt } = Reference::parse(argument)?;
+        Ok(Target { run: self.service.resolve(&run)?, path, attempt })
+    }
+
+    /// Prints a run log as JSON on stdout.
+    pub fn print_run_log(&self, target: &Target) -> Result<(), Failure> {
+        let chunks = self.service.run_log_json(v1::GetRunLogRequest {
+            run_id: target.run.to_string(),
+            path: target.path.clone().unwrap_or_default(),
+            attempt: target.attempt.unwrap_or_default(),
+        })?;
+        let mut out = stdout();
+        for chunk in chunks {
+            out.write_all(chunk?.as_bytes())?;
+        }
+        Ok(out.flush()?)
     }
 
     /// Prints a line of progress or advice on stderr.
@@ -130,6 +170,10 @@ pub fn print_line(line: impl std::fmt::Display) -> std::io::Result<()> {
     let mut out = std::io::stdout();
     writeln!(out, "{line}")?;
     out.flush()
+}
+
+pub fn print_json(json: &serde_json::Value) -> std::io::Result<()> {
+    print_line(format_args!("{json:#}"))
 }
 
 /// The user's name, for the record of a pause, a cancellation or an approval.

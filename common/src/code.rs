@@ -13,6 +13,9 @@ pub const PACKAGES: &str = "python-packages";
 /// The kind with which a container says that it was killed for lack of memory. No run log has it.
 pub const OUT_OF_MEMORY: &str = "out-of-memory";
 
+/// The environment variable with which a task asks for the image in which it ran before.
+pub const EARLIER_IMAGE: &str = "_DAGMAR_EARLIER_IMAGE";
+
 /// An identity as an output: its kind, and the text that identifies the code.
 pub fn output(kind: &str, identifier: &str) -> OutputValue {
     let name = OutputKind::CodeIdentity.key(kind);

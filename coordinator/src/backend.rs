@@ -1,5 +1,7 @@
 //! The [`Backend`] of a coordinator: live runs are in its state, and ended ones in its archives.
 
+mod retention;
+
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,7 +19,9 @@ use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamA
 
 use dagmar_common::record::again::RetrySelection;
 
+use crate::backup::Backups;
 use crate::mirror::Mirror;
+use crate::output::WorkerLogs;
 use crate::room;
 use crate::run_sinks::RunSinks;
 use crate::services::Beginning;
@@ -48,6 +52,8 @@ pub struct ClusterBackend {
     logs: Arc<dyn Logs>,
     /// Has the projects of runs.
     blobs: Option<Blobs>,
+    output: Option<Arc<WorkerLogs>>,
+    backups: Option<Arc<Backups>>,
     destinations: Arc<Destinations>,
 }
 
@@ -57,12 +63,26 @@ impl ClusterBackend {
         (history, mirror): (History, Option<Arc<Mirror>>),
         logs: Arc<dyn Logs>,
     ) -> Self {
-        ClusterBackend { live, history, mirror, logs, blobs: None, destinations: Arc::default() }
+        ClusterBackend {
+            live,
+            history,
+            mirror,
+            logs,
+            blobs: None,
+            output: None,
+            backups: None,
+            destinations: Arc::default(),
+        }
     }
 
-    /// Lets runs take the results of others, which needs the files of their projects.
-    pub fn reading(self, blobs: Blobs) -> Self {
-        ClusterBackend { blobs: Some(blobs), ..self }
+    /// Adds the stores in which runs have data besides their archives.
+    pub(crate) fn with_stores(
+        self,
+        blobs: Blobs,
+        output: Arc<WorkerLogs>,
+        backups: Option<Arc<Backups>>,
+    ) -> Self {
+        ClusterBackend { blobs: Some(blobs), output: Some(output), backups, ..self }
     }
 
     /// Accepts runs with the destinations that these sinks deliver to.
@@ -100,13 +120,6 @@ impl ClusterBackend {
         }
         Err(Error::new(Code::Busy, format!("the record of {run} is still being written"))
             .with_help("the same again in a moment"))
-    }
-
-    /// All runs, oldest first. Fails while the shared store is unreachable.
-    pub(crate) fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
-        // Live runs first: one that ends in between is then found twice, and not never.
-        let live = self.live.list()?;
-        Self::merge(live, &self.history()?)
     }
 
     fn merge(live: Vec<RunSummary>, history: &History) -> Result<Vec<RunSummary>, Error> {

@@ -62,7 +62,6 @@ pub mod output;
 pub mod peers;
 pub mod quarantine;
 mod recurring;
-mod removal;
 pub mod replay;
 pub mod restore;
 mod room;

@@ -4,12 +4,14 @@
 //! executes it: its owner. Other processes reach the owner over a Unix socket. If the lock is free,
 //! the run is interrupted.
 
+mod retention;
+
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_api::{NewCode, Notices, RunAccess, RunService, StartMode, Started};
+use dagmar_api::{NewCode, Notices, RunAccess, RunLog, RunService, StartMode, Started};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
@@ -20,12 +22,14 @@ use dagmar_common::time::WallTime;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
 use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs};
-use dagmar_storage::CodeManifest;
+use dagmar_storage::{BlobStore, CodeManifest};
+use dagmar_worker::virtual_environment;
 
+use crate::bundle::Unpacked;
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live::{self, Live, Owner, Standing};
-use crate::{Project, archiving, code, detached, nested, sent};
+use crate::{Project, archiving, code, detached, git, logs, nested, sent};
 
 /// How often a call is repeated because its run moved, as from its owner to its archive.
 const MOVES_MAX: u32 = 3;
@@ -39,6 +43,9 @@ pub struct Directory {
     pub(crate) notices: Notices,
     /// The runs that this process owns.
     owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
+    catalog: Arc<OnceLock<BlobStore>>,
+    /// Set if this is a temporary, read-only view of a bundle.
+    pub(crate) bundle: Option<Arc<Unpacked>>,
 }
 
 /// Where the current generation of a run is.
@@ -51,7 +58,7 @@ enum Location {
 
 impl Directory {
     pub fn new(project: Project, notices: Notices) -> Self {
-        Directory { project, notices, owned: Arc::default() }
+        Directory { project, notices, owned: Arc::default(), catalog: Arc::default(), bundle: None }
     }
 
     pub fn service(&self) -> Arc<dyn RunService> {
@@ -247,6 +254,9 @@ impl Backend for Directory {
     }
 
     fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error> {
+        if let Some(bundle) = &self.bundle {
+            return Err(bundle.read_only());
+        }
         archiving::clean_up(&self.project)?;
         nested::check_mutexes(&self.project, &launch.submission.graph)?;
         match mode {
@@ -274,6 +284,31 @@ impl Backend for Directory {
         };
         let live = Live::adopt(&self.project, run)?.ok_or_else(|| taken_over(run))?;
         foreground::start(self, live, command, detail).map(Some)
+    }
+
+    fn working_tree(&self) -> Option<&Path> {
+        Some(self.project.root())
+    }
+
+    fn annotate(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
+        let run = &run_log.record.run_id;
+        let directory = self.project.live().join(run.as_str());
+        if !directory.is_dir() {
+            return Ok(run_log);
+        }
+        if self.locate(run) == Ok(Location::Interrupted) {
+            let segments = directory.join(live::LOGS);
+            run_log.entries = logs::located(run_log.entries, segments, Arc::default());
+        }
+        let commits = git::remembered(&directory)?;
+        if !commits.is_empty() {
+            run_log.record.context.code_identities = commits;
+        }
+        Ok(run_log)
+    }
+
+    fn python_packages(&self, identity: &str) -> Option<String> {
+        virtual_environment::packages(identity)
     }
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {

@@ -1,4 +1,4 @@
-//! A run of a cluster as an archive of this directory, with its output and its files.
+//! Downloads of ended runs from a cluster or a shared store, with their output and their blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -8,32 +8,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::IntoIter;
-use dagmar_api::{Entries, RunAccess};
+use dagmar_api::{Entries, RunService};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::LogPlace;
 use dagmar_common::record::follow::{LogPiece, LogQuestion, LogText};
-use dagmar_common::record::{RunLogEntry, RunStatus};
+use dagmar_common::record::{RunLogEntry, RunStatus, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
+use dagmar_coordinator::mirror::Mirror;
 use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::retry::lost_results;
 use dagmar_runs::{blobs, index, snapshots};
 use dagmar_storage::BlobStore;
 use dagmar_worker::logs::segments::Segments;
 
-use super::{Project, logs};
-use dagmar_client::Client;
+use crate::exported::Depot;
+use crate::{Directory, logs};
 
-/// Files that one request asks for.
-const FILES_MAX: usize = 10_000;
-
-/// Brings the newest generation of an ended run. Returns the number of attempts whose output is
-/// not there any more.
-pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Error> {
-    let mut run_log = cluster.run_log(run)?;
+/// Copies the newest generation of an ended run into a directory.
+pub fn run(source: &dyn RunService, directory: &Directory, run: &RunId) -> Result<(), Error> {
+    let project = &directory.project;
+    let mut run_log = source.run_log(run)?;
     let record = run_log.record.clone();
     if record.status == RunStatus::Running {
         return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
@@ -45,26 +43,26 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
     let place = history.run_directory(run)?.join(record.generation.to_string());
     let is_new = !place.exists();
     if is_new {
-        let aside = project.live().join(format!(".fetched-{}", std::process::id()));
-        let segments = Segments::open(&aside);
-        let segments = segments.map_err(|error| Error::storage("make", &aside, &error))?;
+        let staging = project.live().join(format!(".fetched-{}", std::process::id()));
+        let segments = Segments::open(&staging);
+        let segments = segments.map_err(|error| Error::storage("make", &staging, &error))?;
         let question = LogQuestion::default();
-        let output = Output {
-            pieces: cluster.logs(run, question)?.into_iter().peekable(),
+        let output = OutputCopier {
+            pieces: source.logs(run, question)?.into_iter().peekable(),
             segments,
             attempts: 0,
             lost: lost.clone(),
-            before: Archive::newest(&history, run)?
-                .map(Before::of)
+            local: Archive::newest(&history, run)?
+                .map(LocalOutput::of)
                 .transpose()?
                 .unwrap_or_default(),
         };
         run_log.entries = located(run_log.entries, output);
         let (pipeline, code) =
             (&record.context.pipeline_file, record.context.code_identities.clone());
-        let extras = Extras { pipeline, code, logs: Some(&aside), sources: None };
+        let extras = Extras { pipeline, code, logs: Some(&staging), sources: None };
         let written = archive::write(&history, run_log, extras);
-        let _ = fs::remove_dir_all(&aside);
+        let _ = fs::remove_dir_all(&staging);
         written?;
     }
     let Some(archive) = Archive::newest(&history, run)? else {
@@ -72,10 +70,10 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
     };
     let own = &archive.manifest.record;
     if (own.generation, own.submitted) != (record.generation, record.submitted) {
-        let message = format!("there is another run {run} here, or it has gone on here");
+        let message = format!("there is another run {run} here, or it was retried here");
         return Err(Error::new(Code::RunIdTaken, message).with_help(format!("dagmar show {run}")));
     }
-    bring_files(project, cluster, &archive).map_err(|error| {
+    blobs_of_run(source, directory.catalog()?, &archive).map_err(|error| {
         // A store knows only the hash of a file.
         let lost = lost_results(&archive, &|blob| error.message.contains(&blob.to_string()));
         lost.into_iter().fold(error, Error::with_detail)
@@ -83,80 +81,93 @@ pub fn bring(project: &Project, cluster: &Client, run: &RunId) -> Result<u64, Er
     if is_new {
         index::append(&history, &archive.summary())?;
     }
-    Ok(lost.load(Ordering::Relaxed))
+    if let lost @ 1.. = lost.load(Ordering::Relaxed) {
+        let attempts = words::format_count(lost, "attempt");
+        directory.notices.warn(format!("the output of {attempts} is not on the cluster any more"));
+    }
+    Ok(())
 }
 
-/// Brings the files that the run names. Those that the cluster has removed stay away.
-fn bring_files(project: &Project, cluster: &Client, archive: &Archive) -> Result<(), Error> {
-    let store = BlobStore::open(&project.catalog())?;
-    // The manifests say which files there are.
-    cluster.fetch_blobs(&store, &snapshots::projects(&archive.manifest.record.context))?;
-    let mut named = BTreeSet::new();
-    blobs::each(archive.run_log()?, &|blob| store.content(blob), &mut |blob| {
-        _ = named.insert(blob)
-    })?;
-    bring_missing(cluster, &store, &named)
+fn blobs_of_run(
+    source: &dyn RunService,
+    store: &BlobStore,
+    archive: &Archive,
+) -> Result<(), Error> {
+    // The manifests first, since they list the other files.
+    source.download_blobs(&snapshots::projects(&archive.manifest.record.context), store)?;
+    let mut referenced = BTreeSet::new();
+    let read = |blob| store.content(blob);
+    blobs::each(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
+    source.download_blobs(&Vec::from_iter(referenced), store)
 }
 
-/// Brings the project of a run, and the files and large values that one of its steps gets.
-pub fn bring_for(
-    project: &Project,
-    cluster: &Client,
+/// Copies the code snapshot of a run, and the artifacts and large values that one step receives.
+pub fn step_inputs(
+    source: &dyn RunService,
+    directory: &Directory,
     context: &RunContext,
     values: &[(Arc<str>, Value)],
 ) -> Result<(), Error> {
-    let store = BlobStore::open(&project.catalog())?;
-    let each = values.iter().flat_map(|(name, value)| large::blobs_of(name, value));
-    let mut named: BTreeSet<Digest> = each.collect();
+    let store = directory.catalog()?;
+    let inputs = values.iter().flat_map(|(name, value)| large::blobs_of(name, value));
+    let mut referenced: BTreeSet<Digest> = inputs.collect();
     if let Some(manifest) = context.code_snapshot {
-        bring_missing(cluster, &store, &BTreeSet::from([manifest]))?;
+        source.download_blobs(&[manifest], store)?;
         let read = |blob| store.content(blob);
-        blobs::each_of_project(manifest, &read, &mut |blob| _ = named.insert(blob))?;
+        blobs::each_of_project(manifest, &read, &mut |blob| _ = referenced.insert(blob))?;
     }
-    bring_missing(cluster, &store, &named)
+    source.download_blobs(&Vec::from_iter(referenced), store)
 }
 
-/// Brings those of the files that the store does not have.
-pub fn bring_missing(
-    cluster: &Client,
-    store: &BlobStore,
-    named: &BTreeSet<Digest>,
-) -> Result<(), Error> {
-    let missing: Vec<Digest> = named.iter().copied().filter(|blob| !store.has(*blob)).collect();
-    missing.chunks(FILES_MAX).try_for_each(|some| cluster.fetch_blobs(store, some))
+/// Copies the ended runs in a shared store into a directory, and returns those that are new.
+pub fn store(url: &str, directory: &Directory) -> Result<Vec<RunId>, Error> {
+    let project = &directory.project;
+    project.prepare()?;
+    let (history, depot) = (project.history(), Depot::open(url, &project.catalog())?);
+    let indexed = || index::read(&history).map(|it| it.runs.into_iter().map(|run| run.run_id));
+    let known: BTreeSet<RunId> = indexed()?.collect();
+    Mirror::new(depot.shared.clone(), history.clone(), (depot.handle(), None)).bring()?;
+    let new: Vec<RunId> = indexed()?.filter(|run| !known.contains(run)).collect();
+    for run in &new {
+        let Some(archive) = Archive::newest(&history, run)? else { continue };
+        let (mut referenced, read) = (BTreeSet::new(), |blob| depot.content(blob));
+        blobs::each(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
+        depot.bring(Vec::from_iter(referenced))?;
+    }
+    Ok(new)
 }
 
-/// The output of a run elsewhere, attempt by attempt in the order of its story.
-struct Output {
+/// Rewrites the output of a remote run into local log segments, in the order of its run log.
+struct OutputCopier {
     pieces: Peekable<IntoIter<Result<LogPiece, Error>>>,
     segments: Segments,
     attempts: u64,
     lost: Arc<AtomicU64>,
-    before: Before,
+    local: LocalOutput,
 }
 
 /// The output that stayed in this directory when the run was sent.
 #[derive(Default)]
-struct Before {
+struct LocalOutput {
     directory: PathBuf,
-    /// By the path of a step and the beginning of its attempt.
+    /// By step path and start time.
     places: BTreeMap<(Arc<str>, WallTime), LogPlace>,
 }
 
-impl Before {
-    fn of(archive: Archive) -> Result<Before, Error> {
+impl LocalOutput {
+    fn of(archive: Archive) -> Result<LocalOutput, Error> {
         let mut places = BTreeMap::new();
         for entry in archive.entries() {
             let RunLogEntry::Node(node) = entry? else { continue };
             let attempts = node.attempts.iter();
             places.extend(attempts.filter_map(|it| Some(((node.path.clone(), it.began), it.log?))));
         }
-        Ok(Before { directory: archive.logs(), places })
+        Ok(LocalOutput { directory: archive.logs(), places })
     }
 }
 
-/// Gives attempts the places of their output in segments of this directory.
-fn located(entries: Entries, mut output: Output) -> Entries {
+/// Points each attempt to the local copy of its output.
+fn located(entries: Entries, mut output: OutputCopier) -> Entries {
     Box::new(entries.map(move |entry| {
         let mut entry = entry?;
         // Equal frames have written nothing, or their places would differ.
@@ -172,7 +183,7 @@ fn located(entries: Entries, mut output: Output) -> Entries {
     }))
 }
 
-impl Output {
+impl OutputCopier {
     /// Writes the output of the next attempt, and returns its place.
     fn take(&mut self, path: &str, attempt: u32) -> Option<LogPlace> {
         let fence = self.begin();
@@ -199,8 +210,8 @@ impl Output {
 
     /// Writes the output of an attempt that ran in this directory, and returns its place.
     fn copy(&mut self, attempt: &(Arc<str>, WallTime)) -> Option<LogPlace> {
-        let (place, fence) = (*self.before.places.get(attempt)?, self.begin());
-        let read = logs::read(&self.before.directory, &place, &mut |text| {
+        let (place, fence) = (*self.local.places.get(attempt)?, self.begin());
+        let read = logs::read(&self.local.directory, &place, &mut |text| {
             self.segments.append(fence, text);
             true
         });

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod archiving;
+pub mod bundle;
 pub mod code;
 mod copies;
 mod credentials;

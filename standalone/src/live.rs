@@ -189,6 +189,13 @@ pub fn forget_kept(project: &Project, run: &RunId) {
     let _ = fs::remove_dir_all(project.dagmar().join(KEPT).join(run.as_str()));
 }
 
+/// The runs that may have checkpoints: the live ones, and ended ones that have left some.
+pub fn with_checkpoints(project: &Project) -> Vec<RunId> {
+    let directories = [project.live(), project.dagmar().join(KEPT)];
+    let entries = directories.into_iter().filter_map(|it| fs::read_dir(it).ok()).flatten();
+    entries.flatten().filter_map(|it| check_run_id(it.file_name().to_str()?).ok()).collect()
+}
+
 /// The lists of files that the steps of a run keep for their next attempts, each behind its key.
 pub fn kept_lists(project: &Project, run: &RunId) -> Vec<(Digest, Digest)> {
     let ended = project.dagmar().join(KEPT).join(run.as_str());

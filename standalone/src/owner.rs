@@ -128,7 +128,7 @@ fn serve(
         tokio::spawn(accept(listener, path, accepted));
         let (farewell, said) = oneshot::channel::<()>();
         let server = tonic::transport::Server::builder()
-            .add_service(RunGrpc::server(runs.clone(), None))
+            .add_service(RunGrpc::server(runs.clone()))
             .add_service(RunGrpc::pictures(runs))
             .serve_with_incoming_shutdown(
                 ReceiverStream::new(connections).filter_map(of_this_user),

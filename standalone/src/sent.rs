@@ -20,7 +20,9 @@ pub fn check_is_here(project: &Project, run: &RunId) -> Result<(), Error> {
     Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {on}"))
         .with_detail("steps that have run there would run a second time")
         .with_help(format!("dagmar show {run} --on {on}"))
-        .with_help(format!("dagmar fetch {run} --on {on}    brings the run back when it has ended"))
+        .with_help(format!(
+            "dagmar import {run} --on {on}    brings the run back when it has ended"
+        ))
         .with_help(format!("rm {note}    if the run is lost there, and its steps may run again")))
 }
 

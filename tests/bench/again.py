@@ -111,7 +111,7 @@ def retry():
         for name, more, pause in zip(places, (environment, environment, os.environ), (0, 5, 0)):
             time.sleep(pause)
             if more is os.environ:
-                took, ran = run("fetch", "r", env=environment)
+                took, ran = run("import", "r", env=environment)
                 print(f"fetched in {took:.1f} s {ran.stderr}")
             known, began = len(lines("began")), time.time()
             again = subprocess.Popen([DAGMAR, "retry", "--quiet", "r"], env=more)

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::{
     AmountArguments, CatalogArguments, ExportArguments, ImportArguments, MetricsArguments,
-    OpenArguments, OutputFormat, ParameterArguments,
+    OutputFormat, ParameterArguments,
 };
 use crate::commands::runs;
 
@@ -19,18 +19,16 @@ pub enum HistoryCommand {
     Plan(PlanArguments),
     /// Run an old run again with its own files, and compare all results
     Reproduce(ReproduceArguments),
-    /// Compare the metrics of runs, as a table or as a picture
+    /// Compare the metrics of runs, as a table or a chart
     Metrics(MetricsArguments),
-    /// Find out about files that steps have handed on, or remove those that no run names
+    /// Trace and locate artifacts, or delete unreferenced ones
     Catalog(CatalogArguments),
-    /// Write an ended run with its files into one file, to take it along
+    /// Write an ended run with its output and artifacts to one file
     Export(ExportArguments),
-    /// Bring a run from such a file into this directory
+    /// Copy ended runs into this directory from an exported file, a cluster or a store
     Import(ImportArguments),
     /// Let a run of this directory go on on a cluster
     Send(SendArguments),
-    /// Look at the run in such a file, without importing it
-    Open(OpenArguments),
 }
 
 #[derive(Clone, Debug, Args)]

@@ -1,19 +1,8 @@
-//! Arguments of `dagmar fetch`, and of `dagmar execute-step` as exported workflows write them.
+//! Arguments of `dagmar execute-step`, as exported workflows write them.
 
 use std::path::PathBuf;
 
 use clap::Args;
-
-#[derive(Clone, Debug, Args)]
-pub struct FetchArguments {
-    /// The store, such as s3://BUCKET/PREFIX, or with --on the run of a cluster; without it, the
-    /// store of the configuration
-    #[arg(value_name = "STORE|RUN")]
-    pub from: Option<String>,
-    /// The configuration with which the runs began
-    #[arg(short, long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-}
 
 #[derive(Clone, Debug, Args)]
 pub struct ExecuteStepArguments {

@@ -66,7 +66,7 @@ pub struct MetricsArguments {
 pub enum MetricsFormat {
     Table,
     Json,
-    /// A picture with a curve for each run
+    /// A chart with a curve for each run
     Svg,
 }
 
@@ -100,15 +100,17 @@ pub struct RemoveArguments {
     pub before: Option<WallTime>,
     /// Keep the newest of the runs that fit all other conditions
     #[arg(long, value_name = "N")]
-    pub keep: Option<usize>,
+    pub keep: Option<u64>,
     /// Keep the newest of these runs that fit in SIZE (20GB) with their files
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub keep_size: Option<u64>,
     #[command(flatten)]
     pub filter: RunFilter,
-    /// Print the runs that would go, and remove nothing
+    /// Print the selected runs without removing them
     #[arg(long)]
     pub dry_run: bool,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
     /// Print run ids and nothing else
     #[arg(short, long)]
     pub quiet: bool,
@@ -134,6 +136,8 @@ pub struct DiffArguments {
     /// The run to compare it with
     #[arg(add = runs())]
     pub other: String,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 impl RunFilter {

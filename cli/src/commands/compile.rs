@@ -13,7 +13,7 @@ use crate::failure::{Done, Failure};
 use crate::pipeline::PipelineSource;
 use crate::render::text::escaped;
 
-use super::{Session, export, source, stdout};
+use super::{Session, export_pipeline, source, stdout};
 
 pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
     let parameters =
@@ -31,7 +31,13 @@ pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
             let wanted = if is_argo { "Argo" } else { "Step Functions" };
             let output = output.as_deref();
             let answer = OutputFormat::Table;
-            return export::export(session, (&source, &compiled), Some(wanted), output, answer);
+            return export_pipeline::export(
+                session,
+                (&source, &compiled),
+                Some(wanted),
+                output,
+                answer,
+            );
         }
         (Target::Graph, Some(output)) => output,
         (Target::Graph, None) => {

@@ -1,4 +1,4 @@
-//! `dagmar completion` and `dagmar man`: what shells and readers of manuals need.
+//! `dagmar completion` and `dagmar man`: shell completion and manual pages.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
@@ -17,18 +17,16 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::reference::bracketed;
 
-use super::find::{find, known};
-use super::{Session, stdout};
+use crate::session::{Session, stdout};
 
 /// Tells the program to complete a line instead of running it. Shells set it to their name.
 const VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
-/// Names that are offered at once, the newest first.
-const OFFERED_MAX: usize = 200;
-/// Steps of one part of a run among which names are looked for.
+const CANDIDATES_MAX: usize = 200;
+/// The steps of one composite that are searched for candidates.
 const STEPS_MAX: usize = 100_000;
 
-/// Answers a shell that asks for completions, and ends the process then.
+/// If a shell is asking for completions, prints them and exits.
 pub fn answer_shell() {
     let completer = CompleteEnv::with_factory(Arguments::command).var(VARIABLE);
     let answered = completer.try_complete(words(), std::env::current_dir().ok().as_deref());
@@ -37,7 +35,7 @@ pub fn answer_shell() {
     }
 }
 
-/// The words of the line. Bash cuts `--on HOST:PORT` at the colon, and names the current word by
+/// The words of the line. Bash splits `--on HOST:PORT` at the colon, and names the current word by
 /// its number; so the four words become `--on HOST --on HOST:PORT`.
 fn words() -> Vec<OsString> {
     let mut words: Vec<OsString> = std::env::args_os().collect();
@@ -54,15 +52,17 @@ fn words() -> Vec<OsString> {
 }
 
 /// The last value of a flag on the line.
-fn given(flag: &str) -> Option<String> {
+fn flag_value(flag: &str) -> Option<String> {
     let words: Vec<String> = words().into_iter().flat_map(OsString::into_string).collect();
-    words.windows(2).rev().find_map(|pair| match pair[0] == flag {
-        true => Some(pair[1].clone()),
-        false => Some(pair[1].strip_prefix(flag)?.strip_prefix('=')?.to_owned()),
+    words.windows(2).rev().find_map(|pair| {
+        if pair[0] == flag {
+            return Some(pair[1].clone());
+        }
+        Some(pair[1].strip_prefix(flag)?.strip_prefix('=')?.to_owned())
     })
 }
 
-/// Prints the lines with which a shell learns to ask this program.
+/// Prints the script that registers the completer with a shell.
 pub fn perform(arguments: &CompletionArguments) -> Done {
     let shells = Shells::builtins();
     let name = arguments.shell.name();
@@ -86,7 +86,7 @@ pub fn man(session: &Session, arguments: &ManArguments) -> Done {
     Ok(Exit::Success)
 }
 
-/// Completes runs, and behind a slash the steps of one.
+/// Completes run ids, and step paths after a slash.
 pub fn runs() -> ArgValueCompleter {
     ArgValueCompleter::new(candidates)
 }
@@ -107,9 +107,9 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
         let is_plain = letter.is_alphanumeric() || "-_./@%[]".contains(letter);
         (is_bash && !is_plain).then_some('\\').into_iter().chain([letter])
     };
-    // A shell shows nothing but candidates, so there is no place for a problem.
+    // A shell shows only candidates, so errors are dropped.
     let names = names(&text).unwrap_or_default();
-    let names = names.iter().filter(|name| name.starts_with(&text)).take(OFFERED_MAX);
+    let names = names.iter().filter(|name| name.starts_with(&text)).take(CANDIDATES_MAX);
     names
         .map(|it| CompletionCandidate::new(it.chars().flat_map(quoted).collect::<String>()))
         .collect()
@@ -118,21 +118,21 @@ fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
 /// All runs, or all names in the part of a run that the text has reached.
 fn names(text: &str) -> Result<Vec<String>, Error> {
     let mut session = Session::new(ColorChoice::Never)?;
-    let on = given("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
+    let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
     if let Some(on) = on.filter(|on| !on.is_empty()) {
-        session = session.on_cluster(&on, given("--token-file").as_deref().map(Path::new))?;
+        session = session.on_cluster(&on, flag_value("--token-file").as_deref().map(Path::new))?;
     } else {
         session.project.check_state()?;
     }
     let Some((run, path)) = text.split_once('/') else {
-        let known = known(&session)?;
-        let names = known.runs.iter().rev().map(|run| run.run_id.as_str());
+        let (runs, _) = dagmar_api::list_runs(&*session.service, Default::default(), usize::MAX)?;
+        let names = runs.iter().map(|run| run.run_id.as_str());
         return Ok(names.chain(["@latest", "@failed"]).map(str::to_owned).collect());
     };
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
-    let found = find(&session, &format!("{run}/{part}"))?;
-    let path = found.path.unwrap_or_default();
-    let question = TimelineQuestion { path, most: STEPS_MAX, ..TimelineQuestion::default() };
-    let rows = found.runs.timeline(&found.run, &question)?.rows;
+    let target = session.resolve(&format!("{run}/{part}"))?;
+    let path = target.path.unwrap_or_default();
+    let query = TimelineQuestion { path, most: STEPS_MAX, ..TimelineQuestion::default() };
+    let rows = session.service.timeline(&target.run, &query)?.rows;
     Ok(rows.iter().map(|row| format!("{run}/{}", bracketed(&row.path))).collect())
 }

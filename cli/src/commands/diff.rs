@@ -1,101 +1,69 @@
-//! `dagmar diff`: says where two runs first differ, and why.
+//! `dagmar diff`: shows where two runs first differ, and why.
 
-use std::io::Write;
+use std::io::{self, Write};
 
-use dagmar_common::error::Error;
-use dagmar_common::record::compare::{Comparison, Difference, Side, compare};
+use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
 
-use crate::arguments::DiffArguments;
+use crate::arguments::{DiffArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::{Reference, bracketed};
-use crate::render::text::{cut, escaped};
+use crate::render::diff::line;
+use crate::render::text::step_name;
+use crate::session::{Session, print_json, stdout};
 
-use super::find::{Found, find};
-use super::{Session, causes, images, stdout};
+/// Steps that are printed as text; the others are counted.
+const STEPS_MAX: u32 = 20;
 
-/// Steps whose results are printed; the others are counted.
-const STEPS_MAX: usize = 20;
-/// Longer texts are cut.
-const TEXT_WIDTH_MAX: usize = 60;
-
-/// Exits with 0 if the results of all steps are the same, and with 1 otherwise, as `diff` does.
+/// Exits with 0 if the results of all steps are equal and with 1 otherwise, like diff(1).
 pub fn perform(session: &Session, arguments: &DiffArguments) -> Done {
-    let [one, other] = [side(session, &arguments.one)?, side(session, &arguments.other)?];
-    let mut found = compare(&one, &other);
-    if let Some((first, _)) = found.steps.first() {
-        causes::find(session, [&one, &other], first, &mut found.given)?;
+    let left = session.resolve_run("diff", &arguments.one)?;
+    let right = session.resolve_run("diff", &arguments.other)?;
+    let diff = session.service.diff(v1::DiffRunsRequest {
+        left_run_id: left.to_string(),
+        right_run_id: right.to_string(),
+        max_steps: if arguments.output == OutputFormat::Json { u32::MAX } else { STEPS_MAX },
+    })?;
+    match arguments.output {
+        OutputFormat::Json => print_json(&to_json(&diff))?,
+        OutputFormat::Table => write_text(&mut stdout(), &format!("{left} and {right}"), &diff)?,
     }
-    let around = found.around.into_iter();
-    found.given.extend(around.flat_map(|it| match it.what.starts_with("packages of ") {
-        true => causes::packages(it),
-        false => vec![it],
-    }));
-    found.around = Vec::new();
-    let mut out = stdout();
-    let names = format!("{} and {}", one.record.run_id, other.record.run_id);
-    match found.steps.first() {
-        None => writeln!(out, "{names} have the same results")?,
-        Some((path, _)) => writeln!(out, "{names} first differ in {}", shown(path))?,
-    }
-    explain(&found, &mut out)?;
-    out.flush()?;
-    Ok(if found.steps.is_empty() { Exit::Success } else { Exit::Failed })
+    Ok(if diff.steps.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
-fn side(session: &Session, text: &str) -> Result<Side, Error> {
-    Reference::parse_run("diff", text)?;
-    side_of(find(session, text)?)
-}
-
-/// A run as one side of a comparison.
-pub fn side_of(found: Found) -> Result<Side, Error> {
-    let run_log = found.runs.run_log(&found.run)?;
-    let graph = images::unpinned(run_log.decode_graph()?);
-    let code = found.code_of(&run_log.record);
-    let mut side = Side::new(run_log.record, graph, code);
-    for entry in run_log.entries {
-        side.push(entry?);
+fn write_text(out: &mut impl Write, runs: &str, diff: &v1::DiffRunsResponse) -> io::Result<()> {
+    match diff.steps.first() {
+        None => writeln!(out, "{runs} have the same results")?,
+        Some(first) => writeln!(out, "{runs} first differ in {}", step_name(&first.path))?,
     }
-    Ok(side)
-}
-
-fn explain(found: &Comparison, out: &mut impl Write) -> std::io::Result<()> {
-    let Comparison { given, steps, .. } = found;
-    if !given.is_empty() {
+    if !diff.causes.is_empty() {
         writeln!(out, "\nbefore any step ran")?;
-        given.iter().try_for_each(|change| writeln!(out, "{}", line(change)))?;
-    } else if !steps.is_empty() {
-        writeln!(
-            out,
-            "\nno difference is known before that step: its result varies from run to run,"
-        )?;
-        writeln!(out, "or it read something that Dagmar does not see")?;
+        diff.causes.iter().try_for_each(|cause| writeln!(out, "{}", line(cause)))?;
+    } else if !diff.steps.is_empty() {
+        let reason =
+            "its result varies from run to run,\nor it read something that Dagmar does not see";
+        writeln!(out, "\nno difference is known before that step: {reason}")?;
     }
-    for (path, changes) in steps.iter().take(STEPS_MAX) {
-        writeln!(out, "\n{}", shown(path))?;
-        changes.iter().try_for_each(|change| writeln!(out, "{}", line(change)))?;
+    for step in &diff.steps {
+        writeln!(out, "\n{}", step_name(&step.path))?;
+        step.differences.iter().try_for_each(|it| writeln!(out, "{}", line(it)))?;
     }
-    match steps.len().saturating_sub(STEPS_MAX) {
-        0 => Ok(()),
-        more => writeln!(out, "\nand {more} more steps"),
+    if diff.omitted_steps > 0 {
+        writeln!(out, "\nand {} more steps", diff.omitted_steps)?;
     }
+    out.flush()
 }
 
-/// `  parameter region  "eu" → "us"`
-pub fn line(change: &Difference) -> String {
-    format!("  {}  {}", escaped(&change.what), pair(&change.texts))
-}
-
-/// `"eu" → "us"`
-pub fn pair([one, other]: &[Option<String>; 2]) -> String {
-    let text = |text: &Option<String>| match text.as_deref() {
-        None => "none".to_owned(),
-        Some(text) => cut(&escaped(text.trim_end()), TEXT_WIDTH_MAX),
+fn to_json(diff: &v1::DiffRunsResponse) -> Json {
+    let list = |differences: &[v1::Difference]| -> Json {
+        let one = |it: &v1::Difference| json!({ "subject": it.subject, "left": it.left, "right": it.right });
+        differences.iter().map(one).collect()
     };
-    format!("{} → {}", text(one), text(other))
-}
-
-pub fn shown(path: &str) -> String {
-    escaped(&bracketed(path))
+    let steps = diff.steps.iter();
+    let steps = steps.map(|it| json!({ "path": it.path, "differences": list(&it.differences) }));
+    json!({
+        "causes": list(&diff.causes),
+        "steps": steps.collect::<Json>(),
+        "omitted_steps": diff.omitted_steps,
+    })
 }

@@ -1,29 +1,33 @@
-//! `dagmar doctor`: looks at everything that runs need here, and says what to mend.
+//! `dagmar doctor`: checks what runs need on this machine, and suggests fixes.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
 
 use dagmar_common::error::{Code, Error};
+use dagmar_common::record::RunState;
 use dagmar_common::record::words::{format_bytes, format_count};
 use dagmar_proto::v1;
 
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::error;
+use dagmar_api::list_runs;
 use dagmar_client::Client;
-use dagmar_standalone::live::Standing;
+use dagmar_runs::Retention as _;
+use serde_json::json;
 
-use super::find::known;
-use super::{Session, stdout};
+use crate::arguments::OutputFormat;
+use crate::session::{Session, print_json, stdout};
 
-/// Less free room than this can end a run.
+/// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Each running step needs some files.
 const OPEN_FILES_MIN: u64 = 1_024;
 
 type Check = Result<String, Error>;
 
-pub fn perform(session: &Session) -> Done {
+/// Also checks a cluster if the command line or the environment names one.
+pub fn perform(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> Done {
     let mut checks = vec![
         ("program", Ok(format!("dagmar {}", env!("CARGO_PKG_VERSION")))),
         ("directory", directory(session)),
@@ -31,16 +35,22 @@ pub fn perform(session: &Session) -> Done {
         ("open files", open_files()),
         ("python", python()),
     ];
-    if let Some(cluster) = &session.cluster {
-        checks.push(("cluster", reach(cluster)));
+    checks.extend(cluster.map(|cluster| ("cluster", cluster_status(cluster))));
+    let is_healthy = checks.iter().all(|(_, check)| check.is_ok());
+    let exit = if is_healthy { Exit::Success } else { Exit::Failed };
+    if output == OutputFormat::Json {
+        let checks = checks.into_iter().map(|(name, check)| match check {
+            Ok(result) => json!({ "name": name, "result": result }),
+            Err(error) => json!({ "name": name, "error": error.to_json() }),
+        });
+        print_json(&checks.collect())?;
+        return Ok(exit);
     }
     let mut out = stdout();
-    let mut exit = Exit::Success;
     for (name, check) in checks {
         match check {
-            Ok(says) => writeln!(out, "✓ {name:<12} {says}")?,
+            Ok(result) => writeln!(out, "✓ {name:<12} {result}")?,
             Err(found) => {
-                exit = Exit::Failed;
                 writeln!(out, "✗ {name:<12} {found}")?;
                 for line in error::lines(&found, &session.out).iter().skip(1) {
                     writeln!(out, "  {:<12} {}", "", line.trim_start())?;
@@ -56,34 +66,34 @@ fn directory(session: &Session) -> Check {
     session.project.check_state()?;
     let root = session.project.root();
     let space = rustix::fs::statvfs(root);
-    let space = space.map_err(|error| Error::storage("look at", root, &error.into()))?;
+    let space = space.map_err(|error| Error::storage("inspect", root, &error.into()))?;
     let free = space.f_bavail.saturating_mul(space.f_frsize);
-    let says = format!("{} free", format_bytes(free));
+    let summary = format!("{} free", format_bytes(free));
     if free < FREE_BYTES_MIN {
-        return Err(Error::new(Code::Storage, format!("only {says}"))
+        return Err(Error::new(Code::Storage, format!("only {summary}"))
             .with_detail("a run is interrupted when its disk is full")
-            .with_help("make room on this disk"));
+            .with_help("free some space on this disk"));
     }
-    Ok(says)
+    Ok(summary)
 }
 
 fn runs(session: &Session) -> Check {
-    let here = session.local();
-    let known = known(&here)?;
-    if let Some(damage) = known.damage.first() {
-        let count = format_count(known.damage.len() as u64, "run");
+    let damage = session.directory.unreadable_runs()?;
+    if let Some(first) = damage.first() {
+        let count = format_count(damage.len() as u64, "run");
         return Err(Error::new(Code::Damaged, format!("{count} cannot be read"))
-            .with_detail(damage)
-            .with_help("dagmar ls    names all of them"));
+            .with_detail(first)
+            .with_help("dagmar ls    lists all of them"));
     }
-    let interrupted = known.standings.iter().filter(|(_, it)| **it == Standing::Interrupted);
-    let interrupted: Vec<String> = interrupted.map(|(run, _)| run.to_string()).collect();
-    if let Some(first) = interrupted.first() {
+    let (runs, _) = list_runs(&*session.directory.service(), Default::default(), usize::MAX)?;
+    let interrupted: Vec<_> =
+        runs.iter().filter(|run| run.state() == RunState::Interrupted).collect();
+    if let Some(oldest) = interrupted.last() {
         let count = format_count(interrupted.len() as u64, "run");
         return Err(Error::new(Code::Interrupted, format!("{count} interrupted"))
-            .with_help(format!("dagmar resume {first}")));
+            .with_help(format!("dagmar resume {}", oldest.run_id)));
     }
-    Ok(format_count(known.runs.len() as u64, "run"))
+    Ok(format_count(runs.len() as u64, "run"))
 }
 
 fn open_files() -> Check {
@@ -99,17 +109,17 @@ fn open_files() -> Check {
     }
 }
 
-/// Only Python steps need it, so nothing is wrong without one.
+/// Only Python steps need it, so its absence is not an error.
 fn python() -> Check {
-    let asked = Command::new("python3").arg("--version").stdin(Stdio::null()).output();
-    let version = asked.ok().filter(|it| it.status.success()).map(|it| it.stdout);
+    let output = Command::new("python3").arg("--version").stdin(Stdio::null()).output();
+    let version = output.ok().filter(|it| it.status.success()).map(|it| it.stdout);
     Ok(match version {
         Some(version) => String::from_utf8_lossy(&version).trim().to_owned(),
         None => "no python3; only Python steps need it".to_owned(),
     })
 }
 
-fn reach(cluster: &Client) -> Check {
+fn cluster_status(cluster: &Client) -> Check {
     let status = cluster.status()?;
     let ours = env!("CARGO_PKG_VERSION");
     if status.version != ours {

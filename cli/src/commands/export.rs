@@ -1,172 +1,18 @@
-//! Pipelines for other engines: the file for the engine, and the plan of the runs in the store.
+//! `dagmar export`: writes an ended run to a bundle.
 
-use std::io::Write;
-use std::path::Path;
+use std::path::PathBuf;
 
-use dagmar_common::error::{Code, Error, shell_word, shown};
-use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
-use dagmar_common::record::words;
-use dagmar_common::value::Value;
-use dagmar_storage::files;
-use serde_json::json;
+use dagmar_standalone::bundle;
 
-use crate::arguments::OutputFormat;
-use crate::compiled;
+use crate::arguments::ExportArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::pipeline::{self, ExportTarget};
-use crate::pipeline::{Compiled, PipelineSource};
-use crate::render::text::escaped;
-use dagmar_export::{ExportRequest, Limitation, Unsupported, exporter};
-use dagmar_standalone::code::{self, CodeSnapshot};
-use dagmar_standalone::exported::{Depot, Plan};
-use dagmar_standalone::git;
+use crate::session::{Session, print_line};
 
-use super::{Session, run, stdout};
-
-/// Writes a pipeline for the engine that the configuration selects, to a file or to the one that is
-/// named there. `wanted` is the name of the engine, if the command line has one. `answer` is the
-/// form in which stdout names the file.
-pub fn export(
-    session: &Session,
-    (source, compiled): (&PipelineSource, &Compiled),
-    wanted: Option<&str>,
-    output: Option<&Path>,
-    answer: OutputFormat,
-) -> Done {
-    let selected = pipeline::elsewhere(&source.configuration);
-    let selected = selected.filter(|(engine, _)| wanted.is_none_or(|name| name == engine.name()));
-    let Some((engine, store)) = selected else {
-        let name = wanted.unwrap_or("another engine");
-        let message = format!("the configuration does not select {name}");
-        let settings = match wanted {
-            Some("Step Functions") => "type: step-functions, cluster: …, task_definition: …",
-            _ => "type: argo, image: python:3.12",
-        };
-        return Err(Error::new(Code::Usage, message)
-            .with_detail("a file for it needs to say where steps run")
-            .with_help(format!("executor: {{{settings}}}    in the file of `-c`"))
-            .into());
-    };
-    let Some(store) = store else {
-        return Err(Error::new(Code::Usage, "the configuration names no store for all steps")
-            .with_detail(
-                "each step runs in a container, and finds the results of others in a bucket",
-            )
-            .with_help("run_log_store: {type: s3, bucket: NAME}    in the same file")
-            .into());
-    };
-    let decoded = graph::decode(&compiled.graph);
-    let mut decoded = decoded.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
-    for (name, value) in &compiled.parameters {
-        give(&mut decoded, name, value);
-    }
-    let missing = decoded.parameters.iter().find(|parameter| parameter.default.is_none());
-    if let Some(missing) = missing.filter(|_| compiled.schedule.is_some()) {
-        let message = format!("a schedule gives the parameter `{}` no value", shown(&missing.name));
-        return Err(Error::new(Code::Usage, message)
-            .with_help("parameters: {NAME: {default: VALUE}}    in the pipeline")
-            .into());
-    }
-    let depot = Depot::open(&store, &session.project.catalog())?;
-    let plan = plan(session, &depot, (source, compiled), &decoded)?.send(&depot)?;
-    let name = match decoded.name.is_empty() {
-        true => source.file.display().to_string(),
-        false => decoded.name.clone(),
-    };
-    let schedule = compiled.schedule.as_ref();
-    let request = ExportRequest { graph: &decoded, schedule, name: &name, store: &store, plan };
-    let workflow = exporter(&engine).export(request);
-    let workflow = workflow.map_err(|unsupported| refused(source, &engine, &unsupported))?;
-    let output = output.unwrap_or(Path::new(engine.output_file()));
-    files::replace(&session.project.root().join(output), workflow.as_bytes())?;
-    let (name, steps) = (output.display().to_string(), compiled.step_count as u64);
-    let line = format!("{}: {}", escaped(&name), words::format_count(steps, "step"));
-    let mut out = stdout();
-    match answer {
-        OutputFormat::Table => writeln!(out, "{line}")?,
-        OutputFormat::Json => {
-            session.hint(&line);
-            writeln!(out, "{:#}", json!({ "written": name }))?;
-        }
-    }
-    out.flush()?;
-    let next = exporter(&engine).submit_command(&shell_word(&name), schedule.is_some());
-    session.hint(&format!("  next   {next}"));
+pub fn perform(session: &Session, arguments: &ExportArguments) -> Done {
+    let run = session.resolve_run("export", &arguments.run)?;
+    let target = arguments.output.clone().unwrap_or_else(|| PathBuf::from(format!("{run}.tar")));
+    bundle::export(&*session.service, &session.directory, &run, &target, !arguments.no_files)?;
+    print_line(target.display())?;
     Ok(Exit::Success)
-}
-
-/// Names each step that the engine cannot have, with its place.
-fn refused(source: &PipelineSource, engine: &ExportTarget, unsupported: &[Unsupported]) -> Error {
-    let file = source.file.display().to_string();
-    let text = source.text.clone().or_else(|| std::fs::read_to_string(&source.file).ok());
-    let message = format!("{} cannot run all steps of {}", engine.name(), shown(&file));
-    let mut error = Error::new(Code::Usage, message);
-    for Unsupported { subject, limitation: Limitation { why, help } } in unsupported {
-        let place = text.as_ref().and_then(|text| subject.place(&file, text));
-        let place = place.map(|it| format!("{}:{}:{}: ", it.file, it.line, it.column));
-        let told = format!("{}`{}` {why}", place.unwrap_or_default(), shown(subject.name()));
-        error = error.with_detail(told);
-        if !error.help.iter().any(|other| other == help) {
-            error = error.with_help(*help);
-        }
-    }
-    error
-}
-
-/// Makes a value of the command line the default of the workflow's input.
-fn give(graph: &mut Graph, name: &str, value: &Value) {
-    let default = Some(value.clone());
-    match graph.parameters.iter_mut().find(|parameter| parameter.name == name) {
-        Some(declared) => declared.default = default,
-        None => graph.parameters.push(Parameter {
-            name: name.to_owned(),
-            kind: ParameterKind::Any,
-            default,
-            description: String::new(),
-        }),
-    }
-}
-
-/// Sends the graph and the files of the project to the shared store.
-fn plan(
-    session: &Session,
-    depot: &Depot,
-    (source, compiled): (&PipelineSource, &Compiled),
-    decoded: &Graph,
-) -> Result<Plan, Error> {
-    session.project.prepare()?;
-    code::check_modules(&session.project, &compiled.graph)?;
-    let secrets = code::secrets(&session.project, &compiled.graph)?;
-    let snapshot = CodeSnapshot::take(&session.project, &secrets)?;
-    check_secrets(decoded, &snapshot)?;
-    snapshot.left_out().inspect(|line| session.hint(line));
-    snapshot.credentials_warning().inspect(|line| session.notices().warn(line));
-    let code = code::store(&session.project.catalog(), session.project.root(), &snapshot.manifest)?;
-    let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
-    depot.wait(depot.shared.send(&depot.here, &blobs))?;
-    let mut context = run::context(source, compiled);
-    context.code_snapshot = Some(code);
-    context.export_time = Some(dagmar_daemon::clock::wall());
-    // With the given values as defaults: not every parameter is an input of the other engine.
-    let graph = depot.keep(&compiled::seal(&graph::encode(decoded)))?;
-    let identity = git::begin(session.project.root(), None, dagmar_daemon::clock::wall()).finish();
-    Ok(Plan { graph, context, code: identity })
-}
-
-/// Refuses steps that need a file of secrets which stays here. A file with an absolute path may be
-/// in the image, or on a volume.
-fn check_secrets(graph: &Graph, snapshot: &CodeSnapshot) -> Result<(), Error> {
-    for task in graph.tasks.iter().filter(|task| !task.secrets.names.is_empty()) {
-        let SecretSource::Dotenv { file } = &task.secrets.source else { continue };
-        let path = Path::new(file.trim_start_matches("./"));
-        let entries = snapshot.manifest.entries();
-        if path.is_relative() && !entries.iter().any(|entry| path.starts_with(&entry.path)) {
-            let message = format!("steps need secrets from `{}`, which stays here", shown(file));
-            return Err(Error::new(Code::Usage, message)
-                .with_help("secrets: {type: env}    in the file of `-c`: variables of containers")
-                .with_help("location: /etc/app.env    a file of the image, or of a volume"));
-        }
-    }
-    Ok(())
 }

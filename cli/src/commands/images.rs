@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dagmar_api::RunLog;
+use dagmar_common::code::EARLIER_IMAGE;
 use dagmar_common::context::{ImageDigests, RunContext};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph, Task};
 use dagmar_common::record::compare::{Side, compare};
 use dagmar_runs::archive::Archive;
 use dagmar_runs::images::{self, Digests, Images};
-use dagmar_worker::container::{EARLIER_IMAGE, digests_here};
+use dagmar_worker::container::digests_here;
 
-use super::causes::task_at;
+use super::Session;
 use super::find::Found;
-use super::{Session, diff};
+use crate::render::diff;
+use dagmar_runs::inputs::task_at;
 
 /// Compares the images of an ended run with those that this machine has for a graph.
 pub fn since(archive: &Archive, graph: &Graph) -> Result<Images, Error> {
@@ -45,7 +47,7 @@ pub fn pinned_story(found: &Found) -> Result<RunLog, Error> {
     if graph.tasks.iter().all(|task| task.surroundings.container.is_none()) {
         return Ok(run_log);
     }
-    graph = unpinned(graph);
+    graph = images::unpinned(graph);
     let mut last = BTreeMap::<&Task, _>::new();
     images::each(run_log.entries, &mut |node, digest| {
         let is_wanted = found.path.as_deref().is_none_or(|path| *path == *node.path);
@@ -64,18 +66,13 @@ pub fn pinned_story(found: &Found) -> Result<RunLog, Error> {
     Ok(RunLog { graph: graph::encode(&graph).into(), ..found.runs.run_log(&found.run)? })
 }
 
-/// The graph as its pipeline has described it.
-pub fn unpinned(mut graph: Graph) -> Graph {
-    for task in &mut graph.tasks {
-        task.surroundings.env.retain(|(name, _)| name != EARLIER_IMAGE);
-    }
-    graph
-}
-
 /// Names the images that the second run did not get again.
 pub fn tell_others(session: &Session, [one, other]: &[Side; 2]) {
     let around = compare(one, other).around;
     for change in around.iter().filter(|change| change.what.starts_with("image of ")) {
-        session.hint(&format!("not as it was:{}", diff::line(change)));
+        session.hint(&format!(
+            "not as it was:{}",
+            diff::line(&dagmar_runs::diff::message(change.clone()))
+        ));
     }
 }

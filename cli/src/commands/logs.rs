@@ -1,56 +1,57 @@
-//! `dagmar logs`: output of steps, raw for one step, else line by line with the step's name.
+//! `dagmar logs`: output of steps, raw for one step, otherwise line by line with the step's name.
 
 use std::io::IsTerminal;
 
 use crossbeam_channel::select;
 
+use dagmar_common::error::Error;
 use dagmar_common::record::follow::LogQuestion;
+use dagmar_standalone::signals;
 
 use crate::arguments::LogsArguments;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::render::output::{OutputPrinter, OutputStyle};
 
-use super::find::find;
-use super::{Session, show, signals, stdout};
+use crate::session::{Session, Target, stdout};
 
 pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
-    let found = find(session, &arguments.run)?;
-    let question = LogQuestion {
-        path: found.path.as_deref().map(Into::into),
-        attempt: found.attempt,
+    let target = session.resolve(&arguments.run)?;
+    let query = LogQuestion {
+        path: target.path.as_deref().map(Into::into),
+        attempt: target.attempt,
         follow: arguments.follow,
         ends_with_step: true,
         from: 0,
     };
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
-        && let Some(path) = &found.path
-        && !found.runs.run_log(&found.run)?.decode_graph()?.may_have(path)
+        && let Some(path) = &target.path
+        && !session.service.run_log(&target.run)?.decode_graph()?.may_have(path)
     {
-        show::check_is_there(&found)?;
+        check_exists(session, &target)?;
     }
     let interrupts = if arguments.follow { signals::listen() } else { crossbeam_channel::never() };
-    let pieces = found.runs.logs(&found.run, question)?;
-    let mut has_any = false;
+    let chunks = session.service.logs(&target.run, query)?;
+    let mut has_output = false;
     let style = OutputStyle {
-        asked: found.path.clone(),
+        asked: target.path.clone(),
         has_times: arguments.timestamps,
         is_terminal: std::io::stdout().is_terminal(),
     };
     let mut printer = OutputPrinter::new(stdout(), style);
     loop {
         select! {
-            recv(pieces) -> piece => match piece {
-                Ok(piece) => {
-                    printer.print(&piece?, &mut |remark| session.hint(remark))?;
-                    has_any = true;
+            recv(chunks) -> chunk => match chunk {
+                Ok(chunk) => {
+                    printer.print(&chunk?, &mut |remark| session.hint(remark))?;
+                    has_output = true;
                 }
                 Err(_) => break,
             },
             recv(interrupts) -> _ => {
                 printer.finish()?;
-                let run = &found.run;
+                let run = &target.run;
                 session.hint(&format!(
                     "the run continues: dagmar logs -f {run}    stop it: dagmar cancel {run}"
                 ));
@@ -58,13 +59,22 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
             }
         }
         // Followers see each line as soon as it is written.
-        if pieces.is_empty() {
+        if chunks.is_empty() {
             printer.flush()?;
         }
     }
     printer.finish()?;
-    if !has_any {
-        show::check_is_there(&found)?;
+    if !has_output {
+        check_exists(session, &target)?;
     }
     Ok(Exit::Success)
+}
+
+/// Fails if the run has no such step or attempt.
+fn check_exists(session: &Session, target: &Target) -> Result<(), Error> {
+    let mut filter = target.filter();
+    for entry in session.service.run_log(&target.run)?.entries {
+        filter.apply(entry?, &mut |_| Ok::<(), Error>(()))?;
+    }
+    filter.check_found(&target.run)
 }

@@ -1,13 +1,10 @@
-//! `dagmar metrics`: the metrics of several runs side by side, as a table or as a picture.
+//! `dagmar metrics`: the metrics of several runs side by side, as a table or as a chart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::metrics;
-use dagmar_common::output::OutputKind;
-use dagmar_common::record::compare::general;
-use dagmar_common::record::{RunLogEntry, spread};
+use dagmar_common::ids::RunId;
 use dagmar_common::value::Value;
 use dagmar_diagram::{MetricPanel, metrics_svg};
 use serde_json::{Value as Json, json};
@@ -17,36 +14,28 @@ use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::text::{cut, escaped, padded, width};
 
-use super::find::find;
-use super::{Session, reuse, stdout};
+use crate::reference::bracketed;
+use crate::render::table::RunRow;
+use crate::session::{Session, stdout};
 
 /// Runs that are compared unless more are named.
 const RUNS_MAX: usize = 20;
-/// Longer values are cut; `-o json` has them whole.
+/// Longer values are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 24;
 
 /// The values of one metric in the order of their positions.
 type Series = Vec<(i64, Json)>;
 
 /// One run with its metrics, by the path of the step and the name.
-struct Measured {
+struct RunMetrics {
     run: String,
     parameters: BTreeMap<String, Value>,
     metrics: BTreeMap<(String, String), Series>,
 }
 
 pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
-    let mut runs = arguments.runs.clone();
-    if runs.is_empty() {
-        let filter = &arguments.filter;
-        let (all, _) = dagmar_api::list_runs(&*session.service, filter.query(), usize::MAX)?;
-        let rows = all.into_iter().map(crate::render::table::RunRow::from);
-        let rows = rows.filter(|row| filter.wants(&row.summary, row.is_interrupted));
-        runs = rows.take(RUNS_MAX).map(|row| row.summary.run_id.to_string()).collect();
-        // Oldest first, as one reads progress.
-        runs.reverse();
-    }
-    let all = runs.iter().map(|run| measured(session, run)).collect::<Result<Vec<_>, _>>()?;
+    let runs = select(session, arguments)?.into_iter();
+    let all = runs.map(|run| load(session, run)).collect::<Result<Vec<_>, _>>()?;
     if all.iter().all(|one| one.metrics.is_empty()) {
         return Err(Error::new(Code::NotFound, "these runs have no metrics")
             .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
@@ -67,44 +56,44 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     Ok(Exit::Success)
 }
 
-fn measured(session: &Session, run: &str) -> Result<Measured, Error> {
-    let found = find(session, run)?;
-    let run_log = found.runs.run_log(&found.run)?;
-    let parameters = run_log.record.parameters_at_start.iter();
-    let parameters = parameters.map(|(name, value)| (name.to_string(), value.clone())).collect();
-    let mut metrics = BTreeMap::<_, Series>::new();
-    for entry in run_log.entries {
-        spread(entry?, &mut |entry| {
-            let RunLogEntry::Node(node) = entry else { return Ok::<(), Error>(()) };
-            // Names of steps and keys of frames take turns; the items of a map make a series.
-            let keys = node.path.split('.').skip(1).step_by(2);
-            let item = keys.filter_map(|key| key.parse().ok()).last().unwrap_or(0);
-            for (name, value) in &node.outputs {
-                let Some(name) = OutputKind::Metric.name_in(name) else { continue };
-                let points = metrics::points(value).into_iter();
-                let points = points.map(|(at, value)| (at.unwrap_or(item), value));
-                metrics.entry((general(&node.path), name.to_owned())).or_default().extend(points);
-            }
-            Ok(())
-        })?;
+/// The named runs, or else the newest that match the filter, oldest first.
+fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunId>, Error> {
+    if !arguments.runs.is_empty() {
+        return arguments.runs.iter().map(|run| session.resolve_run("metrics", run)).collect();
     }
-    metrics.values_mut().for_each(|series| series.sort_by_key(|(at, _)| *at));
-    Ok(Measured { run: found.run.to_string(), parameters, metrics })
+    let filter = &arguments.filter;
+    let (runs, _) = dagmar_api::list_runs(&*session.service, filter.query(), RUNS_MAX)?;
+    let rows = runs.into_iter().rev().map(RunRow::from);
+    let rows = rows.filter(|row| filter.wants(&row.summary, row.is_interrupted));
+    Ok(rows.map(|row| row.summary.run_id).collect())
+}
+
+fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
+    let response = session.service.metrics(&run)?;
+    let parameters = response.parameters_json.into_iter();
+    let parameters = parameters.map(|(name, json)| (name, Value::from_loose(&json))).collect();
+    let metrics = response.metrics.into_iter().map(|metric| {
+        let points = metric.points.into_iter().map(|point| {
+            (point.position, serde_json::from_str(&point.value_json).unwrap_or_default())
+        });
+        ((metric.step, metric.name), points.collect())
+    });
+    Ok(RunMetrics { run: run.to_string(), parameters, metrics: metrics.collect() })
 }
 
 /// The metrics of all runs with their titles: the step is named where several have one metric.
-fn titles(all: &[Measured]) -> Vec<(&(String, String), String)> {
+fn titles(all: &[RunMetrics]) -> Vec<(&(String, String), String)> {
     let keys: BTreeSet<_> = all.iter().flat_map(|one| one.metrics.keys()).collect();
-    let is_plain = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
-    let title = |key: &(String, String)| match is_plain(&key.1) {
-        true => key.1.clone(),
-        false => format!("{}.{}", reuse::shown(&key.0), key.1),
+    let is_unique = |name: &String| keys.iter().filter(|(_, other)| other == name).count() == 1;
+    let title = |(step, name): &(String, String)| {
+        let step = bracketed(step).replace(".*", "[*]");
+        if is_unique(name) { name.clone() } else { format!("{step}.{name}") }
     };
     keys.iter().map(|key| (*key, title(key))).collect()
 }
 
 /// A row for each run: the parameters that differ, and all metrics.
-fn table(all: &[Measured]) -> Vec<String> {
+fn table(all: &[RunMetrics]) -> Vec<String> {
     let names: BTreeSet<&String> = all.iter().flat_map(|one| one.parameters.keys()).collect();
     let differs = |name: &&String| {
         all.iter().any(|one| one.parameters.get(*name) != all[0].parameters.get(*name))
@@ -112,15 +101,15 @@ fn table(all: &[Measured]) -> Vec<String> {
     let differing: Vec<&String> = names.into_iter().filter(differs).collect();
     let titles = titles(all);
     let cell = |text: &str| cut(&escaped(text), VALUE_WIDTH_MAX);
-    let head = ["RUN".to_owned()].into_iter().chain(differing.iter().map(|name| cell(name)));
+    let header = ["RUN".to_owned()].into_iter().chain(differing.iter().map(|name| cell(name)));
     let mut rows =
-        vec![head.chain(titles.iter().map(|(_, title)| cell(title))).collect::<Vec<_>>()];
+        vec![header.chain(titles.iter().map(|(_, title)| cell(title))).collect::<Vec<_>>()];
     for one in all {
         let given = differing.iter().map(|name| one.parameters.get(*name));
         let given = given.map(|value| value.map_or_else(String::new, |value| cell(&value.bare())));
         let metrics = titles.iter().map(|(key, _)| {
             let Some(series) = one.metrics.get(*key) else { return String::new() };
-            let last = series.last().map(|(_, value)| cell(&words(value))).unwrap_or_default();
+            let last = series.last().map(|(_, value)| cell(&to_text(value))).unwrap_or_default();
             if series.len() > 1 { format!("{last} (of {})", series.len()) } else { last }
         });
         rows.push([one.run.clone()].into_iter().chain(given).chain(metrics).collect());
@@ -135,11 +124,11 @@ fn table(all: &[Measured]) -> Vec<String> {
     rows.iter().map(line).collect()
 }
 
-fn words(value: &Json) -> String {
+fn to_text(value: &Json) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-fn to_json(one: &Measured) -> Json {
+fn to_json(one: &RunMetrics) -> Json {
     let parameters = one.parameters.iter().map(|(name, value)| (name.clone(), value.to_json()));
     let metrics = one.metrics.iter().map(|((step, name), series)| {
         let series: Vec<_> = series.iter().map(|(at, value)| json!([at, value])).collect();
@@ -154,7 +143,7 @@ fn to_json(one: &Measured) -> Json {
 
 /// A panel for each metric with numbers: a curve for each run, or one over all runs if each has a
 /// single value.
-fn panels(all: &[Measured]) -> Vec<MetricPanel> {
+fn panels(all: &[RunMetrics]) -> Vec<MetricPanel> {
     let numbers = |series: &Series| -> Vec<(f64, f64)> {
         series.iter().filter_map(|(at, value)| Some((*at as f64, value.as_f64()?))).collect()
     };

@@ -6,6 +6,7 @@ mod amend;
 mod approve;
 mod before;
 mod cancel;
+mod catalog;
 mod causes;
 mod cluster;
 mod compile;
@@ -21,23 +22,20 @@ mod edited;
 mod execute_step;
 mod explain;
 mod export;
-mod fetch;
+mod export_pipeline;
 mod find;
 mod foresight;
-mod gc;
+mod graph;
 mod help;
 mod images;
+mod import;
 mod init;
-mod lineage;
 mod lint;
 mod logs;
 mod ls;
 mod metrics;
-mod open;
 mod own;
-mod parcel;
 mod pause;
-mod picture;
 mod plan;
 mod queue;
 mod recurring;
@@ -52,7 +50,7 @@ mod scale;
 mod schedule;
 mod send;
 mod shell;
-pub mod show;
+mod show;
 mod single;
 mod source;
 mod top;
@@ -67,12 +65,13 @@ use dagmar_client::connection::{PORT, Places};
 use dagmar_common::error::{Code, Error};
 
 use crate::arguments::{
-    Arguments, CatalogAction, Command, HistoryCommand, OperatorCommand, OutputFormat, WorkerCommand,
+    Arguments, Command, HistoryCommand, OperatorCommand, OutputFormat, WorkerCommand,
 };
 use crate::exit::Exit;
 use crate::failure::Done;
 use dagmar_client::Client;
 use dagmar_client::contexts;
+use dagmar_standalone::bundle::is_bundle;
 
 use crate::follow;
 use crate::session::{Session, stdout};
@@ -80,20 +79,22 @@ pub use completion::{answer_shell, runs, runs_and_files};
 use dagmar_standalone::{archiving as finish, signals};
 pub use dev::signal;
 
-pub fn perform(session: &Session, arguments: Arguments) -> Done {
+pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
     if arguments.local && arguments.on.is_some() {
         let error = Error::new(Code::Usage, "--local and --on contradict each other");
         return Err(error.with_help("the same with only one of them").into());
     }
-    // The one place that chooses between a cluster and the directory.
-    let session = &match cluster_address(&arguments)? {
-        Some(address) => session.on_cluster(&address, arguments.token_file.as_deref())?,
-        None if uses_runs(arguments.command.as_ref()) => {
+    let bundle = arguments.command.as_mut().and_then(take_bundle);
+    // The one place that chooses between a bundle, a cluster and the directory.
+    let session = &match (bundle, cluster_address(&arguments)) {
+        (Some(file), _) => session.on_bundle(&file)?,
+        (None, Some(address)) => session.on_cluster(&address, arguments.token_file.as_deref())?,
+        (None, None) if uses_runs(arguments.command.as_ref()) => {
             session.project.check_state()?;
             session.project.make_files_for_caller();
             session.clone()
         }
-        None => session.clone(),
+        (None, None) => session.clone(),
     };
     let (on, token_file) = (address(&arguments), arguments.token_file.as_deref());
     match arguments.command {
@@ -105,11 +106,9 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Wait(arguments)) => wait::perform(session, &arguments),
         Some(Command::Rerun(arguments)) => rerun::perform(session, &arguments),
         Some(Command::Diff(arguments)) => diff::perform(session, &arguments),
-        Some(Command::History(command)) => of_history(session, &command),
+        Some(Command::History(command)) => of_history(session, &command, on.as_deref()),
         Some(Command::Rm(arguments)) => rm::perform(session, &arguments),
-        Some(Command::Fetch(arguments)) => fetch::perform(session, &arguments),
-        Some(Command::Graph(arguments)) => picture::graph(session, &arguments),
-        Some(Command::Timeline(arguments)) => picture::timeline(session, &arguments),
+        Some(Command::Graph(arguments)) => graph::perform(session, &arguments),
         Some(Command::Cancel(arguments)) => cancel::perform(session, &arguments),
         Some(Command::Pause(arguments)) => pause::perform(session, &arguments),
         Some(Command::Approve(arguments)) => approve::perform(session, &arguments),
@@ -128,7 +127,10 @@ pub fn perform(session: &Session, arguments: Arguments) -> Done {
         Some(Command::Why(arguments)) => why::perform(session, &arguments),
         Some(Command::Ui(arguments)) => ui::perform(session, &arguments),
         Some(Command::Top(arguments)) => top::perform(session, &arguments),
-        Some(Command::Doctor) => doctor::perform(session),
+        Some(Command::Doctor(arguments)) => {
+            let cluster = on.map(|on| nearest(Some(&on), token_file)).transpose()?;
+            doctor::perform(session, cluster.as_ref().map(|(_, client)| client), arguments.output)
+        }
         Some(Command::Completion(arguments)) => completion::perform(&arguments),
         Some(Command::Man(arguments)) => completion::man(session, &arguments),
         Some(Command::Bench(arguments)) => {
@@ -166,23 +168,16 @@ fn operate(
     }
 }
 
-fn of_history(session: &Session, command: &HistoryCommand) -> Done {
+fn of_history(session: &Session, command: &HistoryCommand, on: Option<&str>) -> Done {
     match command {
         HistoryCommand::Amend(arguments) => amend::perform(session, arguments),
         HistoryCommand::Plan(arguments) => plan::perform(session, arguments),
         HistoryCommand::Reproduce(arguments) => reproduce::perform(session, arguments),
-        HistoryCommand::Catalog(arguments) => match &arguments.action {
-            CatalogAction::Lineage { file } => lineage::perform(session, file),
-            CatalogAction::Path { files } => lineage::paths(session, files),
-            CatalogAction::Gc { older_than, dry_run } => {
-                gc::perform(session, *older_than, *dry_run)
-            }
-        },
-        HistoryCommand::Export(arguments) => parcel::export(session, arguments),
-        HistoryCommand::Import(arguments) => parcel::import(session, arguments),
+        HistoryCommand::Catalog(arguments) => catalog::perform(session, arguments),
+        HistoryCommand::Export(arguments) => export::perform(session, arguments),
+        HistoryCommand::Import(arguments) => import::perform(session, arguments, on),
         HistoryCommand::Metrics(arguments) => metrics::perform(session, arguments),
         HistoryCommand::Send(arguments) => send::perform(session, arguments),
-        HistoryCommand::Open(arguments) => open::perform(session, arguments),
     }
 }
 
@@ -202,7 +197,7 @@ fn uses_runs(command: Option<&Command>) -> bool {
                 | Command::Docs(_)
                 | Command::Explain(_)
                 | Command::Schema
-                | Command::Doctor
+                | Command::Doctor(_)
                 | Command::Completion(_)
                 | Command::Man(_)
                 | Command::Schedule(_)
@@ -211,35 +206,47 @@ fn uses_runs(command: Option<&Command>) -> bool {
                 | Command::Operator(_)
                 | Command::Version
                 | Command::Help(_)
-                | Command::History(HistoryCommand::Open(_))
                 | Command::Supervisor
         )
     )
 }
 
 /// The cluster that the command is about, if any.
-fn cluster_address(arguments: &Arguments) -> Result<Option<String>, Error> {
+fn cluster_address(arguments: &Arguments) -> Option<String> {
     use Command::{
-        Approve, Cancel, Diff, Doctor, Graph, Logs, Ls, Rerun, Resume, Retry, Rm, Run, Show,
-        Timeline, Top, Ui, Wait, Why,
+        Approve, Cancel, Diff, Graph, Logs, Ls, Rerun, Resume, Retry, Rm, Run, Show, Top, Ui, Wait,
+        Why,
     };
     let is_about_runs = match &arguments.command {
-        Some(Run(_) | Ls(_) | Show(_) | Logs(_) | Wait(_) | Timeline(_) | Ui(_) | Why(_)) => true,
-        Some(Cancel(_) | Resume(_) | Retry(_) | Rm(_) | Top(_) | Doctor) => true,
+        Some(Run(_) | Ls(_) | Show(_) | Logs(_) | Wait(_) | Ui(_) | Why(_)) => true,
+        Some(Cancel(_) | Resume(_) | Retry(_) | Rm(_) | Top(_)) => true,
         Some(Rerun(_) | Diff(_) | Approve(_)) => true,
         Some(Command::Pause(_) | Command::Schedule(_) | Command::Shell(_)) => true,
-        Some(Command::History(HistoryCommand::Open(_))) => false,
-        Some(Command::Fetch(fetch)) => fetch::is_run(fetch),
+        Some(Command::History(HistoryCommand::Import(import))) => import::names_run(import),
         Some(Command::History(_) | Command::Bench(_)) => true,
         // The argument can be a file, which no coordinator has to know.
-        Some(Graph(graph)) => !Path::new(&graph.what).is_file(),
+        Some(Graph(graph)) => graph.timeline || !Path::new(&graph.target).is_file(),
         _ => false,
     };
-    let Some(address) = address(arguments).filter(|_| is_about_runs) else { return Ok(None) };
-    if let Some(Command::History(HistoryCommand::Import(_))) = arguments.command {
-        return Err(parcel::not_into(&address));
-    }
-    Ok(Some(address))
+    address(arguments).filter(|_| is_about_runs)
+}
+
+/// If a read-only command refers to `FILE` or `FILE/STEP` of a bundle, returns the file and makes
+/// the command refer to the run in it.
+fn take_bundle(command: &mut Command) -> Option<String> {
+    let reference = match command {
+        Command::Show(arguments) => &mut arguments.run,
+        Command::Logs(arguments) => &mut arguments.run,
+        Command::Why(arguments) => &mut arguments.run,
+        Command::Graph(arguments) => &mut arguments.target,
+        Command::Ui(arguments) => arguments.run.as_mut()?,
+        _ => return None,
+    };
+    let mut ends = reference.match_indices('/').map(|(at, _)| at).chain([reference.len()]);
+    let end = ends.find(|end| is_bundle(Path::new(&reference[..*end])))?;
+    let file = reference[..end].to_owned();
+    reference.replace_range(..end, "@latest");
+    Some(file)
 }
 
 /// Connects to the coordinator at `on`; without an address, to the one on this machine.
@@ -279,6 +286,10 @@ pub fn speaks_json(command: Option<&Command>) -> bool {
         Some(Command::Lint(arguments)) => arguments.output,
         Some(Command::History(HistoryCommand::Plan(arguments))) => arguments.output,
         Some(Command::Why(arguments)) => arguments.output,
+        Some(Command::Diff(arguments)) => arguments.output,
+        Some(Command::Rm(arguments)) => arguments.output,
+        Some(Command::Doctor(arguments)) => arguments.output,
+        Some(Command::History(HistoryCommand::Catalog(arguments))) => arguments.output,
         Some(Command::Operator(OperatorCommand::Queue(arguments))) => arguments.output,
         Some(Command::Bench(arguments)) => arguments.output,
         _ => OutputFormat::Table,

@@ -25,11 +25,12 @@ use dagmar_common::ids::check_run_id;
 use dagmar_standalone::names;
 use dagmar_standalone::sources;
 
-use super::diff::{pair, shown, side_of};
 use super::find::find;
 use super::follow::{Verbosity, View};
 use super::own::First;
 use super::{Session, finish, images, own, run, stdout};
+use crate::render::diff::values;
+use crate::render::text::step_name as shown;
 
 /// Exits with 0 if all results are the same, and with 1 otherwise.
 pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
@@ -66,7 +67,8 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
         }
         None => here(session, asked, again)?,
     };
-    let sides = [side_of(found)?, side_of(find(session, next.as_str())?)?];
+    let side_of = |run| dagmar_runs::diff::side(session.service.run_log(run)?);
+    let sides = [side_of(&found.run)?, side_of(&next)?];
     if outputs(&sides[0], &sides[1]).iter().all(|(_, with_state)| with_state.len() == 1) {
         session.hint("only states are compared: no step hands on a value or `put`s a file");
     }
@@ -181,7 +183,7 @@ fn compare([one, other]: &[Side; 2], is_verbose: bool) -> Done {
                 }
                 Output::Different(texts) => {
                     first.get_or_insert_with(|| path.clone());
-                    Some(format!("different: {}", pair(&texts)))
+                    Some(format!("different: {}", values(texts.each_ref())))
                 }
             };
             if let Some(told) = told {

@@ -24,7 +24,7 @@ use dagmar_standalone::code::{self};
 use dagmar_standalone::{embedded, git, in_place};
 
 use super::follow::{Verbosity, View};
-use super::{Session, alone, export, follow, images, reuse, source};
+use super::{Session, alone, export_pipeline, follow, images, reuse, source};
 
 /// `is_local` is the flag `--local`.
 pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
@@ -36,7 +36,13 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     let mut compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
     let AloneArguments { step, debug, .. } = &arguments.alone;
     if can_run_in_place && pipeline::elsewhere(&source.configuration).is_some() {
-        return export::export(session, (&source, &compiled), None, None, arguments.output);
+        return export_pipeline::export(
+            session,
+            (&source, &compiled),
+            None,
+            None,
+            arguments.output,
+        );
     }
     let terminal = debug.then(|| alone::terminal(session)).transpose()?;
     if step.is_some() || *debug {

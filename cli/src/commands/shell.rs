@@ -29,10 +29,10 @@ use crate::render::Screen;
 use dagmar_standalone::download;
 use dagmar_standalone::live::Live;
 
-use super::find::{Found, find, known};
+use super::find::{Found, find};
 use super::follow::{Verbosity, View};
 use super::own::First;
-use super::{Session, alone, finish, images, own, reproduce, rm, run};
+use super::{Session, alone, finish, images, own, reproduce, run};
 
 /// The folder in a live directory through which step and shell meet.
 const FOLDER: &str = "shell";
@@ -62,8 +62,8 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     here.err = err;
     here.project.prepare()?;
     finish::clean_up(&here.project)?;
-    if let Some(cluster) = &session.cluster {
-        download::bring_for(&here.project, cluster, &context, &parameters)?;
+    if session.cluster.is_some() {
+        download::step_inputs(&*session.service, &here.directory, &context, &parameters)?;
     }
     context.code_snapshot =
         (!arguments.in_place).then(|| code(&here, (&run, &path), &graph, &context)).transpose()?;
@@ -77,7 +77,9 @@ pub fn perform(session: &Session, arguments: &ShellArguments) -> Done {
     // The session has values and files of the earlier run, which must not outlive that run. The
     // record of a failed session stays, since it says why no shell began.
     if exit != Exit::Failed {
-        rm::remove(&here, &known(&here)?, &[run].into())?;
+        let run_ids = vec![run.to_string()];
+        here.service
+            .remove(dagmar_proto::v1::RemoveRunsRequest { run_ids, ..Default::default() })?;
     }
     Ok(exit)
 }

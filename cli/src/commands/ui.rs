@@ -31,22 +31,18 @@ use crate::failure::Done;
 use super::{Session, signals, stdout};
 
 pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
-    let run = arguments
-        .run
-        .as_deref()
-        .map(|run| session.service.resolve(run.split('/').next().unwrap_or(run)))
-        .transpose()?;
-    let view = run.map_or_else(String::new, |run| format!("/run/{run}"));
+    let target = arguments.run.as_deref().map(|run| session.resolve(run)).transpose()?;
+    let view = target.map_or_else(String::new, |target| format!("/run/{}", target.run));
     let runtime = dagmar_client::runtime()?;
     let methods = match &session.cluster {
         Some(cluster) => forwarded(cluster.connection()),
         None => {
             let runs = session.service.clone();
-            let routes = Routes::new(RunGrpc::server(runs.clone(), None));
+            let routes = Routes::new(RunGrpc::server(runs.clone()));
             let mut routes = routes.add_service(RunGrpc::pictures(runs));
             // The texts of large values.
             let catalog = session.project.catalog();
-            if catalog.is_dir() {
+            if session.bundle.is_none() && catalog.is_dir() {
                 let blobs = Blobs::open(&catalog, None, runtime.handle())?;
                 routes = routes.add_service(blobs.server());
             }

@@ -1,29 +1,29 @@
-//! `dagmar why`: the reasons for where a run or a step stands.
+//! `dagmar why`: explains the state of a run or a step.
 
 use std::io::Write;
 
+use dagmar_api::no_such_step;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::{RunLogEntry, spread};
+use dagmar_common::record::{RunLogEntry, RunState, spread};
 
 use crate::arguments::{OutputFormat, WhyArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::bracketed;
-use crate::render::text::escaped;
+use crate::render::text::{escaped, step_name};
 
-use super::find::{Found, find, no_such_step};
-use super::{Session, stdout};
+use crate::session::{Session, Target, stdout};
 
 pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
-    let found = find(session, &arguments.run)?;
+    let target = session.resolve(&arguments.run)?;
     if arguments.cache {
-        return cache(&found);
+        return cache(session, &target);
     }
-    let reasons = found.runs.why(&found.run, found.path.as_deref())?;
-    if let (true, Some(path)) = (reasons.is_empty(), &found.path) {
-        return Err(no_such_step(&found.run, path).into());
+    let reasons = session.service.why(&target.run, target.path.as_deref())?;
+    if let (true, Some(path)) = (reasons.is_empty(), &target.path) {
+        return Err(no_such_step(&target.run, path).into());
     }
+    let is_interrupted = session.service.summary(&target.run)?.state() == RunState::Interrupted;
     let mut out = stdout();
     if arguments.output == OutputFormat::Json {
         let reasons = reasons.iter().map(|reason| {
@@ -31,39 +31,39 @@ pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
             serde_json::json!({ "path": path, "sentence": sentence, "details": reason.details })
         });
         let answer = serde_json::json!({
-            "run_id": found.run.as_str(),
-            "is_interrupted": found.is_interrupted,
+            "run_id": target.run.as_str(),
+            "is_interrupted": is_interrupted,
             "reasons": reasons.collect::<Vec<_>>(),
         });
         writeln!(out, "{answer:#}")?;
     } else {
         for reason in &reasons {
             let what = match &*reason.path {
-                "" => found.run.to_string(),
-                path => format!("{}/{}", found.run, escaped(&bracketed(path))),
+                "" => target.run.to_string(),
+                path => format!("{}/{}", target.run, step_name(path)),
             };
             writeln!(out, "{what}  {}", escaped(&reason.sentence))?;
             for detail in &reason.details {
                 writeln!(out, "  {}", escaped(detail))?;
             }
         }
-        if found.is_interrupted {
-            writeln!(out, "{0} has no process; continue it: dagmar resume {0}", found.run)?;
+        if is_interrupted {
+            writeln!(out, "{0} has no process; continue it: dagmar resume {0}", target.run)?;
         }
     }
     out.flush()?;
     Ok(Exit::Success)
 }
 
-/// Tells from where a step took its result, or why it ran.
-fn cache(found: &Found) -> Done {
-    let Some(path) = &found.path else {
+/// Explains a cache hit or miss.
+fn cache(session: &Session, target: &Target) -> Done {
+    let Some(path) = &target.path else {
         let message = "--cache explains one step";
         let error = Error::new(Code::Usage, message);
-        return Err(error.with_help(format!("dagmar why --cache {}/STEP", found.run)).into());
+        return Err(error.with_help(format!("dagmar why --cache {}/STEP", target.run)).into());
     };
     let (mut told, mut is_there) = (None, false);
-    for entry in found.runs.run_log(&found.run)?.entries {
+    for entry in session.service.run_log(&target.run)?.entries {
         spread(entry?, &mut |entry| {
             if let RunLogEntry::Node(node) = entry
                 && *node.path == **path
@@ -78,10 +78,10 @@ fn cache(found: &Found) -> Done {
         })?;
     }
     if !is_there {
-        return Err(no_such_step(&found.run, path).into());
+        return Err(no_such_step(&target.run, path).into());
     }
     let mut out = stdout();
-    let step = format!("{}/{}", found.run, escaped(&bracketed(path)));
+    let step = format!("{}/{}", target.run, step_name(path));
     let told = told.unwrap_or(serde_json::Value::Null);
     let text = |key: &str| escaped(told[key].as_str().unwrap_or_default());
     match (&told, told["changed"].as_array()) {

@@ -1,9 +1,7 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
 use dagmar_common::error::shell_word;
-use dagmar_common::record::{
-    AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunSummary, words,
-};
+use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, words};
 
 use super::Screen;
 use super::items::Items;
@@ -94,8 +92,8 @@ impl Failures {
         Some(bracketed(&first.node.path))
     }
 
-    /// Renders the report; empty if nothing failed.
-    pub fn lines(mut self, summary: &RunSummary, screen: &Screen) -> Vec<String> {
+    /// Renders the report; empty if nothing failed. `run` is the reference to use in hints.
+    pub fn lines(mut self, run: &str, screen: &Screen) -> Vec<String> {
         if self.shown.is_empty() {
             self.count += u64::from(self.cause_only.is_some());
             self.shown.extend(self.cause_only.take());
@@ -114,7 +112,6 @@ impl Failures {
             lines.push(format!("  and {}", words::format_count(more, "more failed step")));
         }
         lines.push(String::new());
-        let run = &summary.run_id;
         if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
             let step = shell_word(&format!("{run}/{}", bracketed(&first.node.path)));
             lines.push(format!("  logs   dagmar logs {step}"));
@@ -184,17 +181,16 @@ fn last_lines(node: &NodeRecord, screen: &Screen) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use dagmar_common::lease::{ExitReason, LogPlace};
-    use dagmar_common::record::{Alike, AttemptRecord, AttemptStatus, RunStatus};
+    use dagmar_common::record::{Alike, AttemptRecord, AttemptStatus};
 
     use super::*;
-    use dagmar_fixtures::summary;
 
     fn rendered(entries: &[RunLogEntry], screen: Screen) -> Vec<String> {
         let mut failures = Failures::default();
         for entry in entries {
             failures.take(entry);
         }
-        failures.lines(&summary("hello-3", RunStatus::Failed), &screen)
+        failures.lines("hello-3", &screen)
     }
 
     #[test]

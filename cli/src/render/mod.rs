@@ -1,6 +1,7 @@
 //! Everything people see: progress, events, failures, tables, problems. Values in, text out.
 
 pub mod coordinators;
+pub mod diff;
 pub mod error;
 pub mod events;
 pub mod failure;

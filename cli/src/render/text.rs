@@ -14,6 +14,11 @@ pub fn escaped(text: &str) -> String {
     out
 }
 
+/// A dot path as users write it, escaped.
+pub fn step_name(path: &str) -> String {
+    escaped(&dagmar_api::bracketed(path))
+}
+
 fn escape(symbol: char, out: &mut String) {
     match symbol {
         // Bidirectional overrides reorder the text around them.

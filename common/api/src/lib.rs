@@ -6,6 +6,8 @@
 mod notices;
 mod run_log;
 mod start;
+mod step_filter;
+mod step_path;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -21,11 +23,14 @@ use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progr
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
 use dagmar_common::record::{CodeIdentity, RunSummary};
-use dagmar_storage::CodeManifest;
+use dagmar_proto::v1;
+use dagmar_storage::{BlobStore, CodeManifest};
 
 pub use notices::{NoticeLevel, Notices};
-pub use run_log::{Entries, RunLog};
+pub use run_log::{Entries, JsonChunks, RunLog};
 pub use start::{Completion, Foreground, Reuse, StartMode, Started, SubmitRequest};
+pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
+pub use step_path::{bracketed, dotted, is_inside};
 
 /// Every operation on the runs of a directory or a cluster.
 ///
@@ -56,6 +61,32 @@ pub trait RunService: RunAccess {
 
     /// Estimates the end of a live run from earlier runs of its pipeline.
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error>;
+
+    /// Streams the run log as one JSON document.
+    fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error>;
+
+    /// Finds the steps whose results differ between two runs, and the likely causes.
+    fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error>;
+
+    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error>;
+
+    /// Looks up the artifact that a run stored last under a path.
+    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error>;
+
+    /// Returns one page of the steps that produced or consumed an artifact.
+    fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error>;
+
+    /// Copies those of the blobs into a store that it does not have yet.
+    fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error>;
+
+    /// Deletes ended runs, with their output and the blobs that no other run references.
+    fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error>;
+
+    /// Deletes old blobs that no run and no schedule references.
+    fn collect_garbage(
+        &self,
+        request: v1::CollectGarbageRequest,
+    ) -> Result<v1::CollectGarbageResponse, Error>;
 
     /// Whether steps can run in the caller's working tree. If not, they need a snapshot of it.
     fn shares_working_tree(&self) -> bool;

@@ -21,6 +21,16 @@ impl Notices {
         Notices(Some(Arc::new(receiver)))
     }
 
+    /// The same receiver, for warnings only.
+    pub fn warnings(&self) -> Notices {
+        let all = self.clone();
+        Notices::new(move |level, message| {
+            if level == NoticeLevel::Warning {
+                all.warn(message);
+            }
+        })
+    }
+
     pub fn info(&self, message: impl Display) {
         self.send(NoticeLevel::Info, &message);
     }

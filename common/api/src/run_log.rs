@@ -23,3 +23,6 @@ impl RunLog {
         })
     }
 }
+
+/// Consecutive pieces of one JSON document.
+pub type JsonChunks = Box<dyn Iterator<Item = Result<String, Error>> + Send>;

@@ -3,7 +3,6 @@
 mod access;
 mod cluster;
 mod follow;
-mod removal;
 mod run_log;
 mod schedules;
 mod send;
@@ -21,8 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::connection::{self, Certificate, Connection, Credentials, Places};
 use dagmar_api::{
-    Approval, NewCode, Notices, Reuse, RunAccess, RunLog, RunService, StartMode, Started,
-    SubmitRequest,
+    Approval, JsonChunks, NewCode, Notices, Reuse, RunAccess, RunLog, RunService, StartMode,
+    Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
@@ -57,6 +56,11 @@ const BETWEEN_TRIES: Duration = Duration::from_millis(20);
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 /// Time limit of a submission: a graph of a million steps takes a while to verify.
 const SUBMITTED_WITHIN: Duration = Duration::from_secs(300);
+
+/// Time limit of a query that reads whole run logs.
+const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time limit of a removal, for which the coordinator may have to read all of its archives.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How often a request is repeated while the coordinator is away: for some five seconds.
 const REPEATS: usize = 6;
@@ -157,6 +161,32 @@ impl Client {
         question: impl FnOnce(RunServiceClient<Connection>) -> A,
     ) -> Result<M, Error> {
         self.ask_within(self.asked.within, question)
+    }
+
+    /// Makes a slow read-only call, and repeats it while the coordinator is unreachable.
+    fn analyze<R: Clone, M>(
+        &self,
+        request: R,
+        call: impl AsyncFn(RunServiceClient<Connection>, R) -> Result<tonic::Response<M>, tonic::Status>,
+    ) -> Result<M, Error> {
+        self.ask_patiently(REPEATS, || {
+            self.ask_within(ANALYSIS_TIMEOUT, |rpc| call(rpc, request.clone()))
+        })
+    }
+
+    /// Reads a response stream, with the time limit of a query for each message.
+    fn messages<M>(
+        &self,
+        mut stream: tonic::Streaming<M>,
+    ) -> impl Iterator<Item = Result<M, Error>> + use<M> {
+        let (runtime, asked) = (self.runtime.clone(), self.asked.clone());
+        std::iter::from_fn(move || {
+            let next = async { tokio::time::timeout(asked.within, stream.message()).await };
+            match runtime.block_on(next) {
+                Ok(message) => message.map_err(|status| asked.told(&status)).transpose(),
+                Err(_) => Some(Err(asked.no_answer(asked.within))),
+            }
+        })
     }
 
     fn ask_within<M, A: Future<Output = Result<tonic::Response<M>, tonic::Status>>>(
@@ -359,6 +389,49 @@ impl RunService for Client {
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error> {
         let request = v1::EstimateEndRequest { run_id: run.to_string() };
         self.ask(|mut service| async move { service.estimate_end(request).await }).map(Into::into)
+    }
+
+    fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
+        let stream = self.analyze(request, async |mut rpc, it| rpc.get_run_log(it).await)?;
+        Ok(Box::new(self.messages(stream).map(|chunk| Ok(chunk?.json))))
+    }
+
+    fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
+        self.analyze(request, async |mut rpc, it| rpc.diff_runs(it).await)
+    }
+
+    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error> {
+        let request = v1::GetMetricsRequest { run_id: run.to_string() };
+        self.analyze(request, async |mut rpc, it| rpc.get_metrics(it).await)
+    }
+
+    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error> {
+        let request = v1::GetArtifactRequest { run_id: run.to_string(), path: path.to_owned() };
+        let response = self.analyze(request, async |mut rpc, it| rpc.get_artifact(it).await)?;
+        response.artifact.ok_or_else(|| malformed(Malformed("artifact")))
+    }
+
+    fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
+        self.analyze(request, async |mut rpc, it| rpc.get_lineage(it).await)
+    }
+
+    fn download_blobs(
+        &self,
+        blobs: &[Digest],
+        into: &dagmar_storage::BlobStore,
+    ) -> Result<(), Error> {
+        self.fetch_missing(blobs, into)
+    }
+
+    fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
+        self.ask_within(REMOVAL_TIMEOUT, async |mut rpc| rpc.remove_runs(request).await)
+    }
+
+    fn collect_garbage(
+        &self,
+        request: v1::CollectGarbageRequest,
+    ) -> Result<v1::CollectGarbageResponse, Error> {
+        self.ask_within(REMOVAL_TIMEOUT, async |mut rpc| rpc.collect_garbage(request).await)
     }
 
     fn shares_working_tree(&self) -> bool {

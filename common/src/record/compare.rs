@@ -1,4 +1,4 @@
-//! Two runs compared: where their results first differ, and what differs before it.
+//! Comparing runs: where their results first differ, and what differs before it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,6 +14,8 @@ use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, words};
 
 /// The beginning of [`Difference::what`] for a parameter.
 pub const PARAMETER: &str = "parameter ";
+/// The same for the Python environment of a step.
+pub const PACKAGES_OF: &str = "packages of ";
 
 /// One run, as far as a comparison needs it.
 #[derive(Clone, Debug)]

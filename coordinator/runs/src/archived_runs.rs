@@ -15,9 +15,9 @@ use dagmar_common::record::{Alike, Counts, NodeRecord, RunLogEntry, RunSummary, 
 
 use super::archive::Archive;
 use crate::explain;
-use crate::logs::{Logs, is_inside, stored};
+use crate::logs::{Logs, stored};
 use crate::missed::missed;
-use dagmar_api::{RunAccess, RunLog};
+use dagmar_api::{RunAccess, RunLog, is_inside};
 
 /// An archive with the interface of a live run.
 pub struct ArchivedRuns {
@@ -61,7 +61,12 @@ impl RunAccess for ArchivedRuns {
     fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
         // Verify everything first: an answer must not break off in the middle.
         self.archive.verify_segments()?;
-        self.archive.run_log()
+        let mut run_log = self.archive.run_log()?;
+        // A local run records its commits in the manifest, since they are found after its start.
+        if !self.archive.manifest.code.is_empty() {
+            run_log.record.context.code_identities.clone_from(&self.archive.manifest.code);
+        }
+        Ok(run_log)
     }
 
     fn progress(&self, _run: &RunId, most: usize) -> Result<Progress, Error> {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crossbeam_channel::Receiver;
 
-use dagmar_api::{NewCode, RunAccess, StartMode, Started};
+use dagmar_api::{NewCode, RunAccess, RunLog, StartMode, Started};
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RequestId, RunId};
@@ -13,10 +13,10 @@ use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_storage::CodeManifest;
 
-use crate::History;
+use crate::{BlobSource, History, Retention};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
-pub trait Backend: Clone + Send + Sync + 'static {
+pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// Whether steps can run in the caller's working tree.
     const SHARES_WORKING_TREE: bool;
 
@@ -44,6 +44,21 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn recover(&self, run: &RunId, recovery: Recovery) -> Result<Option<Started>, Error>;
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
+
+    /// The directory in which steps without a code snapshot run.
+    fn working_tree(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Adds what the backend knows about a run that has not ended, but its log does not have.
+    fn annotate(&self, run_log: RunLog) -> Result<RunLog, Error> {
+        Ok(run_log)
+    }
+
+    /// The package list of the Python environment with this identity, if it is on this machine.
+    fn python_packages(&self, _identity: &str) -> Option<String> {
+        None
+    }
 
     /// See [`RunAccess::for_stream`].
     fn for_stream(&self, _closed: Receiver<()>) -> Option<Self> {

@@ -1,19 +1,60 @@
-//! The blobs that a run names: files of its steps, its project, and the texts of large values.
+//! The blobs that a run references: artifacts, code snapshots, checkpoints and large values.
 
+use std::fs::File;
+use std::io::Read as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
 use dagmar_common::value::Value;
-use dagmar_storage::{CodeManifest, InputFingerprints};
+use dagmar_storage::{BlobStore, CodeManifest, InputFingerprints};
 
 use crate::snapshots;
 use dagmar_api::{Entries, RunLog};
 
-/// Visits every blob that a run names, some of them more than once. `read` returns the content of
-/// one.
+/// Read access to the blobs of a backend.
+pub trait BlobSource {
+    /// Opens a blob after verifying its content.
+    fn open_blob(&self, blob: Digest) -> Result<File, Error>;
+
+    /// The sizes of those of the blobs that exist.
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error>;
+
+    fn read_blob(&self, blob: Digest) -> Result<Vec<u8>, Error> {
+        let mut content = Vec::new();
+        let read = self.open_blob(blob)?.read_to_end(&mut content);
+        read.map(|_| content).map_err(|error| Error::storage("read", &name_of(blob), &error))
+    }
+}
+
+/// Copies the blobs that `into` does not have.
+pub(crate) fn copy_missing(
+    from: &dyn BlobSource,
+    blobs: &[Digest],
+    into: &BlobStore,
+) -> Result<(), Error> {
+    let mut missing = blobs.iter().copied().filter(|blob| !into.has(*blob)).peekable();
+    if missing.peek().is_none() {
+        return Ok(());
+    }
+    let mut writer = into.writer()?;
+    for blob in missing {
+        writer.add_open_file(from.open_blob(blob)?, &name_of(blob))?;
+    }
+    writer.commit_durably()
+}
+
+/// What error messages call a blob.
+fn name_of(blob: Digest) -> PathBuf {
+    blob.to_string().into()
+}
+
+/// Visits every blob that a run references, some of them more than once. `read` returns the
+/// content of one.
 pub fn each(
     run_log: RunLog,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
@@ -29,15 +70,23 @@ pub fn each(
     each_of_steps(run_log.entries, visit)
 }
 
-/// Refuses to look for files without a run while there is damage in the list of runs.
-pub fn check_readable(damage: &[String]) -> Result<(), Error> {
-    let Some(damage) = damage.first() else { return Ok(()) };
-    Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
-        .with_detail(damage.clone())
-        .with_detail("its files would look as if no run named them"))
+/// Visits the listing of a checkpoint, and its files.
+pub fn each_of_checkpoint(
+    listing: Digest,
+    store: &dyn BlobSource,
+    visit: &mut dyn FnMut(Digest),
+) -> Result<(), Error> {
+    visit(listing);
+    match store.read_blob(listing) {
+        Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
+        // Without its listing, the step starts from scratch.
+        Err(error) if error.code == Code::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
-/// Visits the manifest of a project, and its files.
+/// Visits the manifest of a code snapshot, and its files.
 pub fn each_of_project(
     manifest: Digest,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
@@ -46,14 +95,14 @@ pub fn each_of_project(
     visit(manifest);
     match read(manifest) {
         Ok(text) => CodeManifest::decode(&text)?.blobs().into_iter().for_each(visit),
-        // Without it nobody can use the files of the project.
+        // Without the manifest, its files are unreachable.
         Err(error) if error.code == Code::NotFound => {}
         Err(error) => return Err(error),
     }
     Ok(())
 }
 
-/// The files of the project that each step of a run gets a copy of; None if steps run in place.
+/// The files of a code snapshot; None if steps run in place.
 pub fn project(
     snapshot: Option<Digest>,
     read: &dyn Fn(Digest) -> Result<Vec<u8>, Error>,
@@ -62,8 +111,7 @@ pub fn project(
     snapshot.map(sources).transpose()
 }
 
-/// Visits the blobs that the steps of a run have got and handed on. A run of a single step has got
-/// its files from another run.
+/// Visits the inputs and outputs of steps. The inputs of a single-step run come from another run.
 pub fn each_of_steps(entries: Entries, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
     for entry in entries {
         match entry? {
@@ -90,7 +138,6 @@ fn each_in(values: &[(Arc<str>, Value)], visit: &mut dyn FnMut(Digest)) {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::data::DataFile;
     use dagmar_common::record::NodeStatus;
     use dagmar_storage::{ManifestContent, ManifestEntry};
 

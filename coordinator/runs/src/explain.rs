@@ -6,8 +6,7 @@ use dagmar_common::record::{
     FrameRecord, NodeRecord, NodeStatus, RunLogEntry, RunRecord, spread, words,
 };
 
-use crate::logs::is_inside;
-use dagmar_api::Entries;
+use dagmar_api::{Entries, is_inside};
 
 /// Failed steps explained for a whole run.
 const REASONS_MAX: usize = 10;

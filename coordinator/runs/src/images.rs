@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::code;
+use dagmar_common::code::{self, EARLIER_IMAGE};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
-use dagmar_common::graph::Task;
+use dagmar_common::graph::{Graph, Task};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, spread};
@@ -67,4 +67,12 @@ pub fn each(entries: Entries, visit: &mut dyn FnMut(&NodeRecord, String)) -> Res
         })?;
     }
     Ok(())
+}
+
+/// Removes the requests for earlier images, which are not part of the pipeline.
+pub fn unpinned(mut graph: Graph) -> Graph {
+    for task in &mut graph.tasks {
+        task.surroundings.env.retain(|(name, _)| name != EARLIER_IMAGE);
+    }
+    graph
 }

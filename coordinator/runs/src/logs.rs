@@ -9,7 +9,7 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::record::follow::{LogEnd, LogPiece, LogQuestion, LogText, Stream};
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, spread};
 
-use dagmar_api::Entries;
+use dagmar_api::{Entries, is_inside};
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
 
@@ -140,9 +140,4 @@ pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -
     let LogText { stream, at, omitted, bytes } = text;
     let (path, attempt) = (path.clone(), attempt.number);
     LogPiece { path, attempt, stream, at, omitted, bytes, end: None }
-}
-
-/// Whether `path` is the asked step, or lies below it.
-pub fn is_inside(path: &str, asked: &str) -> bool {
-    path.strip_prefix(asked).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 
 use dagmar_api::{
-    Approval, NewCode, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
+    Approval, JsonChunks, NewCode, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
@@ -18,9 +18,10 @@ use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_daemon::clock;
-use dagmar_storage::CodeManifest;
+use dagmar_proto::v1;
+use dagmar_storage::{BlobStore, CodeManifest};
 
-use crate::{Backend, lifecycle, resolve};
+use crate::{Backend, blobs, diff, gc, lifecycle, lineage, metrics, remove, resolve, run_log_json};
 
 /// The runs of a cluster or of a directory.
 #[derive(Clone)]
@@ -68,6 +69,41 @@ impl<B: Backend> RunService for Runs<B> {
         Ok(eta::eta(&run, &earlier.runs, clock::wall()))
     }
 
+    fn run_log_json(&self, request: v1::GetRunLogRequest) -> Result<JsonChunks, Error> {
+        run_log_json::stream(self, request)
+    }
+
+    fn diff(&self, request: v1::DiffRunsRequest) -> Result<v1::DiffRunsResponse, Error> {
+        diff::diff(self, &request)
+    }
+
+    fn metrics(&self, run: &RunId) -> Result<v1::GetMetricsResponse, Error> {
+        metrics::collect(self.run_log(run)?)
+    }
+
+    fn artifact(&self, run: &RunId, path: &str) -> Result<v1::Artifact, Error> {
+        lineage::find_artifact(self.run_log(run)?, path)
+    }
+
+    fn lineage(&self, request: v1::GetLineageRequest) -> Result<v1::GetLineageResponse, Error> {
+        lineage::search(self, &request)
+    }
+
+    fn download_blobs(&self, blobs: &[Digest], into: &BlobStore) -> Result<(), Error> {
+        blobs::copy_missing(&self.0, blobs, into)
+    }
+
+    fn remove(&self, request: v1::RemoveRunsRequest) -> Result<v1::RemoveRunsResponse, Error> {
+        remove::remove(&self.0, &request)
+    }
+
+    fn collect_garbage(
+        &self,
+        request: v1::CollectGarbageRequest,
+    ) -> Result<v1::CollectGarbageResponse, Error> {
+        gc::collect(&self.0, &request)
+    }
+
     fn shares_working_tree(&self) -> bool {
         B::SHARES_WORKING_TREE
     }
@@ -79,7 +115,8 @@ impl<B: Backend> RunService for Runs<B> {
 
 impl<B: Backend> RunAccess for Runs<B> {
     fn run_log(&self, run: &RunId) -> Result<RunLog, Error> {
-        self.0.with_run(run, |access| access.run_log(run))
+        let run_log = self.0.with_run(run, |access| access.run_log(run))?;
+        self.0.annotate(run_log)
     }
 
     fn progress(&self, run: &RunId, max_steps: usize) -> Result<Progress, Error> {

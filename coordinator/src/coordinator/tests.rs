@@ -76,7 +76,7 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     let coordinator = open(data.path());
     let all =
         dagmar_runs::Runs(coordinator.backend(History::at(data.path()), None, Arc::new(NoLogs)));
-    let listed = all.0.all_runs().unwrap();
+    let listed = dagmar_runs::Retention::all_runs(&all.0).unwrap();
     let names: Vec<_> = listed.iter().map(|run| (run.run_id.as_str(), run.status)).collect();
     assert_eq!(names, [("one", RunStatus::Succeeded), ("two", RunStatus::Succeeded)]);
     let run_log = all.run_log(&one).unwrap();

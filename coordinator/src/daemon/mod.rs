@@ -49,7 +49,7 @@ use crate::services::{
     worker_streams,
 };
 use crate::store::LocalStore;
-use crate::sweeper::{Kept, Sweeper};
+use crate::sweeper::Sweeper;
 use crate::{Coordinator, CoordinatorConfig, web};
 use dagmar_api::RunService;
 use dagmar_runs::History;
@@ -161,11 +161,10 @@ fn work(
     let coordinator =
         Coordinator::start(config, (handle, inputs), links).map_err(|error| no_thread(&error))?;
     let used = mirror.as_ref().map(|mirror| mirror.store().clone());
-    let backend = coordinator.backend(history.clone(), mirror.clone(), output.clone());
-    let service = dagmar_runs::Runs(backend.reading(blobs.clone()).allowing(&run_sinks));
-    let runs: Arc<dyn RunService> = Arc::new(service.clone());
-    let kept = Arc::new(Kept::of((history, mirror, backups), &output, &driver, &service, &blobs));
-    let _working = work_by_itself(kept.clone(), (&driver, &runs, &roster), &run_sinks, arguments)?;
+    let backend = coordinator.backend(history, mirror, output.clone());
+    let backend = backend.with_stores(blobs.clone(), output.clone(), backups).allowing(&run_sinks);
+    let runs: Arc<dyn RunService> = Arc::new(dagmar_runs::Runs(backend.clone()));
+    let _working = work_by_itself(backend, (&driver, &runs, &roster), &run_sinks, arguments)?;
     let revocations =
         Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
@@ -173,7 +172,7 @@ fn work(
     let (keys, list) = (authority.clone(), revocations.clone());
     let public = arguments.advertise.as_ref();
     let admission = services::Access::server(keys, list, elsewhere(public, address), used);
-    let routes = Routes::new(RunGrpc::server(runs.clone(), Some(kept)))
+    let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::pictures(runs.clone()))
         .add_service(Schedules::server(coordinator.handle().clone(), runs, &run_sinks))
         .add_service(Workers::server(door, output.clone()))
@@ -210,12 +209,12 @@ fn router(
 
 /// Starts the threads that no client asks for anything.
 fn work_by_itself(
-    kept: Arc<Kept>,
+    backend: crate::ClusterBackend,
     (driver, runs, roster): (&Handle, &Arc<dyn RunService>, &Option<Arc<Roster>>),
     run_sinks: &RunSinks,
     arguments: &CoordinatorArguments,
 ) -> Result<(Sweeper, Scheduler), Error> {
-    let sweeper = Sweeper::start(kept, arguments.keep_runs, roster.clone());
+    let sweeper = Sweeper::start(backend, arguments.keep_runs, roster.clone());
     let sweeper = sweeper.map_err(|error| no_thread(&error))?;
     let (driver, runs, roster) = (driver.clone(), runs.clone(), roster.clone());
     let scheduler = Scheduler::start(Needs { driver, runs, roster, run_sinks: run_sinks.clone() });

@@ -46,6 +46,12 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.RunService/ResolveRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/RetryRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/RemoveRuns", Roles(OPERATORS)),
+    ("/dagmar.v1.RunService/CollectGarbage", Roles(OPERATORS)),
+    ("/dagmar.v1.RunService/DiffRuns", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/GetArtifact", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/GetLineage", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/GetMetrics", Roles(VIEWERS)),
+    ("/dagmar.v1.RunService/GetRunLog", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/ApproveStep", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/Why", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/EstimateEnd", Roles(VIEWERS)),
@@ -125,8 +131,9 @@ pub fn is_for_leader(path: &str) -> bool {
 /// Streams on which a healthy client may send nothing for hours.
 const MAY_IDLE: [&str; 2] = ["/dagmar.v1.WorkerService/Lease", STORE_LOGS];
 /// All other streaming methods, except those of peers.
-const STREAMS: [&str; 9] = [
+const STREAMS: [&str; 10] = [
     "/dagmar.v1.RunService/GetRun",
+    "/dagmar.v1.RunService/GetRunLog",
     "/dagmar.v1.RunService/WatchRun",
     "/dagmar.v1.RunService/ReadLogs",
     "/dagmar.v1.BlobService/PutBlobs",

@@ -102,6 +102,12 @@ impl Blobs {
         self.store.content(blob)
     }
 
+    /// Opens a blob. For threads outside of the runtime.
+    pub fn open_file(&self, blob: Digest) -> Result<File, Error> {
+        self.bring(blob)?;
+        self.store.read(blob)
+    }
+
     fn bring(&self, blob: Digest) -> Result<(), Error> {
         match &self.shared {
             Some(shared) if !self.store.has(blob) => {

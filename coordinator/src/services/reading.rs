@@ -20,9 +20,10 @@ use dagmar_coordinator_core::effect::RunEvent;
 
 use super::here::{LiveRuns, no_such_run};
 use crate::handle::{Hold, Interest, Watched};
+use dagmar_api::is_inside;
 use dagmar_daemon::panics::isolated;
 use dagmar_daemon::spawn_thread;
-use dagmar_runs::logs::{self, PIECES_MAX, is_inside};
+use dagmar_runs::logs::{self, PIECES_MAX};
 use merge::Merge;
 
 /// The pause between two looks at the output of running attempts. Such a look asks the worker's

@@ -1,9 +1,10 @@
 //! `dagmar.v1.RunService`: checks each request, asks [`RunService`], and converts the answer.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use dagmar_common::error::{Code, Error};
@@ -20,7 +21,6 @@ use dagmar_common::record::again::RetrySelection;
 
 use super::streams::{Messages, on_demand, relay};
 use super::{Caller, source};
-use crate::sweeper::Kept;
 use dagmar_api::{
     Approval, NewCode, Reuse, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
 };
@@ -36,25 +36,30 @@ const GRAPH_PIECE_BYTES: usize = 1 << 20;
 /// The most steps in one progress answer, whatever was asked for.
 const PROGRESS_STEPS_MAX: usize = 1_000;
 
+/// Concurrent calls that hold large parts of run logs in memory. Further ones wait.
+const ANALYSES_MAX: usize = 2;
+
 /// The longest comment of an approval, with the name of who gives it.
 const APPROVAL_BYTES_MAX: usize = 1 << 10;
 
 /// The gRPC service on top of any [`RunService`].
 pub struct RunGrpc {
     runs: Arc<dyn RunService>,
-    /// Removes runs, where that is possible.
-    kept: Option<Arc<Kept>>,
+    analyses: Arc<Semaphore>,
 }
 
 impl RunGrpc {
-    pub fn server(runs: Arc<dyn RunService>, kept: Option<Arc<Kept>>) -> RunServiceServer<RunGrpc> {
-        let door = RunGrpc { runs, kept };
-        RunServiceServer::new(door).max_decoding_message_size(REQUEST_BYTES_MAX)
+    fn new(runs: Arc<dyn RunService>) -> Self {
+        RunGrpc { runs, analyses: Arc::new(Semaphore::new(ANALYSES_MAX)) }
+    }
+
+    pub fn server(runs: Arc<dyn RunService>) -> RunServiceServer<RunGrpc> {
+        RunServiceServer::new(RunGrpc::new(runs)).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
     /// The service for pictures of the same runs.
     pub fn pictures(runs: Arc<dyn RunService>) -> PictureServiceServer<RunGrpc> {
-        PictureServiceServer::new(RunGrpc { runs, kept: None })
+        PictureServiceServer::new(RunGrpc::new(runs))
     }
 
     /// Runs a question on a thread that may block.
@@ -69,6 +74,19 @@ impl RunGrpc {
             Ok(Err(error)) => Err(to_status(&error)),
             Err(_) => Err(to_status(&Error::new(Code::Internal, "the question ended in a panic"))),
         }
+    }
+
+    /// Runs a memory-intensive query. It keeps its permit until it ends, even if it is cancelled.
+    async fn analyze<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&dyn RunService) -> Result<T, Error> + Send + 'static,
+    ) -> Result<Response<T>, Status> {
+        let permit = self.analyses.clone().acquire_owned().await;
+        let query = move |runs: &dyn RunService| {
+            let _permit = permit;
+            query(runs)
+        };
+        self.ask(query).await.map(Response::new)
     }
 
     /// Opens a stream of events. Dropping the returned sender ends the threads that produce them.
@@ -88,6 +106,7 @@ impl RunGrpc {
 #[tonic::async_trait]
 impl run_service_server::RunService for RunGrpc {
     type GetRunStream = Messages<v1::GetRunResponse>;
+    type GetRunLogStream = Messages<v1::GetRunLogResponse>;
     type WatchRunStream = Messages<v1::WatchRunResponse>;
     type ReadLogsStream = Messages<v1::ReadLogsResponse>;
 
@@ -227,26 +246,56 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::RemoveRunsRequest>,
     ) -> Result<Response<v1::RemoveRunsResponse>, Status> {
-        let v1::RemoveRunsRequest { run_ids, sweep, bound } = request.into_inner();
-        let named = |all: &[String]| all.iter().map(|it| run_id(it)).collect::<Result<Vec<_>, _>>();
-        let runs: BTreeSet<RunId> = named(&run_ids)?.into_iter().collect();
-        let bound = bound.map(|it| named(&it.run_ids).map(|runs| (runs, it.bytes))).transpose()?;
-        let kept = self.kept.clone();
-        let remove = move |_: &dyn RunService| match kept {
-            Some(kept) => {
-                let (files, spared_files) = kept.remove(&runs)?;
-                Ok(v1::RemoveRunsResponse {
-                    files,
-                    spared_files,
-                    swept: sweep.map(|sweep| kept.sweep_files(sweep)).transpose()?,
-                    fitting: bound
-                        .map(|(runs, most)| kept.how_many_fit(&runs, most))
-                        .transpose()?,
-                })
-            }
-            None => Err(Error::new(Code::Usage, "this process does not keep ended runs")),
-        };
-        Ok(Response::new(self.ask(remove).await?))
+        self.ask(|runs| runs.remove(request.into_inner())).await.map(Response::new)
+    }
+
+    async fn collect_garbage(
+        &self,
+        request: Request<v1::CollectGarbageRequest>,
+    ) -> Result<Response<v1::CollectGarbageResponse>, Status> {
+        self.ask(|runs| runs.collect_garbage(request.into_inner())).await.map(Response::new)
+    }
+
+    async fn get_run_log(
+        &self,
+        request: Request<v1::GetRunLogRequest>,
+    ) -> Result<Response<Self::GetRunLogStream>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let chunks = self.ask(|runs| runs.run_log_json(request)).await?;
+        let messages = chunks.map(|json| Ok(v1::GetRunLogResponse { json: json? }));
+        Ok(Response::new(on_demand(extensions, messages)))
+    }
+
+    async fn diff_runs(
+        &self,
+        request: Request<v1::DiffRunsRequest>,
+    ) -> Result<Response<v1::DiffRunsResponse>, Status> {
+        self.analyze(|runs| runs.diff(request.into_inner())).await
+    }
+
+    async fn get_metrics(
+        &self,
+        request: Request<v1::GetMetricsRequest>,
+    ) -> Result<Response<v1::GetMetricsResponse>, Status> {
+        let run = run_id(&request.get_ref().run_id)?;
+        self.analyze(move |runs| runs.metrics(&run)).await
+    }
+
+    async fn get_artifact(
+        &self,
+        request: Request<v1::GetArtifactRequest>,
+    ) -> Result<Response<v1::GetArtifactResponse>, Status> {
+        let request = request.into_inner();
+        let run = run_id(&request.run_id)?;
+        let artifact = self.ask(move |runs| runs.artifact(&run, &request.path)).await?;
+        Ok(Response::new(v1::GetArtifactResponse { artifact: Some(artifact) }))
+    }
+
+    async fn get_lineage(
+        &self,
+        request: Request<v1::GetLineageRequest>,
+    ) -> Result<Response<v1::GetLineageResponse>, Status> {
+        self.analyze(|runs| runs.lineage(request.into_inner())).await
     }
 
     async fn pause_run(
@@ -269,7 +318,7 @@ impl run_service_server::RunService for RunGrpc {
             Caller::Member(member) => member.role.to_string(),
             Caller::Local | Caller::Nobody => String::new(),
         };
-        let is_coordinator = self.kept.is_some();
+        let is_coordinator = !self.runs.shares_working_tree();
         Ok(Response::new(v1::GetCallerResponse { role, is_coordinator }))
     }
 

@@ -123,7 +123,7 @@ impl From<v1::Counts> for Counts {
 /// Defines the conversions between one of our status types and its enum on the wire.
 macro_rules! statuses {
     ($ours:ident, $wire:ident, $to:ident, $back:ident, $($name:ident),+) => {
-        pub(super) fn $to(status: $ours) -> i32 {
+        pub fn $to(status: $ours) -> i32 {
             match status {
                 $($ours::$name => v1::$wire::$name as i32,)+
             }

@@ -16,7 +16,8 @@ use thiserror::Error;
 
 pub use access::{role, role_number};
 pub use basics::{
-    duration, id_bytes, named_value, request_id, span, system_time, timestamp, wall_time,
+    duration, id_bytes, named_value, request_id, run_status, span, system_time, timestamp,
+    wall_time,
 };
 pub use blob::{blob_piece, blob_pieces, digest_bytes, digests};
 pub use context::submitted_context;

@@ -74,14 +74,14 @@ fn a_run_in_a_file_is_shown_without_an_import() {
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let file = other.path("r.tar").display().to_string();
     assert_eq!(project.dagmar(&["export", "r", "-o", &file]).code, Some(0));
-    let shown = other.dagmar(&["open", "r.tar", "show", "@latest"]).out;
-    assert!(shown.contains("  logs   dagmar open r.tar logs r/tell"), "{shown}");
-    assert_eq!(other.dagmar(&["open", "r.tar", "logs", "r/load"]).out, "said\n");
-    let refused = other.dagmar(&["open", "r.tar", "retry", "r"]);
-    assert_eq!(refused.code, Some(2));
-    assert!(refused.err.contains("dagmar import r.tar"), "{refused:?}");
+    let shown = other.dagmar(&["show", "r.tar"]).out;
+    assert!(shown.contains("  logs   dagmar logs r.tar/tell"), "{shown}");
+    assert!(shown.contains("dagmar import r.tar"), "{shown}");
+    assert_eq!(other.dagmar(&["logs", "r.tar/load"]).out, "said\n");
+    assert_eq!(other.dagmar(&["logs", &format!("{file}/load:1")]).out, "said\n");
+    assert_eq!(other.dagmar(&["retry", "r.tar"]).code, Some(7));
 
-    let mut command = other.command(&["open", "r.tar"]);
+    let mut command = other.command(&["ui", "r.tar"]);
     command.env("TMPDIR", other.path("")).env_remove("DISPLAY").env_remove("WAYLAND_DISPLAY");
     command.stdout(File::create(other.path("address")).expect("the room can be written"));
     let page = RunningCommand::start(command);

@@ -50,7 +50,7 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
     assert!(again.err.contains("that is not this one"), "{again:?}");
 
     for times in ["once", "twice is once"] {
-        let back = project.dagmar(&["fetch", "r", "--on", on]);
+        let back = project.dagmar(&["import", "r", "--on", on]);
         assert_eq!((back.code, &*back.out, &*back.err), (Some(0), "r\n", ""), "{times}");
     }
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
@@ -69,7 +69,7 @@ fn a_run_of_a_cluster_is_looked_at_and_continued_elsewhere() {
     let cluster = Cluster::with(STEPS);
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let project = TestProject::with(STEPS);
-    let back = project.dagmar(&["fetch", "r", "--on", &cluster.address]);
+    let back = project.dagmar(&["import", "r", "--on", &cluster.address]);
     assert_eq!((back.code, &*back.err), (Some(0), ""));
     let file = cluster.dagmar(&["export", "r"]);
     assert_eq!((file.code, &*file.out), (Some(0), "r.tar\n"), "{file:?}");
@@ -135,7 +135,7 @@ fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
 
     let project = TestProject::with(steps);
     project.write("w.sh", mended);
-    assert_eq!(project.dagmar(&["fetch", "r", "--on", &cluster.address]).code, Some(0));
+    assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
     let plan = project.dagmar(&["plan", "--use-cached", "r"]);
     assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
     let again = project.dagmar(&["reproduce", "r"]);

@@ -36,20 +36,20 @@ fn a_pipeline_and_its_runs_are_drawn() {
     let picture = drawn(&["graph", "r", "-o", "svg"]);
     let says = "1 failed, 1 done\neach.1.work &amp; rest: exit 1: &lt;n&gt; is 5";
     assert!(picture.contains(&format!("each.*.work &amp; rest: {says}")), "{picture}");
-    let timeline = drawn(&["timeline", "r"]);
+    let timeline = drawn(&["graph", "--timeline", "r"]);
     assert!(timeline.contains("<title>each: failed</title>"), "{timeline}");
-    let items = drawn(&["timeline", "r/each"]);
+    let items = drawn(&["graph", "--timeline", "r/each"]);
     assert!(items.contains("1: 5") && items.contains("class=\"bar failed\""), "{items}");
-    let page = drawn(&["timeline", "r", "-o", "html"]);
+    let page = drawn(&["graph", "--timeline", "r", "-o", "html"]);
     assert_eq!(page.matches("<svg").count(), 2, "{page}");
     assert!(page.contains("&lt;n> is 5") && page.ends_with("</html>\n"), "{page}");
     assert!(page.contains("<li>each.1.work &amp; rest: failed: exit 1"), "{page}");
     assert!(page.contains("<title>each.1.work &amp; rest: failed</title>"), "{page}");
-    let missing = project.dagmar(&["timeline", "r/no"]);
+    let missing = project.dagmar(&["graph", "--timeline", "r/no"]);
     assert_eq!((missing.code, missing.out.as_str()), (Some(7), ""), "{}", missing.err);
 
     assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1));
-    let timeline = drawn(&["timeline", "r"]);
+    let timeline = drawn(&["graph", "--timeline", "r"]);
     let load = timeline.split("<g><title>").find(|row| row.starts_with("load: done"));
     let load = load.expect("the step has a row");
     assert!(load.contains("<title>before the run was retried: attempt 1: "), "{load}");
@@ -134,7 +134,7 @@ fn bash_completes_runs_and_their_steps() {
     assert_eq!(completed("dagmar graph pipe"), "pipeline.yaml");
     let on = cluster.address.replace(':', " : ");
     assert_eq!(completed(&format!("dagmar show --on {on} --token-file c/token rep")), "report-2");
-    assert_eq!(completed("dagmar timel"), "timeline");
+    assert_eq!(completed("dagmar metr"), "metrics");
 }
 
 #[test]

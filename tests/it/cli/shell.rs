@@ -55,7 +55,7 @@ fn a_step_that_failed_on_a_cluster_is_recreated_here() {
     assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     let (elsewhere, on) = (TestProject::new(), cluster.address.as_str());
     check(&elsewhere, &["r/last", "--on", on], SEEN);
-    let fetched = elsewhere.dagmar(&["fetch", "r", "--on", on]);
+    let fetched = elsewhere.dagmar(&["import", "r", "--on", on]);
     assert_eq!(fetched.code, Some(0), "{fetched:?}");
     drop(cluster);
     check(&elsewhere, &["r/last"], SEEN);

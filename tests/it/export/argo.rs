@@ -103,9 +103,9 @@ steps:
     export(&project);
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     assert_eq!(controller.run(), Phase::Failed);
-    let fetched = project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    let fetched = project.dagmar(&["import", "-c", "argo.yaml"]);
     assert_eq!((fetched.code, fetched.out.as_str()), (Some(0), "r\n"), "{}", fetched.err);
-    assert_eq!(project.dagmar(&["fetch", "-c", "argo.yaml"]).out, "");
+    assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "");
     project.remove("broken");
     let retried = project.dagmar(&["retry", "r"]);
     assert_eq!(retried.code, Some(0), "{}", retried.err);
@@ -131,7 +131,7 @@ steps:
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary-12345".to_owned())].into();
     assert_eq!(controller.run(), Phase::Succeeded);
-    assert_eq!(project.dagmar(&["fetch", "-c", "argo.yaml"]).out, "r\n");
+    assert_eq!(project.dagmar(&["import", "-c", "argo.yaml"]).out, "r\n");
     let told = "dagmar: `x` holds a secret; later steps get *** in its place\n";
     let greeting = "Hello {{workflow.name}} with ***\n";
     assert_eq!(project.dagmar(&["logs", "r/a"]).out, [greeting, told].concat());
@@ -154,7 +154,7 @@ steps:
     assert_eq!(controller.run(), Phase::Failed);
     let (laptop, store) =
         (TestProject::new(), format!("file://{}", project.path(".store").display()));
-    assert_eq!(laptop.dagmar(&["fetch", &store]).out, "r\n");
+    assert_eq!(laptop.dagmar(&["import", &store]).out, "r\n");
     drop(project);
     let mut retry = laptop.command(&["retry", "r"]);
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
@@ -194,7 +194,7 @@ steps:
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/k".to_owned(), "canary".to_owned())].into();
     assert_eq!(controller.run(), Phase::Failed);
-    project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    project.dagmar(&["import", "-c", "argo.yaml"]);
     let output = ["r/a", "r/tell"].map(|step| project.dagmar(&["logs", step]).out);
     assert_eq!(output, ["began\n", "6\n"], "{:#?}", controller.pods);
     assert_eq!(project.record("r").expect("it is there")["status"], "CANCELLED");
@@ -242,7 +242,7 @@ steps:
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.secrets = [("s/K".into(), "canary-12345".into()), ("s/O".into(), "".into())].into();
     assert_eq!(controller.run(), Phase::Failed);
-    project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    project.dagmar(&["import", "-c", "argo.yaml"]);
     let [trace, other] = ["r/a", "r/b"].map(|step| project.dagmar(&["logs", step]).out);
     assert!(trace.starts_with("00-"), "{trace}");
     assert_eq!(other, format!("*** unset {trace}"));

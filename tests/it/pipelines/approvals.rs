@@ -58,7 +58,7 @@ fn a_refused_step_fails() {
     assert_eq!(run.end().code, Some(1));
     assert_eq!(project.dagmar(&["logs", "r/back"]).out, "rolled back\n");
     assert!(project.dagmar(&["show", "r"]).out.contains("refused by "));
-    let timeline = project.dagmar(&["timeline", "r"]).out;
+    let timeline = project.dagmar(&["graph", "--timeline", "r"]).out;
     assert!(timeline.contains("class=\"bar failed\""), "{timeline}");
 }
 

@@ -1,6 +1,8 @@
 //! The conformance suite of `RunService`: every test runs against a directory and a cluster.
 
+mod inspection;
 mod lifecycle;
+mod retention;
 
 use std::sync::Arc;
 

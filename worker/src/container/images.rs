@@ -8,10 +8,6 @@ use super::engine::Engine;
 use super::order::Order;
 use crate::tenant;
 
-/// The variable of a task with the digest of the image that the task had in an earlier run. No
-/// graph may have a variable that begins with `DAGMAR_`.
-pub const EARLIER_IMAGE: &str = "_DAGMAR_EARLIER_IMAGE";
-
 /// An engine that takes longer counts as none.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 

@@ -16,7 +16,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-pub use images::{EARLIER_IMAGE, digests_here};
+pub use images::digests_here;
 pub use order::{ContainerExecutor, Order};
 
 use crate::executor::NOT_STARTED;

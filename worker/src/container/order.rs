@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::code::EARLIER_IMAGE;
 use dagmar_common::data::is_object;
 use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
 use serde::{Deserialize, Serialize};
 
-use super::{ARGUMENT, EARLIER_IMAGE};
+use super::ARGUMENT;
 use crate::executor::{Executor, TaskLaunch};
 use crate::stages::directory_of;
 use crate::task::variables;

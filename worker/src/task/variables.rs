@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::{env, fs};
 
+use dagmar_common::code::EARLIER_IMAGE;
 use dagmar_common::graph::Task;
 use dagmar_common::{metrics, parameter};
 use serde_json::{Map, Value as Json};
-
-use crate::container::EARLIER_IMAGE;
 
 /// Set for the steps of a cluster, and not for those of a local run.
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";

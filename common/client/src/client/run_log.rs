@@ -1,7 +1,5 @@
 //! A whole run, or its timeline, as it comes over the wire.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use dagmar_api::RunLog;
 use dagmar_common::error::Error;
@@ -11,9 +9,8 @@ use dagmar_common::record::{RunLogEntry, RunRecord};
 use dagmar_proto::convert::{Malformed, timeline_back, timeline_request};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_client::PictureServiceClient;
-use tokio::runtime::Runtime;
 
-use super::{ANSWER_BYTES_MAX, REPEATS, Request, malformed};
+use super::{ANSWER_BYTES_MAX, REPEATS, malformed};
 use crate::Client;
 
 impl Client {
@@ -23,14 +20,15 @@ impl Client {
             let request = request.clone();
             self.ask(|mut service| async move { service.get_run(request).await })
         })?;
-        let asked = self.asked.clone();
-        let mut parts = Parts { runtime: self.runtime.clone(), asked, stream };
-        let Some(v1::get_run_response::Part::Record(record)) = parts.next()? else {
+        let mut parts = self
+            .messages(stream)
+            .map(|message| message?.part.ok_or_else(|| malformed(Malformed("part"))));
+        let Some(v1::get_run_response::Part::Record(record)) = parts.next().transpose()? else {
             return Err(malformed(Malformed("record")));
         };
         let record = RunRecord::try_from(record).map_err(malformed)?;
         let (mut graph, mut first) = (Vec::new(), None);
-        while let Some(part) = parts.next()? {
+        while let Some(part) = parts.next().transpose()? {
             match part {
                 v1::get_run_response::Part::Graph(piece) => graph.extend_from_slice(&piece),
                 other => {
@@ -39,8 +37,7 @@ impl Client {
                 }
             }
         }
-        let rest = std::iter::from_fn(move || parts.next().transpose());
-        let parts = first.map(Ok).into_iter().chain(rest);
+        let parts = first.map(Ok).into_iter().chain(parts);
         let entries = parts.flat_map(|part| match part {
             Ok(v1::get_run_response::Part::Entries(several)) => {
                 let one = |entry: v1::RunLogEntry| RunLogEntry::try_from(entry).map_err(malformed);
@@ -73,28 +70,6 @@ impl Client {
             if is_last || whole.rows.len() >= question.most.min(page.total as usize) {
                 return Ok(whole);
             }
-        }
-    }
-}
-
-/// The messages of one story stream.
-struct Parts {
-    runtime: Arc<Runtime>,
-    asked: Request,
-    stream: tonic::Streaming<v1::GetRunResponse>,
-}
-
-impl Parts {
-    fn next(&mut self) -> Result<Option<v1::get_run_response::Part>, Error> {
-        let (within, message) = (self.asked.within, self.stream.message());
-        let message = self.runtime.block_on(async { tokio::time::timeout(within, message).await });
-        match message.map_err(|_| self.asked.no_answer(within))? {
-            Ok(Some(message)) => match message.part {
-                Some(part) => Ok(Some(part)),
-                None => Err(malformed(Malformed("part"))),
-            },
-            Ok(None) => Ok(None),
-            Err(status) => Err(self.asked.told(&status)),
         }
     }
 }

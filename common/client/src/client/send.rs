@@ -28,6 +28,9 @@ const SENT_WITHIN: Duration = Duration::from_secs(3_600);
 /// Uploads for one set of files, if `rm` removes some of the files meanwhile.
 const ROUNDS_MAX: u32 = 3;
 
+/// Blobs that one request downloads.
+const FETCH_BATCH: usize = 10_000;
+
 /// Files that changed and are named in a message.
 const NAMED_MAX: usize = 5;
 
@@ -74,11 +77,12 @@ impl Client {
         if files.is_empty() { Ok(()) } else { self.send_files(&files, None) }
     }
 
-    /// Brings blobs into a store.
-    pub fn fetch_blobs(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        if blobs.is_empty() {
-            return Ok(());
-        }
+    pub(super) fn fetch_missing(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
+        let missing: Vec<Digest> = blobs.iter().copied().filter(|blob| !store.has(*blob)).collect();
+        missing.chunks(FETCH_BATCH).try_for_each(|batch| self.fetch(batch, store))
+    }
+
+    fn fetch(&self, blobs: &[Digest], store: &BlobStore) -> Result<(), Error> {
         let request = v1::GetBlobsRequest { digests: digest_bytes(blobs.iter().copied()) };
         let mut service = BlobServiceClient::new(self.connection());
         let get = |_| async move { service.get_blobs(request).await };

@@ -44,10 +44,16 @@ const RIGHTS: &str = "
 /dagmar.v1.PictureService/GetTimeline    .vsoa..
 /dagmar.v1.RunService/ApproveStep        ..soa..
 /dagmar.v1.RunService/CancelRun          ..soa..
+/dagmar.v1.RunService/CollectGarbage     ...oa..
+/dagmar.v1.RunService/DiffRuns           .vsoa..
 /dagmar.v1.RunService/EstimateEnd        .vsoa..
+/dagmar.v1.RunService/GetArtifact        .vsoa..
 /dagmar.v1.RunService/GetCaller          .vsoa..
+/dagmar.v1.RunService/GetLineage         .vsoa..
+/dagmar.v1.RunService/GetMetrics         .vsoa..
 /dagmar.v1.RunService/GetProgress        .vsoa..
 /dagmar.v1.RunService/GetRun             .vsoa..
+/dagmar.v1.RunService/GetRunLog          .vsoa..
 /dagmar.v1.RunService/ListRuns           .vsoa..
 /dagmar.v1.RunService/PauseRun           ..soa..
 /dagmar.v1.RunService/ReadLogs           .vsoa..

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::data::DataFile;
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::Submission;
 
@@ -11,38 +11,16 @@ use super::Blobs;
 use crate::services::progress;
 
 impl Blobs {
-    /// Visits the files that steps of some runs keep for their next attempts. For threads outside
-    /// of the runtime.
-    pub fn each_kept(
-        &self,
-        is_wanted: impl Fn(&RunId) -> bool,
-        visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Error> {
-        let lists = progress::of(&self.store, is_wanted).into_iter().map(|(list, _)| list);
-        self.each_listed(lists.collect(), visit)
+    /// The listings of the checkpoints from which the steps of some runs would continue.
+    pub fn current_checkpoints(&self, is_selected: impl Fn(&RunId) -> bool) -> BTreeSet<Digest> {
+        progress::of(&self.store, is_selected).into_iter().map(|(listing, _)| listing).collect()
     }
 
-    /// The same for all that a run has ever kept, and for the files of its failed attempts.
-    pub fn each_ever_kept(&self, run: &RunId, visit: &mut dyn FnMut(Digest)) -> Result<(), Error> {
-        let lists = progress::ever_of(&self.store, run)?.into_iter().chain(self.marked(run)?);
-        self.each_listed(lists.collect(), visit)
-    }
-
-    fn each_listed(
-        &self,
-        lists: BTreeSet<Digest>,
-        visit: &mut dyn FnMut(Digest),
-    ) -> Result<(), Error> {
-        for list in lists {
-            visit(list);
-            match self.read(list) {
-                Ok(text) => DataFile::listed(&text)?.iter().for_each(|file| visit(file.blob)),
-                // Without its list a step begins anew.
-                Err(error) if error.code == Code::NotFound => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+    /// The listings of all checkpoints of a run, and of the files of its failed attempts. For
+    /// threads outside of the runtime.
+    pub fn all_checkpoints(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+        let listings = progress::ever_of(&self.store, run)?.into_iter().chain(self.marked(run)?);
+        Ok(listings.collect::<BTreeSet<_>>().into_iter().collect())
     }
 
     /// Notes the folders that a sent run brings along. Notes of this cluster's own leases win.

@@ -80,7 +80,7 @@ pub const SCENES: &[Scene] = &[
     },
     Scene {
         page: "docs/cli.md",
-        section: "Pictures",
+        section: "Diagrams",
         before: "dagmar run pipeline.yaml -q",
         words: &[("graph RUN", "graph @latest"), ("timeline RUN", "timeline @latest")],
     },
@@ -103,7 +103,7 @@ pub const SCENES: &[Scene] = &[
     },
     Scene {
         page: "docs/cli.md",
-        section: "Two runs compared",
+        section: "Comparing runs",
         before: "
             echo '
             parameters: {region: eu}

@@ -17,7 +17,7 @@ steps:
     let mut controller = Controller::submit(&project, "workflow.yaml", "r", &[]);
     controller.unlucky.push("a".to_owned());
     assert_eq!(controller.run(), Phase::Failed);
-    project.dagmar(&["fetch", "-c", "argo.yaml"]);
+    project.dagmar(&["import", "-c", "argo.yaml"]);
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "failed\n", "{:#?}", controller.pods);
 }
 

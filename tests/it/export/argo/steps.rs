@@ -46,7 +46,7 @@ steps:
         export(&project);
         let steps: [&[&str]; 4] = [&["count.0.add"], &["count.1.add"], &["check"], &[]];
         assert_eq!(steps.map(|step| execute(&project, step).code), [0, 0, 1, 1].map(Some));
-        project.dagmar(&["fetch", "-c", "argo.yaml"]);
+        project.dagmar(&["import", "-c", "argo.yaml"]);
         assert_eq!(project.dagmar(&["logs", "r/count.1.add"]).out, "ran\n", "{more}");
         let record = project.record("r").expect("it is there");
         assert_eq!(record["steps"]["count"]["status"], "CANCELLED", "{more}");

@@ -5,61 +5,60 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use dagmar_common::time::Span;
 
+use super::OutputFormat;
 use crate::commands::runs;
 
 #[derive(Clone, Debug, Args)]
 pub struct ExportArguments {
-    /// The ended run: a name, the beginning of one, or @latest
+    /// The ended run: an id, a unique prefix, or @latest
     #[arg(add = runs())]
     pub run: String,
     /// The file to write; RUN.tar if not given
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
-    /// Leave out the files that steps have handed on, and those of the project
+    /// Leave out the artifacts and the files of the project
     #[arg(long)]
     pub no_files: bool,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct ImportArguments {
-    /// A file from `dagmar export`
-    pub file: PathBuf,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct OpenArguments {
-    /// A file from `dagmar export`
-    pub file: PathBuf,
-    /// A question in place of the page, such as `show @latest` or `logs @latest/STEP`
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
-    pub question: Vec<String>,
+    /// A file from `dagmar export`, a store such as s3://BUCKET/PREFIX, or with --on a run of that
+    /// cluster. By default, the store that the configuration names
+    #[arg(value_name = "FILE|URL|RUN")]
+    pub source: Option<String>,
+    /// The configuration with which the runs were started
+    #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
+    pub config: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct CatalogArguments {
     #[command(subcommand)]
     pub action: CatalogAction,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum CatalogAction {
-    /// Say which step made a file, from which files, and which steps used it
+    /// Show which steps produced a file, from which inputs, and which steps used it
     Lineage {
-        /// A file of this directory, RUN:FILE, or the beginning of a SHA-256
+        /// A file in this directory, RUN:FILE, or a prefix of a SHA-256
         file: String,
     },
-    /// Print where files of runs are kept on this machine; those of a cluster are brought first
+    /// Print the local paths of artifacts, after downloading those of a cluster
     Path {
         /// RUN:FILE, or a whole SHA-256
         #[arg(required = true)]
         files: Vec<String>,
     },
-    /// Remove files that no run names any more
+    /// Delete files that no run references
     Gc {
-        /// The grace period: younger files stay
+        /// The grace period: newer files are kept
         #[arg(long, value_name = "TIME", value_parser = grace, default_value = "8d")]
         older_than: Span,
-        /// Say how much would go, and remove nothing
+        /// Count the files without deleting them
         #[arg(long)]
         dry_run: bool,
     },

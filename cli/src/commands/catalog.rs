@@ -1,0 +1,148 @@
+//! `dagmar catalog`: lineage and paths of artifacts, and garbage collection.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use dagmar_common::record::words::{format_bytes, format_count};
+use dagmar_common::time::Span;
+use dagmar_proto::convert::{duration, span};
+use dagmar_proto::v1;
+use dagmar_storage::hash;
+use serde_json::{Value as Json, json};
+
+use crate::arguments::{CatalogAction, CatalogArguments, OutputFormat};
+use crate::exit::Exit;
+use crate::failure::{Done, Failure};
+use crate::render::text::{escaped, step_name};
+use crate::session::{Session, print_json, print_line, stdout};
+
+const DAY: Span = Span(24 * 3_600 * 1_000_000);
+
+pub fn perform(session: &Session, arguments: &CatalogArguments) -> Done {
+    match &arguments.action {
+        CatalogAction::Lineage { file } => lineage(session, file, arguments.output),
+        CatalogAction::Path { files } => paths(session, files, arguments.output),
+        CatalogAction::Gc { older_than, dry_run } => {
+            collect_garbage(session, *older_than, *dry_run, arguments.output)
+        }
+    }?;
+    Ok(Exit::Success)
+}
+
+fn lineage(session: &Session, file: &str, output: OutputFormat) -> Result<(), Failure> {
+    let sha256_prefix = sha256_of(session, file)?;
+    let mut request = v1::GetLineageRequest { sha256_prefix, page_token: String::new() };
+    let (mut runs, mut omitted) = (Vec::<v1::RunLineage>::new(), 0);
+    loop {
+        let page = session.service.lineage(request.clone())?;
+        runs.extend(page.runs);
+        omitted += page.omitted_steps;
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    runs.reverse();
+    let first = runs.iter().find_map(|run| run.producers.first()?.artifact.as_ref());
+    let artifact = first.ok_or_else(|| {
+        Error::new(Code::NotFound, format!("no run here has produced {file}"))
+            .with_detail("only files that steps store with `catalog: {put: …}` are known")
+    })?;
+    if omitted > 0 {
+        session.notices().warn(format!("{} not shown", format_count(omitted, "more step")));
+    }
+    if output == OutputFormat::Json {
+        let runs: Vec<Json> = runs.iter().map(lineage_json).collect();
+        return Ok(print_json(&json!({ "artifact": artifact_json(artifact), "runs": runs }))?);
+    }
+    let mut out = stdout();
+    writeln!(out, "{}  {}", escaped(&artifact.path), escaped(&artifact.sha256))?;
+    for run in &runs {
+        for producer in &run.producers {
+            let inputs = producer.inputs.iter().map(|it| format!("{} {:.8}", it.path, it.sha256));
+            let inputs = Vec::from_iter(BTreeSet::from_iter(inputs)).join(", ");
+            let from = if inputs.is_empty() { "" } else { "  from " };
+            let step = step_name(&producer.step);
+            writeln!(out, "  made by {}/{step}{from}{}", run.run_id, escaped(&inputs))?;
+        }
+    }
+    for run in &runs {
+        for step in &run.consumers {
+            writeln!(out, "  used by {}/{}", run.run_id, step_name(step))?;
+        }
+    }
+    Ok(out.flush()?)
+}
+
+fn lineage_json(run: &v1::RunLineage) -> Json {
+    let producers = run.producers.iter().map(|producer| {
+        let inputs: Vec<Json> = producer.inputs.iter().map(artifact_json).collect();
+        json!({ "step": producer.step, "inputs": inputs })
+    });
+    let producers: Vec<Json> = producers.collect();
+    json!({ "run_id": run.run_id, "producers": producers, "consumers": run.consumers })
+}
+
+fn artifact_json(artifact: &v1::Artifact) -> Json {
+    json!({ "path": artifact.path, "sha256": artifact.sha256, "size": artifact.size })
+}
+
+/// Resolves `RUN:FILE` or a file in the working directory. Anything else is taken as a hash.
+fn sha256_of(session: &Session, argument: &str) -> Result<String, Error> {
+    if let Some((run, path)) = argument.split_once(':') {
+        return Ok(session.service.artifact(&session.service.resolve(run)?, path)?.sha256);
+    }
+    let path = session.project.root().join(argument);
+    if !path.is_file() {
+        return Ok(argument.to_owned());
+    }
+    let digest = File::open(&path).and_then(hash);
+    digest.map(|it| it.to_string()).map_err(|error| Error::storage("read", &path, &error))
+}
+
+/// Prints the paths of artifacts in the local catalog, after downloading those that it lacks.
+fn paths(session: &Session, files: &[String], output: OutputFormat) -> Result<(), Failure> {
+    let digest = |file: &String| {
+        Digest::from_hex(&sha256_of(session, file)?).ok_or_else(|| {
+            Error::new(Code::Usage, format!("{file} is neither RUN:FILE nor a SHA-256"))
+                .with_help("dagmar catalog path RUN:FILE")
+        })
+    };
+    let blobs = files.iter().map(digest).collect::<Result<Vec<Digest>, Error>>()?;
+    let catalog = session.directory.catalog()?;
+    session.service.download_blobs(&blobs, catalog)?;
+    // Opening a blob verifies it.
+    let path = |blob| catalog.read(blob).map(|_| catalog.path(blob).display().to_string());
+    let paths = blobs.into_iter().map(path).collect::<Result<Vec<String>, Error>>()?;
+    match output {
+        OutputFormat::Json => print_json(&json!(paths))?,
+        OutputFormat::Table => paths.iter().try_for_each(print_line)?,
+    }
+    Ok(())
+}
+
+fn collect_garbage(
+    session: &Session,
+    grace_period: Span,
+    dry_run: bool,
+    output: OutputFormat,
+) -> Result<(), Failure> {
+    let request = v1::CollectGarbageRequest { grace_period: Some(duration(grace_period)), dry_run };
+    let v1::CollectGarbageResponse { files, bytes, added_grace_period } =
+        session.service.collect_garbage(request)?;
+    if let added @ 1.. = span(&added_grace_period.unwrap_or_default()).0 {
+        let days = format_count(added / DAY.0, "day");
+        session.hint(&format!("files stay {days} longer: a shared store does not record each use"));
+    }
+    let verb = if dry_run { "would remove" } else { "removed" };
+    match output {
+        OutputFormat::Json => print_json(&json!({ "files": files, "bytes": bytes }))?,
+        OutputFormat::Table => {
+            print_line(format!("{verb} {}, {}", format_count(files, "file"), format_bytes(bytes)))?;
+        }
+    }
+    Ok(())
+}

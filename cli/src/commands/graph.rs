@@ -1,0 +1,197 @@
+//! `dagmar graph`: draws the graph of a pipeline or a run, or the timeline of a run.
+
+use std::io::{IsTerminal as _, Write};
+use std::path::Path;
+
+use dagmar_api::{Entries, RunService, no_such_step};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Graph, decode, encode};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::follow::LogQuestion;
+use dagmar_common::record::timeline::{Row, TimelineQuestion};
+use dagmar_common::record::{NodeStatus, RunSummary};
+use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
+
+use crate::arguments::{GraphArguments, GraphFormat};
+use crate::exit::Exit;
+use crate::failure::{Done, Failure};
+use crate::render::output::{OutputPrinter, OutputStyle};
+use crate::render::report::{self, HtmlText};
+use crate::render::tail::Tail;
+
+use super::source;
+use crate::session::{Session, Target, stdout};
+
+const ROWS_MAX: usize = 2_000;
+/// Limits on the composites that a timeline expands, each of which costs a pass over the run log.
+const PARTS_MAX: u64 = 100;
+const STEPS_READ_MAX: u64 = 500_000;
+/// A composite with more rows shows only the failed ones.
+const INNER_ROWS_MAX: usize = 50;
+
+pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
+    let (file, mut out) = (Path::new(&arguments.target), stdout());
+    let default = if arguments.timeline { GraphFormat::Svg } else { GraphFormat::Mermaid };
+    let format = arguments.output.unwrap_or(default);
+    if arguments.timeline && !matches!(format, GraphFormat::Svg | GraphFormat::Html) {
+        return Err(Error::new(Code::Usage, "a timeline is drawn as svg or html").into());
+    }
+    if !arguments.timeline && session.project.root().join(file).is_file() {
+        let mut source = source::of(session, "graph", Some(file), &arguments.parameters)?;
+        source.is_for_later = true;
+        let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
+        let damaged = |error| Error::new(Code::Internal, format!("the graph is damaged: {error}"));
+        let graph = decode(&compiled.graph).map_err(damaged)?;
+        write(&mut out, &graph, Box::new(std::iter::empty()), format, &arguments.target)?;
+    } else {
+        let (service, Target { run, path, .. }) =
+            (&*session.service, session.resolve(&arguments.target)?);
+        if format == GraphFormat::Html {
+            write_report(service, &run, &mut out)?;
+        } else if arguments.timeline {
+            let svg = timeline(service, &service.summary(&run)?, &path.unwrap_or_default())?;
+            out.write_all(svg.as_bytes())?;
+        } else {
+            let run_log = service.run_log(&run)?;
+            write(&mut out, &run_log.decode_graph()?, run_log.entries, format, run.as_str())?;
+        }
+    }
+    out.flush()?;
+    Ok(Exit::Success)
+}
+
+fn write(
+    out: &mut impl Write,
+    graph: &Graph,
+    entries: Entries,
+    format: GraphFormat,
+    title: &str,
+) -> Result<(), Failure> {
+    match format {
+        GraphFormat::Svg => out.write_all(draw(graph, entries, SvgLinks::None)?.as_bytes())?,
+        GraphFormat::Html => {
+            report::begin(out, title)?;
+            report::picture(out, "Steps", &draw(graph, entries, SvgLinks::None)?)?;
+            report::end(out)?;
+        }
+        GraphFormat::Mermaid => {
+            out.write_all(mermaid(graph, &StepStates::read(graph, entries)?).as_bytes())?;
+        }
+        GraphFormat::Dot => {
+            out.write_all(dot(graph, &StepStates::read(graph, entries)?).as_bytes())?;
+        }
+        GraphFormat::Json => {
+            writeln!(out, "{:#}", json(graph, &StepStates::read(graph, entries)?))?
+        }
+        GraphFormat::Proto if std::io::stdout().is_terminal() => {
+            return Err(Error::new(Code::Usage, "binary output is not written to a terminal")
+                .with_help("dagmar graph FILE -o proto > graph.pb")
+                .into());
+        }
+        GraphFormat::Proto => out.write_all(&encode(graph))?,
+    }
+    Ok(())
+}
+
+fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Result<String, Error> {
+    let run = &summary.run_id;
+    let query = TimelineQuestion { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
+    let mut rows = service.timeline(run, &query)?.rows;
+    if rows.is_empty() && !path.is_empty() {
+        return Err(no_such_step(run, path));
+    }
+    let (mut start, mut end) =
+        (summary.submitted, summary.ended.unwrap_or_else(dagmar_daemon::clock::wall));
+    if !path.is_empty() {
+        // A part of a long run fills the whole diagram.
+        start = rows.iter().filter_map(|row| row.ready.or(row.began)).min().unwrap_or(start);
+        if rows.iter().all(|row| row.status.has_ended()) {
+            end = rows.iter().filter_map(|row| row.ended).max().unwrap_or(end);
+        }
+    }
+    expand(service, run, &mut rows, PARTS_MAX.min(STEPS_READ_MAX / summary.counts.all().max(1)))?;
+    Ok(timeline_svg(&rows, start, end))
+}
+
+/// Inserts the rows of composites below them: failed ones first, then the outermost.
+fn expand(
+    service: &dyn RunService,
+    run: &RunId,
+    rows: &mut Vec<Row>,
+    limit: u64,
+) -> Result<(), Error> {
+    let mut expanded = Vec::new();
+    for _ in 0..limit {
+        let is_collapsed = |row: &Row| row.counts.all() > 0 && !expanded.contains(&row.path);
+        let order = |row: &Row| (row.status != NodeStatus::Failed, row.path.matches('.').count());
+        let collapsed = rows.iter().enumerate().filter(|(_, row)| is_collapsed(row));
+        let next = collapsed.min_by_key(|(_, row)| order(row));
+        let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else { break };
+        expanded.push(row.path.clone());
+        let path = row.path.to_string();
+        let mut query = TimelineQuestion { path, most: INNER_ROWS_MAX, ..<_>::default() };
+        let mut inner = service.timeline(run, &query)?;
+        if inner.total > inner.rows.len() as u64 {
+            query.statuses = vec![NodeStatus::Failed];
+            inner = service.timeline(run, &query)?;
+        }
+        let below = index + 1;
+        rows.splice(below..below, inner.rows);
+    }
+    Ok(())
+}
+
+/// Writes a self-contained HTML report of a run.
+fn write_report(
+    service: &dyn RunService,
+    run: &RunId,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
+    let summary = service.summary(run)?;
+    let run_log = service.run_log(run)?;
+    let graph = run_log.decode_graph()?;
+    report::begin(out, run.as_str())?;
+    report::facts(out, &summary, &run_log.record)?;
+    report::reasons(out, &service.why(run, None)?)?;
+    report::picture(out, "Timeline", &timeline(service, &summary, "")?)?;
+    // A graph that is too large to draw is omitted.
+    if let Ok(graph) = draw(&graph, run_log.entries, SvgLinks::None) {
+        report::picture(out, "Steps", &graph)?;
+    }
+    write_output(service, run, out)?;
+    report::end(out)?;
+    Ok(())
+}
+
+/// Writes the tail of each attempt's output, up to the size limit of a report.
+fn write_output(
+    service: &dyn RunService,
+    run: &RunId,
+    out: &mut impl Write,
+) -> Result<(), Failure> {
+    out.write_all(b"<h2>Output</h2>\n<pre>")?;
+    // Control characters other than colours are escaped, as on a terminal.
+    let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
+    let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
+    let (mut tail, mut remaining) = (Tail::default(), report::OUTPUT_BYTES_MAX);
+    for chunk in service.logs(run, LogQuestion::default())? {
+        let mut chunk = chunk?;
+        chunk.bytes = report::without_colors(&chunk.bytes);
+        for chunk in tail.take(chunk) {
+            remaining = remaining.saturating_sub(chunk.bytes.len());
+            printer.print(&chunk, &mut |_| {})?;
+        }
+        if remaining == 0 {
+            break;
+        }
+    }
+    for chunk in tail.end() {
+        printer.print(&chunk, &mut |_| {})?;
+    }
+    printer.finish()?;
+    out.write_all(b"</pre>\n")?;
+    if remaining == 0 {
+        report::more_output(out, run)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,65 @@
+//! `dagmar import`: copies ended runs into this directory from a bundle, a store or a cluster.
+
+use std::path::Path;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_standalone::{bundle, download};
+
+use super::config;
+use crate::arguments::ImportArguments;
+use crate::exit::Exit;
+use crate::failure::Done;
+use crate::pipeline;
+use crate::session::{Session, print_line};
+
+/// `cluster` is the address that `--on` or the environment gives.
+pub fn perform(session: &Session, arguments: &ImportArguments, cluster: Option<&str>) -> Done {
+    let runs = match (arguments.source.as_deref(), cluster) {
+        (None, _) => download::store(&configured_store(session, arguments)?, &session.directory)?,
+        (Some(url), _) if is_url(url) => download::store(url, &session.directory)?,
+        (Some(file), None) => import_file(session, file)?,
+        (Some(run), Some(_)) if names_run(arguments) => {
+            let run = session.resolve_run("import", run)?;
+            download::run(&*session.service, &session.directory, &run)?;
+            vec![run]
+        }
+        (Some(_), Some(address)) => {
+            let message = format!("runs are imported into a directory, not into {address}");
+            let help = "dagmar import FILE --local    without --on, imports them here";
+            return Err(Error::new(Code::Usage, message).with_help(help).into());
+        }
+    };
+    runs.iter().try_for_each(print_line)?;
+    Ok(Exit::Success)
+}
+
+/// Whether the source can be a run of a cluster.
+pub fn names_run(arguments: &ImportArguments) -> bool {
+    let source = arguments.source.as_deref();
+    source.is_some_and(|source| !is_url(source) && !bundle::is_bundle(Path::new(source)))
+}
+
+fn is_url(source: &str) -> bool {
+    source.contains("://")
+}
+
+fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
+    if !Path::new(file).exists() {
+        return Err(with_usage(Error::new(Code::NotFound, format!("there is no file {file}"))));
+    }
+    bundle::import(&session.directory, Path::new(file))
+}
+
+fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
+    pipeline::shared_store(&config::choose(session, arguments.config.as_deref()))
+        .ok_or_else(|| with_usage(Error::new(Code::Usage, "no source is given")))
+}
+
+fn with_usage(error: Error) -> Error {
+    error
+        .with_help("dagmar import FILE    from a bundle")
+        .with_help("dagmar import RUN --on ADDRESS    from a cluster")
+        .with_help("dagmar import s3://BUCKET/PREFIX    from a store")
+        .with_help("dagmar import -c FILE    from the store that a configuration names")
+}

@@ -1,0 +1,72 @@
+//! Selection of one step, or one attempt, from a run log.
+
+use dagmar_common::error::{Code, Error, shell_word, visible};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::{RunLogEntry, spread};
+
+use crate::{bracketed, is_inside};
+
+/// Keeps the entries at or below a dot path, and those that lead to it.
+#[derive(Debug)]
+pub struct StepFilter {
+    path: Option<String>,
+    attempt: Option<u32>,
+    found_step: bool,
+    found_attempt: bool,
+}
+
+impl StepFilter {
+    /// Without a path, every entry is kept.
+    pub fn new(path: Option<String>, attempt: Option<u32>) -> Self {
+        StepFilter { path, attempt, found_step: false, found_attempt: false }
+    }
+
+    /// Passes the selected parts of the next entry to `keep`.
+    pub fn apply<E>(
+        &mut self,
+        entry: RunLogEntry,
+        keep: &mut dyn FnMut(RunLogEntry) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some(selected) = self.path.as_deref() else { return keep(entry) };
+        spread(entry, &mut |mut entry| {
+            let path = match &mut entry {
+                RunLogEntry::Node(node) => {
+                    if let Some(number) = self.attempt.filter(|_| *node.path == *selected) {
+                        node.attempts = node.attempt(number).cloned().into_iter().collect();
+                        self.found_attempt |= !node.attempts.is_empty();
+                    }
+                    node.path.clone()
+                }
+                RunLogEntry::Frame(frame) => frame.path.clone(),
+                RunLogEntry::Alike(_) => return Ok(()),
+            };
+            self.found_step |= *path == *selected;
+            if is_inside(&path, selected) || is_inside(selected, &path) {
+                keep(entry)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Fails if the step or the attempt was not among the entries.
+    pub fn check_found(&self, run: &RunId) -> Result<(), Error> {
+        match (&self.path, self.attempt) {
+            (Some(path), _) if !self.found_step => Err(no_such_step(run, path)),
+            (Some(path), Some(number)) if !self.found_attempt => {
+                Err(no_such_attempt(run, path, number))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+pub fn no_such_step(run: &RunId, path: &str) -> Error {
+    Error::new(Code::NotFound, format!("{run} has no step {}", visible(&bracketed(path))))
+        .with_help(format!("dagmar show {run}"))
+}
+
+pub fn no_such_attempt(run: &RunId, path: &str, number: u32) -> Error {
+    let step = format!("{run}/{}", bracketed(path));
+    Error::new(Code::NotFound, format!("{step} has no attempt {number}"))
+        .with_help(format!("dagmar show {}", shell_word(&step)))
+}

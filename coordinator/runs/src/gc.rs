@@ -1,0 +1,100 @@
+//! Garbage collection of the blobs that nothing references: mark and sweep, with a grace period.
+
+use std::collections::{BTreeSet, HashSet};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::RunSummary;
+use dagmar_common::time::{Span, WallTime};
+use dagmar_daemon::clock;
+use dagmar_proto::convert::{duration, span};
+use dagmar_proto::v1;
+use dagmar_storage::REUPLOAD_AFTER;
+
+use crate::archive::Archive;
+use crate::{Backend, blobs};
+
+pub(crate) fn collect(
+    backend: &impl Backend,
+    request: &v1::CollectGarbageRequest,
+) -> Result<v1::CollectGarbageResponse, Error> {
+    // A default of zero would delete the uploads of runs that are about to be submitted.
+    let grace = request.grace_period.filter(|it| it.seconds >= 0 && it.nanos >= 0);
+    let grace = grace.ok_or_else(|| Error::new(Code::Usage, "a grace period is required"))?;
+    backend.prepare_deletion()?;
+    let (now, runs) = (clock::wall(), backend.all_runs()?);
+    if let Some(damage) = backend.unreadable_runs()?.into_iter().next() {
+        return Err(Error::new(Code::Damaged, "nothing is removed: a run cannot be read")
+            .with_detail(damage)
+            .with_detail("its files would appear to be unreferenced")
+            .with_help("dagmar ls --all    lists the runs that cannot be read"));
+    }
+    // A live run references a blob only after the step that stored it has ended.
+    let needed_since = minus(now, span(&grace)).min(oldest_live(&runs).unwrap_or(now));
+    let added = if backend.has_shared_store() && needed_since < now {
+        Span::from(REUPLOAD_AFTER)
+    } else {
+        Span(0)
+    };
+    let cutoff = minus(needed_since, added);
+    let old = backend.blobs_older_than(clock::system(cutoff))?;
+    let mut garbage = unreferenced(backend, old.into_iter().collect(), &BTreeSet::new())?;
+    // Only another coordinator may know which checkpoint of a step is the current one.
+    for run in &runs {
+        if garbage.is_empty() {
+            break;
+        }
+        for listing in backend.checkpoints_of(&run.run_id)? {
+            blobs::each_of_checkpoint(listing, backend, &mut |blob| _ = garbage.remove(&blob))?;
+        }
+    }
+    let garbage = Vec::from_iter(garbage);
+    let mut sizes = backend.blob_sizes(&garbage)?;
+    if !request.dry_run {
+        let deleted = backend.delete_unused(&garbage, cutoff)?;
+        backend.finish_collection(&deleted)?;
+        let deleted: HashSet<Digest> = deleted.into_iter().collect();
+        sizes.retain(|(blob, _)| deleted.contains(blob));
+    }
+    Ok(v1::CollectGarbageResponse {
+        files: sizes.len() as u64,
+        bytes: sizes.iter().map(|(_, size)| size).sum(),
+        added_grace_period: Some(duration(added)),
+    })
+}
+
+/// The candidates that nothing references, apart from the `removed` runs. Fails if any other
+/// run cannot be read.
+pub fn unreferenced(
+    backend: &impl Backend,
+    mut candidates: HashSet<Digest>,
+    removed: &BTreeSet<RunId>,
+) -> Result<HashSet<Digest>, Error> {
+    let history = &backend.history()?;
+    let read = |blob| backend.read_blob(blob);
+    for run in backend.all_runs()?.iter().filter(|run| !removed.contains(&run.run_id)) {
+        if candidates.is_empty() {
+            return Ok(candidates);
+        }
+        let mark = &mut |blob| _ = candidates.remove(&blob);
+        let current = backend.with_run(&run.run_id, |access| access.run_log(&run.run_id))?;
+        let generation = current.record.generation;
+        blobs::each(current, &read, mark)?;
+        for archive in Archive::all(history, &run.run_id)? {
+            if archive.manifest.record.generation != generation {
+                blobs::each(archive.run_log()?, &read, mark)?;
+            }
+        }
+    }
+    backend.each_root(removed, &mut |blob| _ = candidates.remove(&blob))?;
+    Ok(candidates)
+}
+
+/// When the oldest run that has not ended was submitted.
+pub(crate) fn oldest_live(runs: &[RunSummary]) -> Option<WallTime> {
+    runs.iter().filter(|run| run.ended.is_none()).map(|run| run.submitted).min()
+}
+
+fn minus(time: WallTime, span: Span) -> WallTime {
+    WallTime(time.0.saturating_sub_unsigned(span.0).max(0))
+}

@@ -1,0 +1,187 @@
+//! Removal of ended runs, with their output and the blobs that no other run references.
+
+use std::collections::{BTreeSet, HashSet};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_daemon::clock;
+use dagmar_proto::convert::{run_status, wall_time};
+use dagmar_proto::v1;
+
+use crate::archive::Archive;
+use crate::gc::{oldest_live, unreferenced};
+use crate::{Backend, Footprint, History, blobs};
+
+/// Scans of all runs for one removal. Each concurrent submission invalidates the current scan.
+const SCANS_MAX: u32 = 3;
+/// Blobs that are deleted at a time, while submissions wait.
+const BATCH_BLOBS: usize = 128;
+
+pub(crate) fn remove(
+    backend: &impl Backend,
+    request: &v1::RemoveRunsRequest,
+) -> Result<v1::RemoveRunsResponse, Error> {
+    backend.prepare_deletion()?;
+    let runs: BTreeSet<RunId> = match (&*request.run_ids, &request.policy) {
+        ([], policy) => select(backend, &policy.clone().unwrap_or_default())?,
+        (ids, None) => ids.iter().map(|id| check_run_id(id)).collect::<Result<_, _>>()?,
+        (_, Some(_)) => {
+            return Err(Error::new(Code::Usage, "both run ids and a policy are given"));
+        }
+    };
+    runs.iter().try_for_each(|run| backend.await_archive(run).map(drop))?;
+    let run_ids = runs.iter().map(RunId::to_string).collect();
+    let mut response = v1::RemoveRunsResponse { run_ids, ..Default::default() };
+    if request.dry_run || runs.is_empty() {
+        return Ok(response);
+    }
+
+    let (history, mut footprint) = (backend.history()?, Footprint::default());
+    for run in &runs {
+        match add_footprint(backend, &history, run, &mut footprint) {
+            // Otherwise a damaged run could never be removed.
+            Err(error) if matches!(error.code, Code::Damaged | Code::Newer | Code::Storage) => {
+                response.warnings.push(format!("data of {run} may remain: {error}"));
+            }
+            result => result?,
+        }
+    }
+    backend.begin_removal(&runs, &mut footprint)?;
+    let mut deleted = Vec::new();
+    match delete_blobs_of(backend, &runs, footprint.blobs.clone(), &mut deleted) {
+        Ok(spared) => response.spared_files = spared as u64,
+        // Garbage collection deletes them later.
+        Err(error) => response.warnings.push(format!("files of these runs remain: {error}")),
+    }
+    response.deleted_files = deleted.len() as u64;
+    backend.finish_removal(&runs, footprint, &deleted)?;
+    // The archives go last: after a crash they still say what else has to be deleted.
+    history.remove(&runs)?;
+    tracing::info!(runs = runs.len(), files = deleted.len(), "removed runs on request");
+    Ok(response)
+}
+
+/// Adds the archived generations and the checkpoints of a run.
+pub fn add_footprint(
+    backend: &impl Backend,
+    history: &History,
+    run: &RunId,
+    footprint: &mut Footprint,
+) -> Result<(), Error> {
+    for listing in backend.checkpoints_of(run)? {
+        blobs::each_of_checkpoint(listing, backend, &mut |it| _ = footprint.blobs.insert(it))?;
+    }
+    let archives = Archive::all(history, run)?;
+    archives.iter().try_for_each(|it| footprint.add(it.run_log()?, it.entries(), backend))
+}
+
+/// Deletes the candidates that no other run references or is about to reference. Returns the
+/// number of unreferenced ones that had to be spared.
+fn delete_blobs_of(
+    backend: &impl Backend,
+    removed: &BTreeSet<RunId>,
+    mut candidates: HashSet<Digest>,
+    deleted: &mut Vec<Digest>,
+) -> Result<usize, Error> {
+    for _ in 0..SCANS_MAX {
+        let (now, mut submissions) = (clock::wall(), 0);
+        backend.block_submissions(&mut |count| {
+            submissions = count;
+            Ok(())
+        })?;
+        // Read before the scan: a run that has ended by now has recorded all of its blobs.
+        let live_since = oldest_live(&backend.all_runs()?);
+        candidates = unreferenced(backend, candidates, removed)?;
+        // A worker that finds a blob in a shared store relies on it without telling anybody.
+        if live_since.is_some() && backend.has_shared_store() {
+            break;
+        }
+        let mut is_stale = false;
+        for batch in Vec::from_iter(candidates.clone()).chunks(BATCH_BLOBS) {
+            backend.block_submissions(&mut |count| {
+                is_stale = count != submissions;
+                if !is_stale {
+                    let unused = backend.delete_unused(batch, live_since.unwrap_or(now))?;
+                    deleted.extend(unused.into_iter().filter(|blob| candidates.remove(blob)));
+                }
+                Ok(())
+            })?;
+            if is_stale {
+                break;
+            }
+        }
+        if !is_stale {
+            break;
+        }
+    }
+    Ok(candidates.len())
+}
+
+fn select(backend: &impl Backend, policy: &v1::RetentionPolicy) -> Result<BTreeSet<RunId>, Error> {
+    if *policy == v1::RetentionPolicy::default() {
+        return Err(Error::new(Code::Usage, "no runs are selected")
+            .with_help("dagmar rm RUN")
+            .with_help("dagmar rm --before 30d    removes runs that ended over 30 days ago")
+            .with_help("dagmar rm --pipeline night --keep 30    keeps its newest 30 runs")
+            .with_help("dagmar rm --keep-size 20GB    keeps the newest that fit in 20 GB"));
+    }
+    let all = backend.all_runs()?;
+    let newest_first: Vec<_> = all.iter().rev().filter(|run| matches(policy, run)).collect();
+    let fitting = policy.keep_bytes.map(|bytes| count_fitting(backend, &newest_first, bytes));
+    let fitting = fitting.transpose()?;
+    if let (Some(0), None, Some(newest)) = (fitting, policy.keep_count, newest_first.first()) {
+        let run = &newest.run_id;
+        let message =
+            format!("nothing is removed: the newest run, {run}, is larger than --keep-size");
+        return Err(Error::new(Code::Usage, message)
+            .with_detail("all runs would be removed")
+            .with_help(format!("dagmar rm {run}    removes only that run"))
+            .with_help("add --keep 1    keeps the newest run, whatever its size"));
+    }
+    let keep = policy.keep_count.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+    let before = policy.ended_before.as_ref().map(wall_time);
+    let is_old = |run: &&RunSummary| before.is_none_or(|at| run.ended.is_some_and(|e| e < at));
+    let selected = newest_first.into_iter().skip(fitting.max(keep).unwrap_or(0)).filter(is_old);
+    Ok(selected.map(|run| run.run_id.clone()).collect())
+}
+
+/// The length of the longest prefix of `runs` that fits in `limit` bytes. Blobs that runs share
+/// count once.
+fn count_fitting(backend: &impl Backend, runs: &[&RunSummary], limit: u64) -> Result<usize, Error> {
+    let (history, mut counted, mut bytes) = (backend.history()?, HashSet::new(), 0);
+    for (index, run) in runs.iter().map(|run| &run.run_id).enumerate() {
+        if !backend.await_archive(run)? {
+            continue;
+        }
+        let mut footprint = Footprint::default();
+        add_footprint(backend, &history, run, &mut footprint)?;
+        let new: Vec<_> = footprint.blobs.into_iter().filter(|it| counted.insert(*it)).collect();
+        bytes += backend.blob_sizes(&new)?.iter().map(|(_, size)| size).sum::<u64>();
+        bytes += history.bytes_of(run)?;
+        // The archives of a directory contain the output; those of a cluster do not.
+        if Archive::newest(&history, run)?.is_some_and(|it| it.manifest.logs.is_empty()) {
+            bytes += footprint.output_bytes;
+        }
+        if bytes > limit {
+            return Ok(index);
+        }
+    }
+    Ok(runs.len())
+}
+
+/// Whether a run has ended and matches the filters of a policy.
+fn matches(policy: &v1::RetentionPolicy, run: &RunSummary) -> bool {
+    let status = run_status(run.status);
+    run.status != RunStatus::Running
+        && (policy.statuses.is_empty() || policy.statuses.contains(&status))
+        && policy.pipeline.as_ref().is_none_or(|pipeline| run.is_of(pipeline))
+        && policy.tag.as_ref().is_none_or(|tag| *tag == run.tag)
+        && policy.submitted_since.as_ref().is_none_or(|since| run.submitted >= wall_time(since))
+}
+
+/// The error for an attempt to remove a live or interrupted run.
+pub fn not_ended(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("{run} has not ended"))
+        .with_help(format!("dagmar cancel {run}    and then remove it"))
+}

@@ -1,0 +1,108 @@
+//! What removal and garbage collection need from a backend.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::SystemTime;
+
+use dagmar_api::{Entries, RunLog};
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::record::RunSummary;
+use dagmar_common::time::WallTime;
+
+use crate::steps::each_step;
+use crate::{BlobSource, blobs};
+
+/// The data that a backend keeps about runs besides their archives, and how it is deleted.
+pub trait Retention {
+    /// Brings the archives up to date. Called first by every removal and collection.
+    fn prepare_deletion(&self) -> Result<(), Error>;
+
+    /// All runs, oldest first. Unlike a listing for users, it fails rather than omit archives.
+    fn all_runs(&self) -> Result<Vec<RunSummary>, Error>;
+
+    /// Describes the runs that exist but are missing from the list because they cannot be read.
+    fn unreadable_runs(&self) -> Result<Vec<String>, Error>;
+
+    /// Waits for the archive of a run that has just ended, and fails if the run has not ended.
+    /// Returns false if the run has ended but will never be archived.
+    fn await_archive(&self, run: &RunId) -> Result<bool, Error>;
+
+    /// The listings of all checkpoints that a run has ever had.
+    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error>;
+
+    /// Visits the blobs that must be kept although no run log references them: those of schedules,
+    /// and the current checkpoints of all runs except the `removed` ones.
+    fn each_root(
+        &self,
+        removed: &BTreeSet<RunId>,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Error>;
+
+    /// Whether the blobs are in a shared store, which does not record every use of a blob.
+    fn has_shared_store(&self) -> bool;
+
+    /// The blobs that have not been stored or used since `time`.
+    fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error>;
+
+    /// Deletes those of the blobs that have not been used since `time`, and returns them.
+    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error>;
+
+    /// Calls `work` while no run can be submitted, with the number of submissions so far. Backends
+    /// that cannot block submissions pass 0, and rely on the times at which blobs were used.
+    fn block_submissions(
+        &self,
+        work: &mut dyn FnMut(u64) -> Result<(), Error>,
+    ) -> Result<(), Error>;
+
+    /// Called before anything is deleted. Adds what only the backend knows to the footprint.
+    fn begin_removal(&self, runs: &BTreeSet<RunId>, footprint: &mut Footprint)
+    -> Result<(), Error>;
+
+    /// Deletes output, cache entries, checkpoints and copies elsewhere; not the archives.
+    fn finish_removal(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: Footprint,
+        deleted: &[Digest],
+    ) -> Result<(), Error>;
+
+    /// Deletes other copies of blobs that garbage collection has deleted.
+    fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error>;
+}
+
+/// Everything that a set of runs has stored besides their archives, in all generations.
+#[derive(Debug, Default)]
+pub struct Footprint {
+    pub blobs: HashSet<Digest>,
+    /// The attempts that have written output.
+    pub attempts: BTreeSet<Fence>,
+    pub output_bytes: u64,
+    /// From the first submission to the last end.
+    pub period: Option<(WallTime, WallTime)>,
+}
+
+impl Footprint {
+    /// Adds one generation of a run. `entries` is a second stream of the entries of `run_log`.
+    pub fn add(
+        &mut self,
+        run_log: RunLog,
+        entries: Entries,
+        store: &dyn BlobSource,
+    ) -> Result<(), Error> {
+        let start = run_log.record.submitted;
+        let end = run_log.record.ended.unwrap_or(start);
+        let (first, last) = self.period.unwrap_or((start, end));
+        self.period = Some((first.min(start), last.max(end)));
+        blobs::each(run_log, &|blob| store.read_blob(blob), &mut |blob| {
+            _ = self.blobs.insert(blob)
+        })?;
+        each_step(entries, |step| {
+            for log in step.attempts.iter().filter_map(|attempt| attempt.log) {
+                if self.attempts.insert(log.fence) {
+                    self.output_bytes += log.length;
+                }
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,101 @@
+//! The run log as a stream of JSON text, in constant memory.
+
+use std::io::{self, Write};
+
+use crossbeam_channel::{Sender, bounded};
+use dagmar_api::{JsonChunks, RunAccess, RunLog, StepFilter};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::check_run_id;
+use dagmar_common::record::json::{Page, RunLogWriter};
+use dagmar_daemon::panics::isolated;
+use dagmar_daemon::spawn_thread;
+use dagmar_proto::v1;
+
+const CHUNK_BYTES: usize = 64 << 10;
+/// Chunks that wait for a slow reader before the writing thread blocks.
+const CHUNKS_MAX: usize = 4;
+
+/// Writes the document on a thread that ends when the iterator is dropped.
+pub(crate) fn stream(
+    runs: &dyn RunAccess,
+    request: v1::GetRunLogRequest,
+) -> Result<JsonChunks, Error> {
+    let v1::GetRunLogRequest { run_id, path, attempt } = request;
+    let run = check_run_id(&run_id)?;
+    let filter =
+        StepFilter::new((!path.is_empty()).then_some(path), (attempt > 0).then_some(attempt));
+    let run_log = runs.run_log(&run)?;
+    let (sender, receiver) = bounded(CHUNKS_MAX);
+    spawn_thread("run-log-json", move || {
+        let mut out = Chunker { buffer: Vec::new(), sender };
+        let result = isolated(|| write(&mut out, run_log, filter));
+        // The last chunk is withheld after an error, so that the document is never well-formed.
+        let last = result.map(|()| out.take_text());
+        let _ = out.sender.send(last);
+    })?;
+    Ok(Box::new(receiver.into_iter()))
+}
+
+fn write(out: &mut Chunker, run_log: RunLog, mut filter: StepFilter) -> Result<(), Error> {
+    let graph = run_log.decode_graph()?;
+    let record = &run_log.record;
+    let failed = |error: io::Error| {
+        let run = &record.run_id;
+        Error::new(Code::Damaged, format!("cannot write the run log of {run}: {error}"))
+    };
+    let page = Page { record, graph: &graph, code: &record.context.code_identities };
+    let mut writer = RunLogWriter::begin(out, page).map_err(failed)?;
+    for entry in run_log.entries {
+        filter.apply(entry?, &mut |entry| writer.entry(entry).map_err(failed))?;
+    }
+    filter.check_found(&record.run_id)?;
+    writer.finish().map(drop).map_err(failed)
+}
+
+/// Sends what is written in chunks that end at character boundaries.
+struct Chunker {
+    buffer: Vec<u8>,
+    sender: Sender<Result<String, Error>>,
+}
+
+impl Chunker {
+    /// Takes the buffer, except for an incomplete character at its end.
+    fn take_text(&mut self) -> String {
+        let text = self.buffer.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned();
+        self.buffer.drain(..text.len());
+        text
+    }
+}
+
+impl Write for Chunker {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.buffer.len() >= CHUNK_BYTES {
+            let chunk = self.take_text();
+            self.sender.send(Ok(chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        }
+        let length = bytes.len().min(CHUNK_BYTES);
+        self.buffer.extend_from_slice(&bytes[..length]);
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunks_do_not_split_characters() {
+        let text = "€".repeat(CHUNK_BYTES);
+        let (sender, receiver) = bounded(8);
+        let mut out = Chunker { buffer: Vec::new(), sender };
+        out.write_all(text.as_bytes()).unwrap();
+        let mut chunks: Vec<String> = receiver.try_iter().map(Result::unwrap).collect();
+        assert_eq!(chunks.len(), 2);
+        chunks.push(out.take_text());
+        assert_eq!(chunks.concat(), text);
+    }
+}

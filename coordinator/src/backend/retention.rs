@@ -1,0 +1,284 @@
+//! Deletion of a cluster's data: blobs, output, backups, and the copies on other hosts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::time::{Duration, Instant, SystemTime};
+
+use dagmar_api::RunAccess;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::time::WallTime;
+use dagmar_coordinator_core::command::Command;
+use dagmar_coordinator_core::effect::Reply;
+use dagmar_daemon::clock;
+use dagmar_daemon::panics::isolated;
+use dagmar_runs::remove::{add_footprint, not_ended};
+use dagmar_runs::{Backend, BlobSource, Footprint, Retention, blobs, gc};
+
+use super::ClusterBackend;
+use crate::handle::Stopped;
+use crate::mirror::LOOK_EVERY;
+use crate::notices::Notice;
+use crate::output::WorkerLogs;
+use crate::services::Blobs;
+use crate::{recurring, sweeper};
+
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl BlobSource for ClusterBackend {
+    fn open_blob(&self, blob: Digest) -> Result<File, Error> {
+        self.blobs()?.open_file(blob)
+    }
+
+    fn blob_sizes(&self, blobs: &[Digest]) -> Result<Vec<(Digest, u64)>, Error> {
+        self.blobs()?.sizes(blobs)
+    }
+}
+
+impl Retention for ClusterBackend {
+    fn prepare_deletion(&self) -> Result<(), Error> {
+        self.history().map(drop)
+    }
+
+    fn all_runs(&self) -> Result<Vec<RunSummary>, Error> {
+        // Live runs first: one that ends in between is then found twice, and not never.
+        let live = self.live.list()?;
+        Self::merge(live, &self.history()?)
+    }
+
+    fn unreadable_runs(&self) -> Result<Vec<String>, Error> {
+        Ok(self.history.list(|name| Some(RunId::new(name)))?.damage)
+    }
+
+    fn await_archive(&self, run: &RunId) -> Result<bool, Error> {
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        while let Some(status) = self.live_status(run)? {
+            if status == RunStatus::Running {
+                return Err(not_ended(run));
+            }
+            if self.live.handle.quarantine().contains(run) {
+                return Ok(false);
+            }
+            if Instant::now() > deadline {
+                return Err(Error::new(Code::Busy, format!("{run} is still being archived"))
+                    .with_help("try again in a moment"));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if self.history.contains(run)? {
+            return Ok(true);
+        }
+        Err(Error::new(Code::NotFound, format!("there is no run {run}"))
+            .with_help("dagmar ls --all"))
+    }
+
+    fn checkpoints_of(&self, run: &RunId) -> Result<Vec<Digest>, Error> {
+        self.blobs()?.all_checkpoints(run)
+    }
+
+    fn each_root(
+        &self,
+        removed: &BTreeSet<RunId>,
+        visit: &mut dyn FnMut(Digest),
+    ) -> Result<(), Error> {
+        for listing in self.blobs()?.current_checkpoints(|run| !removed.contains(run)) {
+            blobs::each_of_checkpoint(listing, self, visit)?;
+        }
+        for snapshot in recurring::projects(&self.live.handle)? {
+            blobs::each_of_project(snapshot, &|blob| self.read_blob(blob), visit)?;
+        }
+        Ok(())
+    }
+
+    fn has_shared_store(&self) -> bool {
+        self.blobs.as_ref().is_some_and(Blobs::is_shared)
+    }
+
+    fn blobs_older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
+        self.blobs()?.older_than(time)
+    }
+
+    fn delete_unused(&self, blobs: &[Digest], time: WallTime) -> Result<Vec<Digest>, Error> {
+        let store = self.blobs()?;
+        let unused = store.unneeded_since(time, blobs.iter().copied());
+        store.remove(&unused).map(|()| unused)
+    }
+
+    fn block_submissions(
+        &self,
+        work: &mut dyn FnMut(u64) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let (_guard, submissions) = self.blobs()?.turn_to_remove();
+        work(submissions)
+    }
+
+    fn begin_removal(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: &mut Footprint,
+    ) -> Result<(), Error> {
+        for run in runs {
+            if !self.await_archive(run)? {
+                self.discard_quarantined(run, footprint)?;
+            }
+        }
+        self.add_current_checkpoints(runs, footprint)?;
+        if let Some((_, ended)) = footprint.period
+            && self.mirror.as_ref().is_some_and(|mirror| mirror.has_peers())
+        {
+            // The other coordinators learn from the archive what to delete, so they need it first.
+            while clock::wall().since(ended).0 < 2 * LOOK_EVERY.as_micros() as u64 {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+        self.backups.as_ref().map_or(Ok(()), |backups| backups.replace_all())
+    }
+
+    fn finish_removal(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: Footprint,
+        deleted: &[Digest],
+    ) -> Result<(), Error> {
+        self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.remove(runs))?;
+        self.purge(runs, footprint, deleted)
+    }
+
+    fn finish_collection(&self, deleted: &[Digest]) -> Result<(), Error> {
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        let (attempts, blobs) = (BTreeSet::new(), deleted.iter().copied().collect());
+        self.output()?.notices.add(&Notice { attempts, blobs, since: clock::wall() })
+    }
+}
+
+impl ClusterBackend {
+    /// Whether other coordinators can remove runs, too.
+    pub(crate) fn shares_archives(&self) -> bool {
+        self.mirror.is_some()
+    }
+
+    /// Deletes this coordinator's copies of the runs that other coordinators have removed.
+    pub(crate) fn follow_removals(&self) -> Result<(), Error> {
+        let Some(mirror) = &self.mirror else { return Ok(()) };
+        let runs = mirror.removed()?;
+        if runs.is_empty() {
+            return Ok(());
+        }
+        // The other coordinator may have died halfway.
+        mirror.forget(&runs)?;
+        let mut footprint = Footprint::default();
+        runs.iter().try_for_each(|run| add_footprint(self, &self.history, run, &mut footprint))?;
+        self.add_current_checkpoints(&runs, &mut footprint)?;
+        let mut blobs = footprint.blobs.clone();
+        // A quarantined run must not be read. Deleting too many is harmless: these are only copies.
+        if self.live.handle.quarantine().is_empty() {
+            blobs = gc::unreferenced(self, blobs, &runs)?;
+        }
+        let blobs = Vec::from_iter(blobs);
+        self.blobs()?.forget_copies(&blobs)?;
+        self.purge(&runs, footprint, &blobs)?;
+        self.history.remove(&runs)
+    }
+
+    /// Removes the runs that ended before `horizon`, and returns their number. Their blobs are left
+    /// to garbage collection.
+    pub(crate) fn expire_runs(&self, horizon: WallTime) -> Result<usize, Error> {
+        let live = self.live.handle.read(|state| {
+            let runs = state.runs().map(|run| (run.run_id().clone(), run.record().submitted));
+            runs.collect::<BTreeMap<_, _>>()
+        });
+        let live = live.map_err(interrupted)?;
+        let expired = sweeper::expire(&self.history, self.output()?, &live, horizon)?;
+        if !expired.is_empty() {
+            self.mirror.as_ref().map_or(Ok(()), |mirror| mirror.forget(&expired))?;
+            self.blobs()?.forget_results(&expired)?;
+            self.blobs()?.forget_kept(&expired)?;
+        }
+        Ok(expired.len())
+    }
+
+    /// Deletes old unreferenced blobs, and returns their number.
+    pub(crate) fn expire_blobs(&self, now: WallTime) -> Result<usize, Error> {
+        // A follower may not have all archives yet, and a quarantined run must not be read.
+        let has_all_archives = self.mirror.as_ref().is_none_or(|mirror| mirror.is_complete());
+        if !has_all_archives || !self.live.handle.quarantine().is_empty() {
+            return Ok(0);
+        }
+        let old = self.blobs()?.old(now)?.into_iter().collect();
+        let garbage = Vec::from_iter(gc::unreferenced(self, old, &BTreeSet::new())?);
+        self.blobs()?.remove(&garbage)?;
+        self.finish_collection(&garbage).map(|()| garbage.len())
+    }
+
+    /// Deletes what runs have left on this coordinator, and has the workers do the same.
+    fn purge(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: Footprint,
+        deleted: &[Digest],
+    ) -> Result<(), Error> {
+        let (output, blobs) = (self.output()?, self.blobs()?);
+        let since = clock::minus_max_skew(footprint.period.unwrap_or_default().0);
+        output.blank(&footprint.attempts, clock::system(since))?;
+        let (attempts, deleted) = (footprint.attempts, deleted.iter().copied().collect());
+        output.notices.add(&Notice { attempts, blobs: deleted, since })?;
+        blobs.forget_results(runs)?;
+        blobs.forget_kept(runs)?;
+        self.live.handle.clean_log().map_err(interrupted)
+    }
+
+    /// Takes an ended run out of the state without archiving it.
+    fn discard_quarantined(&self, run: &RunId, footprint: &mut Footprint) -> Result<(), Error> {
+        let run_logs = isolated(|| Ok((self.live.run_log(run)?, self.live.run_log(run)?)));
+        // Before the entries are read: if they crash this process, the run is gone all the same.
+        let reply = self.live.handle.propose(Command::Archived { run: run.clone() });
+        if reply.map_err(interrupted)? == Reply::Dropped {
+            return Err(Error::new(Code::Busy, "another coordinator has become the leader")
+                .with_help("try again"));
+        }
+        let added = run_logs
+            .and_then(|(run_log, again)| isolated(|| footprint.add(run_log, again.entries, self)));
+        if let Err(error) = added {
+            tracing::warn!(%run, "output and files of the run remain: {error}");
+        }
+        Ok(())
+    }
+
+    fn add_current_checkpoints(
+        &self,
+        runs: &BTreeSet<RunId>,
+        footprint: &mut Footprint,
+    ) -> Result<(), Error> {
+        for listing in self.blobs()?.current_checkpoints(|run| runs.contains(run)) {
+            blobs::each_of_checkpoint(listing, self, &mut |it| _ = footprint.blobs.insert(it))?;
+        }
+        Ok(())
+    }
+
+    /// The status of a run that is in the state. Unlike a query, this also works in quarantine.
+    fn live_status(&self, run: &RunId) -> Result<Option<RunStatus>, Error> {
+        let run = run.clone();
+        let status = self.live.handle.read(move |state| Some(state.find_run(&run)?.status()));
+        status.map_err(interrupted)
+    }
+
+    fn blobs(&self) -> Result<&Blobs, Error> {
+        self.blobs.as_ref().ok_or_else(no_stores)
+    }
+
+    fn output(&self) -> Result<&WorkerLogs, Error> {
+        self.output.as_deref().ok_or_else(no_stores)
+    }
+}
+
+fn no_stores() -> Error {
+    Error::new(Code::Internal, "this coordinator stores neither blobs nor output")
+}
+
+fn interrupted(stopped: Stopped) -> Error {
+    Error::new(Code::Interrupted, stopped.to_string())
+}

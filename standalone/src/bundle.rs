@@ -1,0 +1,343 @@
+//! Bundles: an ended run and everything that it references, in one file.
+//!
+//! A bundle is a tar archive. `runs/RUN/GENERATION/` has the archives as a state directory does,
+//! and `blobs/SHA-256` the artifacts, large values and code snapshots. Bundles are untrusted input.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_api::{Notices, RunService, interrupted};
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
+use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
+use dagmar_common::record::words;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::inputs::InputFiles;
+use dagmar_runs::retry::lost_results;
+use dagmar_runs::{blobs, index};
+use dagmar_storage::files::{self, AtomicFile, Durability};
+use dagmar_storage::{BlobStore, BlobWriter};
+use tar::{Builder, EntryType, Header};
+use tempfile::TempDir;
+
+use crate::directory::not_found;
+use crate::live::{self, Standing};
+use crate::{Directory, Project, archiving, code, download, pipeline_files};
+
+const RUNS: &str = "runs";
+const BLOBS: &str = "blobs";
+const MANIFEST: &str = "manifest";
+const CHUNK_BYTES: usize = 1 << 20;
+const TAR_MAGIC: [u8; 5] = *b"ustar";
+const TAR_MAGIC_OFFSET: u64 = 257;
+/// Changed files that an export lists.
+const LISTED_MAX: usize = 10;
+
+/// Whether a path is a regular file in the format of a bundle.
+pub fn is_bundle(path: &Path) -> bool {
+    let mut magic = [0; TAR_MAGIC.len()];
+    path.is_file()
+        && File::open(path).and_then(|it| it.read_exact_at(&mut magic, TAR_MAGIC_OFFSET)).is_ok()
+        && magic == TAR_MAGIC
+}
+
+/// Writes an ended run of `source` to a file. `local` is the caller's own directory.
+pub fn export(
+    source: &dyn RunService,
+    local: &Directory,
+    run: &RunId,
+    target: &Path,
+    with_files: bool,
+) -> Result<(), Error> {
+    if !source.shares_working_tree() {
+        let temp = files::private_temp_dir()?;
+        let copy = Directory::new(Project::at(temp.path()), local.notices.clone());
+        download::run(source, &copy, run)?;
+        return write(&copy, &ended(&copy, run)?, target, with_files);
+    }
+    archiving::clean_up(&local.project)?;
+    let mut archive = ended(local, run)?;
+    if with_files {
+        attach_working_tree(local, &mut archive)?;
+    }
+    write(local, &archive, target, with_files)
+}
+
+fn ended(directory: &Directory, run: &RunId) -> Result<Archive, Error> {
+    match directory.settled(run)? {
+        Some(Standing::Owned(_)) => {
+            Err(Error::new(Code::StillRunning, format!("{run} is still running"))
+                .with_help(format!("dagmar wait {run}")))
+        }
+        Some(Standing::Interrupted) => {
+            Err(interrupted(run).with_help(format!("dagmar cancel {run}    ends it there")))
+        }
+        Some(Standing::Ended) | None => {
+            Archive::newest(&directory.project.history(), run)?.ok_or_else(|| not_found(run))
+        }
+    }
+}
+
+/// Gives a run whose steps ran in place a snapshot of the working tree as it is now.
+fn attach_working_tree(directory: &Directory, archive: &mut Archive) -> Result<(), Error> {
+    let Directory { project, notices, .. } = directory;
+    let context = &archive.manifest.record.context;
+    let is_imported = context.exported_snapshot.is_some()
+        && !pipeline_files::is_project_of(project.root(), context);
+    if context.code_snapshot.is_some() || is_imported {
+        return Ok(());
+    }
+    let graph = archive.graph()?;
+    let snapshot = match code::upload(&*directory.service(), project, &graph, &notices.warnings()) {
+        Ok(snapshot) => snapshot,
+        Err(error) => {
+            notices.warn(format!("the bundle lacks the files of the project: {error}"));
+            return Ok(());
+        }
+    };
+    archive.manifest.record.context.exported_snapshot = Some(snapshot);
+    let changes =
+        InputFiles::of_backend(directory)?.changed_since(archive.run_log()?, Some(snapshot))?;
+    for change in changes.iter().take(LISTED_MAX) {
+        notices.info(format!("  changed since: {}", change.what));
+    }
+    if let more @ 1.. = changes.len().saturating_sub(LISTED_MAX) {
+        notices.info(format!("  and {}", words::format_count(more as u64, "more file")));
+    }
+    Ok(())
+}
+
+fn write(
+    directory: &Directory,
+    newest: &Archive,
+    target: &Path,
+    with_files: bool,
+) -> Result<(), Error> {
+    let failed = |error| Error::storage("write", target, &error);
+    let file = AtomicFile::create(target).map_err(failed)?;
+    let mut tar = Builder::new(BufWriter::new(file.as_file()));
+    let run = &newest.manifest.record.run_id;
+    let run_directory = directory.project.history().runs().join(run.as_str());
+    let store = with_files.then(|| directory.catalog()).transpose()?;
+    let mut referenced = BTreeSet::new();
+    for archive in newest.earlier()?.iter().chain([newest]) {
+        let generation = archive.manifest.record.generation.to_string();
+        let from = run_directory.join(&generation);
+        let to = Path::new(RUNS).join(run.as_str()).join(&generation);
+        for name in file_names(&from)? {
+            let (from, to) = (from.join(&name), to.join(&name));
+            let appended = if name == MANIFEST {
+                // The manifest in memory may have an attached snapshot.
+                append_manifest(&mut tar, &archive.manifest, &to)
+            } else if from.is_dir() {
+                tar.append_dir_all(to, from)
+            } else {
+                tar.append_path_with_name(from, to)
+            };
+            appended.map_err(failed)?;
+        }
+        if let Some(store) = store {
+            let read = |blob| store.content(blob);
+            blobs::each(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;
+        }
+    }
+    if let Some(store) = store {
+        let (present, missing): (Vec<_>, Vec<_>) =
+            referenced.into_iter().partition(|blob| store.has(*blob));
+        for blob in present {
+            let name = Path::new(BLOBS).join(blob.to_string());
+            tar.append_file(name, &mut store.read(blob)?).map_err(failed)?;
+        }
+        if !missing.is_empty() {
+            let count = words::format_count(missing.len() as u64, "file");
+            let mut lines = vec![format!("the export lacks {count} of {run}")];
+            lines.extend(lost_results(newest, &|blob| !store.has(blob)));
+            directory.notices.warn(lines.join("\n  "));
+        }
+    }
+    tar.into_inner().map_err(failed)?.flush().map_err(failed)?;
+    file.commit(Durability::Content).map(drop).map_err(failed)
+}
+
+fn append_manifest(
+    tar: &mut Builder<impl Write>,
+    manifest: &Manifest,
+    to: &Path,
+) -> io::Result<()> {
+    let bytes = seal_manifest(manifest);
+    let mut header = Header::new_gnu();
+    header.set_size(bytes.len() as u64);
+    header.set_mode(0o600);
+    tar.append_data(&mut header, to, &*bytes)
+}
+
+/// Adds the runs in a bundle to a directory. Importing a run again changes nothing.
+pub fn import(directory: &Directory, file: &Path) -> Result<Vec<RunId>, Error> {
+    let catalog = directory.catalog()?;
+    archiving::clean_up(&directory.project)?;
+    install(&directory.project, file, Some(catalog))
+}
+
+/// Opens a bundle as a read-only directory, without its blobs. Dropping the directory and all its
+/// clones deletes the unpacked files.
+pub fn open(file: &Path, notices: Notices) -> Result<Directory, Error> {
+    let temp = files::private_temp_dir()?;
+    let project = Project::at(temp.path());
+    project.prepare()?;
+    install(&project, file, None)?;
+    let mut directory = Directory::new(project, notices);
+    directory.bundle = Some(Arc::new(Unpacked { file: file.to_owned(), _temp: temp }));
+    Ok(directory)
+}
+
+/// The temporary copy of an opened bundle.
+pub(crate) struct Unpacked {
+    file: PathBuf,
+    _temp: TempDir,
+}
+
+impl Unpacked {
+    pub(crate) fn read_only(&self) -> Error {
+        let file = shell_word(&self.file.to_string_lossy());
+        Error::new(Code::Usage, format!("the runs in {file} are read-only"))
+            .with_help(format!("dagmar import {file}    and then try again"))
+    }
+}
+
+fn install(
+    project: &Project,
+    file: &Path,
+    catalog: Option<&BlobStore>,
+) -> Result<Vec<RunId>, Error> {
+    // In the state directory, so that the archives can be renamed into place.
+    let staging = tempfile::Builder::new().prefix(".imported-").tempdir_in(project.live());
+    let staging = staging.map_err(|error| Error::storage("write", &project.live(), &error))?;
+    unpack(file, staging.path(), catalog)?;
+    let runs = staging.path().join(RUNS);
+    if !runs.is_dir() {
+        return Err(not_a_bundle(file, &format!("it has no directory `{RUNS}`")));
+    }
+    let install = |name: &String| {
+        let run = check_run_id(name)?;
+        install_run(project, &run, &runs.join(name)).map(|()| run)
+    };
+    file_names(&runs)?.iter().map(install).collect()
+}
+
+/// Unpacks the archives into `staging`, and the blobs into the catalog.
+fn unpack(file: &Path, staging: &Path, catalog: Option<&BlobStore>) -> Result<(), Error> {
+    let failed = |error| Error::storage("read", file, &error);
+    let mut tar = tar::Archive::new(BufReader::new(File::open(file).map_err(failed)?));
+    let mut writer = catalog.map(BlobStore::writer).transpose()?;
+    // An import skips nothing, so it needs no seeks and can read from a pipe.
+    let entries = if catalog.is_some() { tar.entries() } else { tar.entries_with_seek() };
+    for entry in entries.map_err(|error| not_a_bundle(file, &error))? {
+        let mut entry = entry.map_err(|error| not_a_bundle(file, &error))?;
+        let path = entry.path().map_err(failed)?.into_owned();
+        let is_safe = path.components().all(|part| matches!(part, Component::Normal(_)))
+            && matches!(entry.header().entry_type(), EntryType::Regular | EntryType::Directory);
+        if !is_safe {
+            return Err(not_a_bundle(file, &format!("it has an entry {}", path.display())));
+        }
+        if let Ok(name) = path.strip_prefix(BLOBS) {
+            if let Some((writer, blob)) =
+                writer.as_mut().zip(name.to_str().and_then(Digest::from_hex))
+            {
+                add_blob(writer, blob, &mut entry, file)?;
+            }
+        } else if path.starts_with(RUNS) {
+            entry.unpack_in(staging).map_err(|error| Error::storage("write", staging, &error))?;
+        }
+    }
+    writer.map_or(Ok(()), BlobWriter::commit_durably)
+}
+
+/// The writer verifies the hash.
+fn add_blob(
+    writer: &mut BlobWriter<'_>,
+    blob: Digest,
+    content: &mut impl Read,
+    file: &Path,
+) -> Result<(), Error> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    loop {
+        chunk.clear();
+        let read = content.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        let is_last = read.map_err(|error| Error::storage("read", file, &error))? < CHUNK_BYTES;
+        writer.append(blob, &chunk, is_last)?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+fn not_a_bundle(file: &Path, reason: &impl std::fmt::Display) -> Error {
+    Error::new(Code::Damaged, format!("{} holds no run", file.display()))
+        .with_detail(reason.to_string())
+        .with_help("dagmar export RUN    writes a bundle")
+}
+
+/// Verifies the unpacked generations of a run, and moves the new ones into the history.
+fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Error> {
+    let history = project.history();
+    let run_directory = history.run_directory(run)?;
+    if project.live().join(run.as_str()).is_dir() && live::look(project, run)?.is_some() {
+        return Err(Error::new(Code::RunIdTaken, format!("a run {run} is live in this directory"))
+            .with_help(format!("dagmar wait {run}    and then import it")));
+    }
+    let mut has_new = false;
+    for generation in file_names(unpacked)? {
+        let (from, to) = (unpacked.join(&generation), run_directory.join(&generation));
+        let record = Archive::fetched(&from)?.manifest.record;
+        if record.run_id != *run {
+            return Err(not_a_bundle(&from, &format!("it is the record of {}", record.run_id)));
+        }
+        let failed = |error| Error::storage("write", &to, &error);
+        if !to.exists() {
+            fs::create_dir_all(&run_directory).map_err(failed)?;
+            fs::rename(&from, &to).map_err(failed)?;
+            has_new = true;
+            continue;
+        }
+        check_same_run(run, &from, &to)?;
+        // The first bundle may have come without the project.
+        if record.context.exported_snapshot.is_some() {
+            fs::rename(from.join(MANIFEST), to.join(MANIFEST)).map_err(failed)?;
+        }
+    }
+    if let Some(archive) = Archive::newest(&history, run)?.filter(|_| has_new) {
+        files::sync_all(&[run_directory, history.runs()])?;
+        index::append(&history, &archive.summary())?;
+    }
+    Ok(())
+}
+
+/// Refuses a different run with the same id.
+fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), Error> {
+    let manifest = |archive: &Path| -> Result<Option<Manifest>, Error> {
+        let bytes = files::read_if_exists(&archive.join(MANIFEST))?.unwrap_or_default();
+        let Ok(mut manifest) = open_manifest(&bytes) else { return Ok(None) };
+        manifest.record.context.exported_snapshot = None;
+        Ok(Some(manifest))
+    };
+    if manifest(imported)? == manifest(existing)? {
+        return Ok(());
+    }
+    let help = format!("dagmar rm {}    and then import again", shell_word(run.as_str()));
+    Err(Error::new(Code::RunIdTaken, format!("there is another run {run} here")).with_help(help))
+}
+
+/// The sorted names in a directory.
+fn file_names(directory: &Path) -> Result<Vec<String>, Error> {
+    let failed = |error| Error::storage("read", directory, &error);
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory).map_err(failed)? {
+        names.push(entry.map_err(failed)?.file_name().to_string_lossy().into_owned());
+    }
+    names.sort();
+    Ok(names)
+}

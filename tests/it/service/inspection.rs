@@ -1,0 +1,134 @@
+//! The JSON run log, diffs, metrics, artifacts and lineage.
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_proto::v1;
+use dagmar_storage::BlobStore;
+use serde_json::{Value as Json, json};
+
+use super::{Target, both};
+
+const PIPELINE: &str = "
+name: training
+parameters: {rate: 1}
+steps:
+  load: {command: 'echo raw $rate > raw.csv', catalog: {put: [raw.csv]}}
+  fit:
+    needs: [load]
+    command: |
+      cat raw.csv > model.txt
+      export DAGMAR_TRACK_loss_STEP_2=0.$rate DAGMAR_TRACK_loss_STEP_1=9
+    catalog: {get: [raw.csv], put: [model.txt]}
+";
+
+fn run(target: &Target<'_>, run: &str, rate: u32) -> RunId {
+    let run = target.start(run, &["-p", &format!("rate={rate}")]);
+    target.wait(&run);
+    run
+}
+
+fn json_of(target: &Target<'_>, arguments: &[&str]) -> Json {
+    let output = target.dagmar(&[arguments, &["-o", "json"]].concat());
+    serde_json::from_str(&output.out).unwrap_or_else(|_| panic!("{output:?}"))
+}
+
+#[test]
+fn the_run_log_is_streamed_as_json() {
+    both(PIPELINE, |target| {
+        run(target, "r", 1);
+        let run_log = |run: &str, path: &str, attempt| -> Result<Json, Error> {
+            let request = v1::GetRunLogRequest { run_id: run.into(), path: path.into(), attempt };
+            let text: String = target.service.run_log_json(request)?.collect::<Result<_, _>>()?;
+            Ok(serde_json::from_str(&text).unwrap())
+        };
+        let whole = run_log("r", "", 0).unwrap();
+        assert_eq!((&whole["run_id"], &whole["status"]), (&json!("r"), &json!("SUCCESS")));
+        assert_eq!(whole, json_of(target, &["show", "r"]));
+        let steps = run_log("r", "fit", 1).unwrap()["steps"].clone();
+        assert_eq!(steps, json!({ "fit": whole["steps"]["fit"] }));
+        for (run, path, attempt, code) in [
+            ("r", "typo", 0, Code::NotFound),
+            ("r", "fit", 2, Code::NotFound),
+            ("other", "", 0, Code::NotFound),
+            ("../r", "", 0, Code::BadRunId),
+        ] {
+            assert_eq!(run_log(run, path, attempt).unwrap_err().code, code, "{run}/{path}");
+        }
+    });
+}
+
+#[test]
+fn runs_are_compared_and_their_metrics_collected() {
+    both(PIPELINE, |target| {
+        let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
+        let diff = |right: &str, max_steps| {
+            let (left_run_id, right_run_id) = ("a".into(), right.into());
+            target.service.diff(v1::DiffRunsRequest { left_run_id, right_run_id, max_steps })
+        };
+        assert_eq!(diff("b", 0).unwrap().steps, []);
+        let changed = diff("c", 1).unwrap();
+        assert_eq!((changed.steps[0].path.as_str(), changed.omitted_steps), ("load", 1));
+        let (left, right) = (Some("1".into()), Some("2".into()));
+        assert_eq!(
+            changed.causes[0],
+            v1::Difference { subject: "parameter rate".into(), left, right }
+        );
+        assert_eq!(json_of(target, &["diff", "a", "c"])["steps"][1]["path"], "fit");
+        assert_eq!(diff("../c", 0).unwrap_err().code, Code::BadRunId);
+
+        let metrics = target.service.metrics(&first).unwrap();
+        assert_eq!(metrics.parameters_json["rate"], "1");
+        let [series] = &metrics.metrics[..] else { panic!("{metrics:?}") };
+        let points: Vec<_> =
+            series.points.iter().map(|it| (it.position, &*it.value_json)).collect();
+        assert_eq!((&*series.step, &*series.name), ("fit", "loss"));
+        assert_eq!(points, [(1, "9"), (2, "0.1")]);
+    });
+}
+
+#[test]
+fn artifacts_are_traced_and_downloaded() {
+    both(PIPELINE, |target| {
+        let service = &*target.service;
+        let [first, _, _] = [("a", 1), ("b", 1), ("c", 2)].map(|(id, rate)| run(target, id, rate));
+        let (raw, blob) = (service.artifact(&first, "raw.csv").unwrap(), Digest::of(b"raw 1\n"));
+        assert_eq!((&raw.sha256, raw.size), (&blob.to_string(), 6));
+        assert_eq!(service.artifact(&first, "other.csv").unwrap_err().code, Code::NotFound);
+
+        let lineage = |prefix: &str| {
+            let request =
+                v1::GetLineageRequest { sha256_prefix: prefix.into(), ..Default::default() };
+            service.lineage(request)
+        };
+        let runs = lineage(&raw.sha256[..8].to_uppercase()).unwrap().runs;
+        assert_eq!(runs.iter().map(|run| &*run.run_id).collect::<Vec<_>>(), ["b", "a"]);
+        // `model.txt` has the same content.
+        let [load, fit] = &runs[0].producers[..] else { panic!("{runs:?}") };
+        assert_eq!((&*load.step, &*fit.step), ("load", "fit"));
+        assert_eq!((&fit.inputs, &runs[0].consumers), (&vec![raw], &vec!["fit".to_owned()]));
+        assert!(lineage("").is_err());
+        assert_eq!(json_of(target, &["catalog", "lineage", "c:raw.csv"])["runs"][0]["run_id"], "c");
+
+        let temp = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(temp.path()).unwrap();
+        service.download_blobs(&[blob], &store).unwrap();
+        assert_eq!(store.text(blob).unwrap(), "raw 1\n");
+        let missing = service.download_blobs(&[Digest::of(b"other")], &store);
+        assert_eq!(missing.unwrap_err().code, Code::NotFound);
+    });
+}
+
+#[test]
+fn an_exported_run_can_be_read_without_its_source() {
+    both(PIPELINE, |target| {
+        run(target, "r", 1);
+        assert_eq!(target.dagmar(&["export", "r"]).out, "r.tar\n");
+        let parameters_of = |arguments: &[&str]| json_of(target, arguments)["parameters"].clone();
+        let parameters = parameters_of(&["show", "r"]);
+        assert_eq!(target.dagmar(&["rm", "r"]).code, Some(0));
+        assert_eq!(parameters_of(&["show", "r.tar"]), parameters);
+        assert_eq!(target.project.dagmar(&["import", "r.tar"]).out, "r\n");
+        let path = target.project.dagmar(&["catalog", "path", "r:model.txt"]).out;
+        assert_eq!(std::fs::read_to_string(path.trim_end()).unwrap(), "raw 1\n");
+    });
+}
