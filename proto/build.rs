@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use protox::prost_reflect::prost_types::field_descriptor_proto::Type;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
+    "dagmar/v1/plan.proto",
     "dagmar/v1/context.proto",
     "dagmar/v1/control.proto",
     "dagmar/v1/inspect.proto",

@@ -2,7 +2,6 @@
 
 mod access;
 mod again;
-mod alone;
 mod bench;
 mod cluster;
 mod data;
@@ -26,12 +25,12 @@ use rustix::process::Signal;
 
 use crate::commands::runs;
 
+pub use crate::commands::retry::RetryArguments;
+pub use crate::commands::shell::ShellArguments;
 pub use access::{ContextAction, ContextArguments, TokenAction, TokenArguments};
 pub use again::{
-    AmendArguments, HistoryCommand, PauseArguments, PlanArguments, ReproduceArguments,
-    ResumeArguments, RetryArguments, SendArguments,
+    HistoryCommand, PauseArguments, ReproduceArguments, ResumeArguments, SendArguments,
 };
-pub use alone::{AloneArguments, ShellArguments};
 pub use bench::{BenchArguments, BenchFunction, Shape};
 pub use cluster::{ClusterAction, ClusterArguments};
 pub use data::{CatalogAction, CatalogArguments, ExportArguments, ImportArguments};
@@ -42,8 +41,8 @@ pub use language::{
     ExplainArguments, InitArguments, Target,
 };
 pub use runs::{
-    DiffArguments, LsArguments, MetricsArguments, MetricsFormat, RemoveArguments, RerunArguments,
-    RunFilter, WaitArguments,
+    DiffArguments, LsArguments, MetricsArguments, MetricsFormat, RemoveArguments, RunFilter,
+    WaitArguments,
 };
 pub use scale::ScaleArguments;
 pub use schedule::{ScheduleAction, ScheduleArguments};
@@ -101,8 +100,6 @@ pub enum Command {
     Logs(LogsArguments),
     /// Wait for the end of runs; the exit code says how they ended
     Wait(WaitArguments),
-    /// Run again what an earlier run was: its graph with its parameters
-    Rerun(RerunArguments),
     /// Show where two runs first differ, and why
     Diff(DiffArguments),
     #[command(flatten)]
@@ -119,7 +116,7 @@ pub enum Command {
     Approve(ApproveArguments),
     /// Continue a paused run, or an interrupted one: its process is gone
     Resume(ResumeArguments),
-    /// Run the failed steps of an ended run again
+    /// Continue a failed run with your fixes; unchanged successful steps keep their results
     Retry(RetryArguments),
     /// Start a shell where a step ran, with its parameters, files and environment
     Shell(ShellArguments),
@@ -213,15 +210,25 @@ pub struct RunArguments {
     pub command: Vec<String>,
     #[command(flatten)]
     pub parameters: ParameterArguments,
-    #[command(flatten)]
-    pub alone: AloneArguments,
+    /// Run this step alone: NAME, or MAP[ITEM].NAME
+    #[arg(long, value_name = "NAME", conflicts_with = "command")]
+    pub step: Option<String>,
+    /// Take the parameters of this run; with --step, the values and files that the step got in it
+    #[arg(long, value_name = "RUN", add = runs())]
+    pub from: Option<String>,
+    /// Connect the step to this terminal, so that `breakpoint()` and other debuggers work
+    #[arg(long, conflicts_with_all = ["detach", "quiet", "logs"])]
+    pub debug: bool,
+    /// Print which steps would run and why, and run nothing
+    #[arg(long, conflicts_with_all = ["detach", "debug", "logs"])]
+    pub dry_run: bool,
     /// The name of the run; by default one is generated
     #[arg(long, value_name = "ID")]
     pub run_id: Option<String>,
     /// A label that is kept in the run log
     #[arg(long, default_value = "", hide_default_value = true)]
     pub tag: String,
-    /// Take the results of this ended run where nothing has changed since
+    /// Reuse the results of this ended run where nothing has changed since
     #[arg(long, value_name = "RUN", conflicts_with_all = ["step", "command"])]
     #[arg(add = runs())]
     pub use_cached: Option<String>,

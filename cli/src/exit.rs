@@ -82,7 +82,6 @@ impl Exit {
             | Code::RequestReused
             | Code::Busy
             | Code::NothingToRetry
-            | Code::PipelineChanged
             | Code::FilesMissing
             | Code::Damaged
             | Code::Storage

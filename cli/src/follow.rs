@@ -13,6 +13,7 @@ use dagmar_common::record::RunState;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
 use dagmar_daemon::clock;
+use dagmar_proto::v1::RunPlan;
 use dagmar_standalone::signals;
 
 use crate::arguments::{AmountArguments, OutputFormat};
@@ -21,7 +22,7 @@ use crate::failure::{Done, Failure};
 use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
 use crate::render::output::{OutputPrinter, OutputStyle};
-use crate::render::{events, progress};
+use crate::render::{self, events, progress};
 use crate::session::{Session, Target, default_cancel_reason, print_line, stdout};
 
 /// Minimum time between two redraws.
@@ -94,6 +95,24 @@ pub fn wait(session: &Session, run: &RunId, view: View, deadline: Option<Instant
     let completion =
         Completion { summary, has_output: true, ran_in_place: false, warnings: Vec::new() };
     report(session, completion, view)
+}
+
+/// Prints what runs in a run that has just started, and the service's warnings about it.
+pub fn report_start(session: &Session, started: &Started) {
+    let notices = session.notices();
+    for line in started.plan.iter().flat_map(render::plan::lines) {
+        notices.info(format!("  {line}"));
+    }
+    started.warnings.iter().for_each(|warning| notices.info(warning));
+}
+
+/// Prints the result of a dry run.
+pub fn report_plan(plan: &RunPlan, output: OutputFormat) -> Done {
+    match output {
+        OutputFormat::Json => print_line(format!("{:#}", render::plan::json(plan)))?,
+        OutputFormat::Table => render::plan::lines(plan).iter().try_for_each(print_line)?,
+    }
+    Ok(Exit::Success)
 }
 
 /// Prints the name of a run that continues without this process.
@@ -258,7 +277,7 @@ pub fn report(session: &Session, completion: Completion, view: View) -> Done {
 /// again only if it is named.
 pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) -> Option<String> {
     (status == RunStatus::Failed).then(|| match unknown_step {
-        None => format!("  again  dagmar retry {run}    keeps the results of steps that succeeded"),
+        None => format!("  again  dagmar retry {run}    keeps the results that are still valid"),
         Some(step) => {
             let step = shell_word(&step);
             format!("  again  dagmar retry {run} --step {step}    it may have run already")

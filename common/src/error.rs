@@ -47,7 +47,6 @@ pub enum Code {
     /// No step of the run would run again.
     NothingToRetry = 307,
     /// The pipeline file differs from the one that was submitted.
-    PipelineChanged = 308,
     /// Files that steps have handed on are not in the catalog.
     FilesMissing = 309,
     /// The object belongs to another user, or the request is not allowed.
@@ -69,7 +68,7 @@ pub enum Code {
 }
 
 impl Code {
-    pub const ALL: [Code; 24] = [
+    pub const ALL: [Code; 23] = [
         Code::NoPipelineFile,
         Code::Usage,
         Code::BadPipeline,
@@ -83,7 +82,6 @@ impl Code {
         Code::RequestReused,
         Code::Busy,
         Code::NothingToRetry,
-        Code::PipelineChanged,
         Code::FilesMissing,
         Code::Forbidden,
         Code::Unreachable,
@@ -120,7 +118,6 @@ impl Code {
             Code::RequestReused => "REQUEST_REUSED",
             Code::Busy => "BUSY",
             Code::NothingToRetry => "NOTHING_TO_RETRY",
-            Code::PipelineChanged => "PIPELINE_CHANGED",
             Code::FilesMissing => "FILES_MISSING",
             Code::Forbidden => "FORBIDDEN",
             Code::Unreachable => "UNREACHABLE",

@@ -8,16 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Task};
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::record::again::Earlier;
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
-use dagmar_storage::{InputComparison, InputContext, InputFingerprints, UpstreamArtifacts};
-
-use dagmar_common::record::again::RetrySelection;
 
 use crate::backup::Backups;
 use crate::mirror::Mirror;
@@ -26,22 +20,19 @@ use crate::room;
 use crate::run_sinks::RunSinks;
 use crate::services::Beginning;
 use crate::services::{Blobs, LiveRuns};
-use dagmar_api::{NewCode, RunAccess, StartMode, Started};
+use dagmar_api::{RunAccess, StartMode, Started};
 use dagmar_integrations::destinations::Destinations;
+use dagmar_proto::v1;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::images::Images;
 use dagmar_runs::logs::Logs;
 use dagmar_runs::paging;
-use dagmar_runs::retry::{Differing, Projects};
-use dagmar_runs::{ArchivedRuns, History, blobs, retry, snapshots};
+use dagmar_runs::{ArchivedRuns, History};
 use dagmar_runs::{Backend, Launch, Recovery};
 use dagmar_storage::CodeManifest;
 
 /// How often, and for how long, the archive of an ended run is waited for.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const LOOKS_MAX: u32 = 500;
-/// Files that a retry looks for while its client waits. Steps notice the loss of any other file.
-const CHECKED_MAX: usize = 1_000;
 
 /// Live and ended runs.
 #[derive(Clone)]
@@ -88,13 +79,6 @@ impl ClusterBackend {
     /// Accepts runs with the destinations that these sinks deliver to.
     pub fn allowing(self, run_sinks: &RunSinks) -> Self {
         ClusterBackend { destinations: run_sinks.destinations().clone(), ..self }
-    }
-
-    /// The files of a project, by its code snapshot.
-    fn project(&self, snapshot: Option<Digest>) -> Result<InputFingerprints, Error> {
-        let Some(blobs) = &self.blobs else { return Ok(InputFingerprints::default()) };
-        let sources = blobs::project(snapshot, &|blob| blobs.read(blob))?;
-        Ok(sources.unwrap_or_default())
     }
 
     /// Checks the destinations of a run, and keeps removals of files away until it is in the state.
@@ -174,6 +158,20 @@ impl Backend for ClusterBackend {
         }
     }
 
+    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
+        self.until_archived(run)?;
+        match self.live.summary(run) {
+            Err(error) if error.code == Code::NotFound => {
+                Archive::newest(&self.history()?, run)?.ok_or(error).map(Some)
+            }
+            live => live.map(|_| None),
+        }
+    }
+
+    fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
+        self.live.workers().map(Some)
+    }
+
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
         match self.live.summary(run) {
             Err(error) if error.code == Code::NotFound => self.available_history()?.contains(run),
@@ -225,113 +223,5 @@ impl Backend for ClusterBackend {
         let mut backend = self.clone();
         backend.live.closed = closed;
         Some(backend)
-    }
-
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Started, Error> {
-        room::check(self.history.directory())?;
-        let run = &earlier.run;
-        self.until_archived(run)?;
-        let _turn = self.admit(&submission)?;
-        let archive = match earlier.goes_on && earlier.only_plan {
-            // A paused run is ended only for a plan that is accepted.
-            true => Some(Archive::draft(
-                &self.history()?,
-                self.with_run(run, |access| access.run_log(run))?,
-                InputFingerprints::default(),
-            )?),
-            false => Archive::newest(&self.history()?, run)?,
-        };
-        let Some(archive) = archive else {
-            self.live.progress(run, 0)?;
-            return Err(Error::new(Code::StillRunning, format!("{run} has not ended yet"))
-                .with_help(format!("dagmar wait {run}")));
-        };
-        let record = &archive.manifest.record;
-        let then = Projects::of(&archive, &|snapshot| self.project(snapshot))?;
-        let now = self.project(submission.context.code_snapshot)?;
-        let graph = graph::decode(&submission.graph);
-        let graph = graph.map_err(|error| Error::new(Code::BadGraph, error.to_string()))?;
-        let pipeline = &submission.context.pipeline_file;
-        let values = submission.parameters.iter();
-        let values = values.chain(&record.parameters_at_start).chain(&record.parameters_at_end);
-        let given = InputContext::new(pipeline, values).through(&graph).with_copies();
-        let text = |_: &str, blob: Option<Digest>| {
-            dagmar_storage::text(self.blobs.as_ref()?.read(blob?).ok()?)
-        };
-        let comparisons =
-            then.all.iter().map(|then| InputComparison::new([then, &now], &given, &text));
-        let comparisons: Vec<_> = comparisons.collect();
-        let handed = UpstreamArtifacts::kept(&graph, true);
-        let images = Images::of_client(&archive, &submission.context)?;
-        let read = |path: &str, task: &Task| {
-            let is_handed_on = |file: &str| handed.reaches(file, path, task);
-            let files =
-                then.differing(path, &|place| comparisons[place].differing(task, &is_handed_on));
-            files.into_iter().chain(images.differing(path, task)).collect()
-        };
-        let reads_list = &|task: &Task, list: &str| comparisons[0].reads_list(task, list);
-        let sizes =
-            &|all: &[Digest]| self.blobs.as_ref().map_or(Ok(Vec::new()), |it| it.sizes(all));
-        // Steps have changed nothing but copies.
-        let differing = Differing { read: &read, reads_list, lost: Vec::new(), sizes };
-        let plan = retry::plan_changed(&archive, &submission, &differing, !earlier.goes_on)?;
-        let mut planned =
-            Started { kept: plan.kept(), steps: plan.told(), ..Started::detached(run.clone()) };
-        if !earlier.only_plan {
-            let generation = if earlier.goes_on { record.generation + 1 } else { 0 };
-            let steps = plan.steps();
-            planned.run = self.live.import(&submission, generation, &steps)?;
-            planned.warnings = self.live.misfits(&planned.run).unwrap_or_default();
-        }
-        Ok(planned)
-    }
-
-    /// A retry has the parameters and the context of the first submission.
-    fn retry(
-        &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        self.until_archived(run)?;
-        let standing = self.live.progress(run, 0);
-        let archive = match &standing {
-            Err(error) if error.code == Code::NotFound => Archive::newest(&self.history()?, run)?,
-            _ => None,
-        };
-        let Some(archive) = archive else {
-            return standing.and_then(|_| self.live.retry_steps(run, request, wanted)).map(|()| 0);
-        };
-        let record = archive.manifest.record.clone();
-        let run_log = archive.run_log()?;
-        let planned = retry::plan(&archive, &run_log.decode_graph()?, wanted)?;
-        let plan = planned.map_err(|why| retry::refusal(&record, why))?;
-        if let Some(blobs) = &self.blobs {
-            let named: Vec<Digest> =
-                plan.blobs().map(|(blob, ..)| blob).take(CHECKED_MAX).collect();
-            let mut lost: HashSet<Digest> = named.iter().copied().collect();
-            blobs.sizes(&named)?.iter().for_each(|(blob, _)| _ = lost.remove(blob));
-            retry::refuse_lost(run, &plan, &|blob| lost.contains(&blob))?;
-        }
-        let generation = record.generation + 1;
-        let mut submission = Submission::again(record, run_log.graph, request);
-        submission.context.submitter = submitter;
-        if let Some(code) = code {
-            submission.context.code_snapshot = Some(code.manifest);
-            submission.context.code_identities = code.identities;
-        }
-        snapshots::note(&mut submission, &archive.manifest.record);
-        let steps = plan.steps();
-        let _turn = self.admit(&submission)?;
-        match self.live.import(&submission, generation, &steps) {
-            // A later generation of the run goes on.
-            Err(error) if error.code == Code::RunIdTaken => {
-                Err(Error::new(Code::StillRunning, format!("{run} is being retried already"))
-                    .with_help(format!("dagmar logs -f {run}")))
-            }
-            begun => begun.map(|_| plan.kept()),
-        }
     }
 }

@@ -280,8 +280,9 @@ impl Needs {
             tag,
             ..request
         };
-        let submission = submission(request)
+        let mut submission = submission(request)
             .map_err(|fault| Error::new(Code::Damaged, format!("its run: {fault}")))?;
+        submission.context.schedule = Some(message.name.clone());
         self.runs.submit(submission.into())?;
         tracing::info!(%run, "begins by itself");
         Ok(None)

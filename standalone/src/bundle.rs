@@ -17,7 +17,7 @@ use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
 use dagmar_common::record::words;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::inputs::InputFiles;
-use dagmar_runs::retry::lost_results;
+use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index};
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::{BlobStore, BlobWriter};
@@ -93,7 +93,7 @@ fn attach_working_tree(directory: &Directory, archive: &mut Archive) -> Result<(
     }
     let graph = archive.graph()?;
     let snapshot = match code::upload(&*directory.service(), project, &graph, &notices.warnings()) {
-        Ok(snapshot) => snapshot,
+        Ok((snapshot, _)) => snapshot,
         Err(error) => {
             notices.warn(format!("the bundle lacks the files of the project: {error}"));
             return Ok(());

@@ -96,7 +96,7 @@ pub fn upload(
     project: &Project,
     graph: &[u8],
     notices: &Notices,
-) -> Result<Digest, Error> {
+) -> Result<(Digest, CodeManifest), Error> {
     let secrets = secrets(project, graph)?;
     let mut snapshot = CodeSnapshot::take(project, &secrets)?;
     snapshot.left_out().inspect(|line| notices.info(line));
@@ -107,10 +107,10 @@ pub fn upload(
             Err(error) if error.code == Code::BadProject => {
                 snapshot = CodeSnapshot::take(project, &secrets)?
             }
-            uploaded => return uploaded,
+            uploaded => return Ok((uploaded?, snapshot.manifest)),
         }
     }
-    service.upload_snapshot(project.root(), &snapshot.manifest)
+    Ok((service.upload_snapshot(project.root(), &snapshot.manifest)?, snapshot.manifest))
 }
 
 /// Copies the files of a snapshot into a catalog, and returns the hash of their manifest.

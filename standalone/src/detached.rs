@@ -33,6 +33,8 @@ pub(crate) struct Request {
     imported_steps: Option<Vec<u8>>,
     #[prost(string, tag = "4")]
     resumed_run: String,
+    #[prost(bool, tag = "5")]
+    inputs_verified: bool,
 }
 
 #[derive(Message)]
@@ -54,6 +56,7 @@ impl From<Launch> for Request {
         Request {
             submission: Some(submit_request(submission)),
             generation: import.as_ref().map_or(0, |import| import.generation),
+            inputs_verified: import.as_ref().is_some_and(|import| import.inputs_verified),
             imported_steps: import.map(|import| import.steps),
             resumed_run: String::new(),
         }
@@ -120,10 +123,14 @@ fn start(directory: &Directory) -> Result<Started, Error> {
         let run = check_run_id(&request.resumed_run)?;
         return directory.recover(&run, Recovery::Resume(mode))?.ok_or_else(|| taken_over(&run));
     };
-    let generation = request.generation;
+    let Request { generation, inputs_verified, .. } = request;
     let launch = Launch {
         submission: submission(submit).map_err(|error| invalid(&error))?,
-        import: request.imported_steps.map(|steps| ImportedSteps { generation, steps }),
+        import: request.imported_steps.map(|steps| ImportedSteps {
+            generation,
+            steps,
+            inputs_verified,
+        }),
     };
     directory.start(launch, mode)
 }

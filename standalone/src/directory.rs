@@ -11,17 +11,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use dagmar_api::{NewCode, Notices, RunAccess, RunLog, RunService, StartMode, Started};
-use dagmar_common::context::Submitter;
+use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, Started};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::ids::{Digest, RequestId, RunId, check_run_id};
-use dagmar_common::record::again::{Earlier, RetrySelection};
+use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::list::{ListQuestion, Page};
-use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary, Submission};
+use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::paging::page_of;
-use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs};
+use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs, WorkingTree};
 use dagmar_storage::{BlobStore, CodeManifest};
 use dagmar_worker::virtual_environment;
 
@@ -232,6 +230,24 @@ impl Backend for Directory {
         call(&*self.open(run, &location)?)
     }
 
+    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error> {
+        if self.owned().contains_key(run) {
+            return Ok(None);
+        }
+        archiving::clean_up(&self.project)?;
+        if self.settled(run)? == Some(Standing::Interrupted) {
+            // Opening the run discards a retry that was never accepted.
+            self.with_run(run, |_| Ok(()))?;
+        }
+        match self.locate(run)? {
+            Location::Owner(_) => Ok(None),
+            Location::Interrupted => Err(dagmar_api::interrupted(run)),
+            Location::Archive => Archive::newest(&self.project.history(), run)?
+                .ok_or_else(|| not_found(run))
+                .map(Some),
+        }
+    }
+
     fn contains(&self, run: &RunId) -> Result<bool, Error> {
         Ok(live::look(&self.project, run)?.is_some())
     }
@@ -286,8 +302,8 @@ impl Backend for Directory {
         foreground::start(self, live, command, detail).map(Some)
     }
 
-    fn working_tree(&self) -> Option<&Path> {
-        Some(self.project.root())
+    fn working_tree(&self) -> Option<&dyn WorkingTree> {
+        Some(self)
     }
 
     fn annotate(&self, mut run_log: RunLog) -> Result<RunLog, Error> {
@@ -313,21 +329,6 @@ impl Backend for Directory {
 
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error> {
         code::store(&self.project.catalog(), root, manifest)
-    }
-
-    fn submit_after(&self, _submission: Submission, earlier: &Earlier) -> Result<Started, Error> {
-        Err(Error::new(Code::Usage, format!("cannot reuse {} through the API", earlier.run)))
-    }
-
-    fn retry(
-        &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        _code: Option<NewCode>,
-        _submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        self.with_run(run, |access| access.retry_steps(run, request, wanted.clone())).map(|()| 0)
     }
 }
 

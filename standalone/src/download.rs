@@ -20,7 +20,7 @@ use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
 use dagmar_coordinator::mirror::Mirror;
 use dagmar_runs::archive::{self, Archive, Extras};
-use dagmar_runs::retry::lost_results;
+use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index, snapshots};
 use dagmar_storage::BlobStore;
 use dagmar_worker::logs::segments::Segments;
@@ -94,7 +94,7 @@ fn blobs_of_run(
     archive: &Archive,
 ) -> Result<(), Error> {
     // The manifests first, since they list the other files.
-    source.download_blobs(&snapshots::projects(&archive.manifest.record.context), store)?;
+    source.download_blobs(&snapshots::all(&archive.manifest.record.context), store)?;
     let mut referenced = BTreeSet::new();
     let read = |blob| store.content(blob);
     blobs::each(archive.run_log()?, &read, &mut |blob| _ = referenced.insert(blob))?;

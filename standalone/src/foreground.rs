@@ -41,8 +41,8 @@ pub(crate) fn launch(
 ) -> Result<Started, Error> {
     let (project, submission) = (&directory.project, &mut launch.submission);
     let live = match launch.import {
-        Some(ImportedSteps { generation: generation @ 1.., .. }) => {
-            claim_generation(project, &submission.run, generation)?
+        Some(ImportedSteps { generation: generation @ 1.., inputs_verified, .. }) => {
+            claim_generation(project, &submission.run, generation, inputs_verified)?
         }
         _ => claim(project, &submission.run, submission.generated)?,
     };
@@ -63,16 +63,23 @@ pub fn claim(project: &Project, run: &RunId, is_generated: bool) -> Result<Live,
         .with_help(format!("dagmar show {run}    or another --run-id, or none")))
 }
 
-/// Claims the next generation of an archived run. It inherits the output of earlier attempts, the
-/// identity of their code, and the files that they read.
-fn claim_generation(project: &Project, run: &RunId, generation: u32) -> Result<Live, Error> {
+/// Claims the next generation of an archived run. It inherits the output of earlier attempts and
+/// the identity of their code.
+fn claim_generation(
+    project: &Project,
+    run: &RunId,
+    generation: u32,
+    inputs_verified: bool,
+) -> Result<Live, Error> {
     let archive = Archive::newest(&project.history(), run)?.ok_or_else(|| not_found(run))?;
     let live = Live::claim_next(project, run, generation)?.ok_or_else(|| taken_over(run))?;
     archive.link_logs_into(&live.logs())?;
     for code in &archive.manifest.code {
         git::remember(live.dir(), code)?;
     }
-    sources::hand_on(&live, &archive.sources()?)?;
+    if !inputs_verified {
+        sources::inherit(&live, &archive.sources()?)?;
+    }
     Ok(live)
 }
 

@@ -3,6 +3,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod archiving;
+pub mod artifacts;
 pub mod bundle;
 pub mod code;
 mod copies;
@@ -13,7 +14,8 @@ pub mod directory;
 pub mod download;
 pub mod embedded;
 pub mod exported;
-pub mod foreground;
+mod forecast;
+mod foreground;
 pub mod git;
 pub mod in_place;
 pub mod interrupted;
@@ -26,10 +28,13 @@ pub mod pipeline_files;
 mod private;
 mod project;
 mod run_sinks;
+pub mod send;
 pub mod sent;
+pub mod shell;
 pub mod signals;
 pub mod sources;
 mod state_directory;
+pub mod working_tree;
 
 pub use directory::Directory;
 pub use project::Project;

@@ -1,15 +1,14 @@
 //! Files and secrets that the steps of a local run read, noted when it begins and when it ends.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
-use std::sync::Arc;
 
-use dagmar_common::context::RunContext;
 use dagmar_common::error::Error;
 use dagmar_common::graph::Graph;
+use dagmar_common::ids::Digest;
 use dagmar_common::record::RunRecord;
-use dagmar_common::value::Value;
 use dagmar_storage::files;
 use dagmar_storage::{InputContext, InputFingerprints};
 use dagmar_worker::task::outside;
@@ -58,11 +57,12 @@ fn of_record(
     let values = record.parameters_at_start.iter().chain(&record.parameters_at_end);
     // The state directory has a folder for all live runs.
     let state = live.ancestors().nth(2).unwrap_or(live);
-    given([root, state], graph, &record.context, values)
+    let given = InputContext::new(&record.context.pipeline_file, values).through(graph);
+    Ok(given.beside(environment([root, state], graph)?))
 }
 
-/// Gives the next generation of a run what the last one has noted.
-pub fn hand_on(live: &Live, sources: &InputFingerprints) -> Result<(), Error> {
+/// Gives the next generation of a run the files that the last one recorded.
+pub(crate) fn inherit(live: &Live, sources: &InputFingerprints) -> Result<(), Error> {
     files::replace(&live.dir().join(NOTE), &sources.encode())
 }
 
@@ -72,19 +72,15 @@ fn noted(live: &Path) -> Result<InputFingerprints, Error> {
     Ok(InputFingerprints::decode(&bytes).unwrap_or_default())
 }
 
-/// Everything that steps get besides the graph: `values`, the environment of this process, and
-/// secrets.
-pub fn given<'v>(
+/// Hashes of the variables, secrets and packages that the tasks of a graph get in this process.
+pub(crate) fn environment(
     [root, state]: [&Path; 2],
     graph: &Graph,
-    context: &RunContext,
-    values: impl IntoIterator<Item = &'v (Arc<str>, Value)>,
-) -> Result<InputContext, Error> {
+) -> Result<BTreeMap<String, Option<Digest>>, Error> {
     // A program is not asked only to compare, so its secrets always count as changed.
     let vault = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
-    let facts = outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?);
-    Ok(InputContext::new(&context.pipeline_file, values).through(graph).beside(facts))
+    Ok(outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?))
 }
 
 /// The bytes that are hashed with each secret, so that nobody can guess it from an archive.

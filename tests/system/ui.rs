@@ -252,7 +252,9 @@ steps:
     project.write("pipeline.yaml", "steps: {c: {command: echo}}");
     browser.click("two");
     browser.click("Retry");
-    browser.until_text("\nE0308 ");
+    // The web UI retries with the recorded pipeline.
+    until("the retry has ended", || project.path(".dagmar/runs/two/1").exists().then_some(()));
+    assert!(project.record("two").expect("a run log")["steps"]["c"].is_null());
 }
 
 /// Lines of output and items of a map, both far beyond what a page draws at once.

@@ -117,18 +117,6 @@ pub struct RemoveArguments {
 }
 
 #[derive(Clone, Debug, Args)]
-pub struct RerunArguments {
-    /// A run: its name, the beginning of one, or @latest
-    #[arg(add = runs())]
-    pub run: String,
-    /// The name of the new run; by default one is generated
-    #[arg(long, value_name = "ID")]
-    pub run_id: Option<String>,
-    #[command(flatten)]
-    pub amount: AmountArguments,
-}
-
-#[derive(Clone, Debug, Args)]
 pub struct DiffArguments {
     /// A run: its name, the beginning of one, or @latest
     #[arg(add = runs())]

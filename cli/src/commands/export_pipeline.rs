@@ -22,7 +22,7 @@ use dagmar_standalone::code::{self, CodeSnapshot};
 use dagmar_standalone::exported::{Depot, Plan};
 use dagmar_standalone::git;
 
-use super::{Session, run, stdout};
+use super::{Session, stdout};
 
 /// Writes a pipeline for the engine that the configuration selects, to a file or to the one that is
 /// named there. `wanted` is the name of the engine, if the command line has one. `answer` is the
@@ -145,7 +145,7 @@ fn plan(
     let code = code::store(&session.project.catalog(), session.project.root(), &snapshot.manifest)?;
     let blobs = snapshot.manifest.blobs().into_iter().chain([code]).collect::<Vec<_>>();
     depot.wait(depot.shared.send(&depot.here, &blobs))?;
-    let mut context = run::context(source, compiled);
+    let mut context = crate::submission::context(session, source, compiled);
     context.code_snapshot = Some(code);
     context.export_time = Some(dagmar_daemon::clock::wall());
     // With the given values as defaults: not every parameter is an input of the other engine.

@@ -6,7 +6,6 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_standalone::{bundle, download};
 
-use super::config;
 use crate::arguments::ImportArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -52,7 +51,7 @@ fn import_file(session: &Session, file: &str) -> Result<Vec<RunId>, Error> {
 }
 
 fn configured_store(session: &Session, arguments: &ImportArguments) -> Result<String, Error> {
-    pipeline::shared_store(&config::choose(session, arguments.config.as_deref()))
+    pipeline::shared_store(&crate::configuration::choose(session, arguments.config.as_deref()))
         .ok_or_else(|| with_usage(Error::new(Code::Usage, "no source is given")))
 }
 

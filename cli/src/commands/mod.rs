@@ -1,13 +1,9 @@
 //! The commands, one file for each verb, and the session they share.
 
 mod access;
-mod alone;
-mod amend;
 mod approve;
-mod before;
 mod cancel;
 mod catalog;
-mod causes;
 mod cluster;
 mod compile;
 mod completion;
@@ -18,41 +14,31 @@ mod dev;
 mod diff;
 mod docs;
 mod doctor;
-mod edited;
 mod execute_step;
 mod explain;
 mod export;
 mod export_pipeline;
-mod find;
-mod foresight;
 mod graph;
 mod help;
-mod images;
 mod import;
 mod init;
 mod lint;
 mod logs;
 mod ls;
 mod metrics;
-mod own;
 mod pause;
-mod plan;
 mod queue;
 mod recurring;
 mod reproduce;
-mod rerun;
 mod resume;
-mod retry;
-mod reuse;
+pub mod retry;
 mod rm;
 mod run;
 mod scale;
 mod schedule;
 mod send;
-mod shell;
+pub mod shell;
 mod show;
-mod single;
-mod source;
 mod top;
 mod ui;
 mod wait;
@@ -73,8 +59,8 @@ use dagmar_client::Client;
 use dagmar_client::contexts;
 use dagmar_standalone::bundle::is_bundle;
 
-use crate::follow;
 use crate::session::{Session, stdout};
+use crate::{follow, source};
 pub use completion::{answer_shell, runs, runs_and_files};
 use dagmar_standalone::{archiving as finish, signals};
 pub use dev::signal;
@@ -104,7 +90,6 @@ pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
         Some(Command::Show(arguments)) => show::perform(session, &arguments),
         Some(Command::Logs(arguments)) => logs::perform(session, &arguments),
         Some(Command::Wait(arguments)) => wait::perform(session, &arguments),
-        Some(Command::Rerun(arguments)) => rerun::perform(session, &arguments),
         Some(Command::Diff(arguments)) => diff::perform(session, &arguments),
         Some(Command::History(command)) => of_history(session, &command, on.as_deref()),
         Some(Command::Rm(arguments)) => rm::perform(session, &arguments),
@@ -170,8 +155,6 @@ fn operate(
 
 fn of_history(session: &Session, command: &HistoryCommand, on: Option<&str>) -> Done {
     match command {
-        HistoryCommand::Amend(arguments) => amend::perform(session, arguments),
-        HistoryCommand::Plan(arguments) => plan::perform(session, arguments),
         HistoryCommand::Reproduce(arguments) => reproduce::perform(session, arguments),
         HistoryCommand::Catalog(arguments) => catalog::perform(session, arguments),
         HistoryCommand::Export(arguments) => export::perform(session, arguments),
@@ -214,13 +197,12 @@ fn uses_runs(command: Option<&Command>) -> bool {
 /// The cluster that the command is about, if any.
 fn cluster_address(arguments: &Arguments) -> Option<String> {
     use Command::{
-        Approve, Cancel, Diff, Graph, Logs, Ls, Rerun, Resume, Retry, Rm, Run, Show, Top, Ui, Wait,
-        Why,
+        Approve, Cancel, Diff, Graph, Logs, Ls, Resume, Retry, Rm, Run, Show, Top, Ui, Wait, Why,
     };
     let is_about_runs = match &arguments.command {
         Some(Run(_) | Ls(_) | Show(_) | Logs(_) | Wait(_) | Ui(_) | Why(_)) => true,
         Some(Cancel(_) | Resume(_) | Retry(_) | Rm(_) | Top(_)) => true,
-        Some(Rerun(_) | Diff(_) | Approve(_)) => true,
+        Some(Diff(_) | Approve(_)) => true,
         Some(Command::Pause(_) | Command::Schedule(_) | Command::Shell(_)) => true,
         Some(Command::History(HistoryCommand::Import(import))) => import::names_run(import),
         Some(Command::History(_) | Command::Bench(_)) => true,
@@ -271,7 +253,6 @@ pub fn answers_with_log(command: Option<&Command>) -> bool {
     let output = match command {
         Some(Command::Run(arguments)) => arguments.output,
         Some(Command::Retry(arguments)) => arguments.output,
-        Some(Command::History(HistoryCommand::Amend(arguments))) => arguments.output,
         Some(Command::Wait(arguments)) => arguments.output,
         _ => OutputFormat::Table,
     };
@@ -284,7 +265,8 @@ pub fn speaks_json(command: Option<&Command>) -> bool {
         Some(Command::Ls(arguments)) => arguments.output,
         Some(Command::Show(arguments)) => arguments.output,
         Some(Command::Lint(arguments)) => arguments.output,
-        Some(Command::History(HistoryCommand::Plan(arguments))) => arguments.output,
+        Some(Command::Run(arguments)) if arguments.dry_run => arguments.output,
+        Some(Command::Retry(arguments)) if arguments.dry_run => arguments.output,
         Some(Command::Why(arguments)) => arguments.output,
         Some(Command::Diff(arguments)) => arguments.output,
         Some(Command::Rm(arguments)) => arguments.output,

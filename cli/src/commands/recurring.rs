@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
 use dagmar_proto::convert::{submit_request, wall_time};
@@ -11,12 +12,13 @@ use dagmar_proto::v1;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::{Session, run, source, stdout};
-use crate::arguments::{ParameterArguments, RunArguments, ScheduleAction};
+use super::{Session, source, stdout};
+use crate::arguments::{ParameterArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::render::schedules::{Last, Recurring, moment, recurring};
 use crate::render::text::escaped;
+use crate::submission;
 use dagmar_client::Client;
 use dagmar_standalone::git;
 
@@ -41,7 +43,9 @@ pub fn perform(session: &Session, cluster: &Client, action: &ScheduleAction) -> 
             Err(Error::new(Code::Usage, message)
                 .with_detail("`schedule start` is for schedules of this machine")
                 .with_help("dagmar run FILE    runs a pipeline on the cluster now")
-                .with_help("dagmar rerun RUN    repeats a run of the schedule")
+                .with_help(
+                    "dagmar run --from RUN    starts a run with the parameters of a scheduled one",
+                )
                 .into())
         }
         ScheduleAction::Install { .. } | ScheduleAction::Start { .. } => return None,
@@ -71,14 +75,14 @@ fn add(
     let is_foreign = |other: &str| !other.is_empty() && other != project;
     if let Some(other) = &replaced
         && wanted.name.is_empty()
-        && (other.pipeline != run::context(&source, &compiled).pipeline()
+        && (other.pipeline != submission::context(session, &source, &compiled).pipeline()
             || is_foreign(&other.project))
     {
         return Err(taken(other, &shown).into());
     }
-    let code = run::copy_project(session, &compiled.graph, super::follow::Verbosity::Normal)?;
-    let arguments = RunArguments::default();
-    let submission = run::submission(session, (&source, compiled), &None, &arguments, Some(code))?;
+    let mut submission = submission::new(session, &source, compiled, RunId::new(""))?;
+    submission::add_snapshot(session, &mut submission)?;
+    submission::add_tracking(session, &mut submission)?;
     let wanted = v1::Schedule {
         name: name.clone(),
         cron: schedule.times.as_str().to_owned(),

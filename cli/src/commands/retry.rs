@@ -1,237 +1,249 @@
-//! `dagmar retry`: runs failed steps of an ended run again; all others keep their results.
+//! `dagmar retry`: continues an ended or paused run, and keeps the results that are still valid.
 
 use std::collections::BTreeSet;
-use std::io::Write;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 
-use dagmar_api::{NewCode, RunService};
-use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{self, Graph, NodeKind};
-use dagmar_common::ids::{Digest, RunId, SectionNo};
-use dagmar_common::record::again::RetrySelection;
-use dagmar_common::record::{RunRecord, RunStatus, Submission, words};
-use dagmar_coordinator_core::retry::{NoRetry, Plan};
-use dagmar_runs::archive::Archive;
-use dagmar_runs::retry::{check_files, plan, refusal};
-use dagmar_runs::snapshots;
-use dagmar_storage::BlobStore;
+use clap::Args;
 
-use crate::arguments::RetryArguments;
+use dagmar_api::{RetryRequest, RetrySource, RunLog, new_request_id};
+use dagmar_api::{bracketed, dotted};
+use dagmar_common::context::RunContext;
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::{RunId, SectionNo};
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::{RunRecord, RunStatus, Submission};
+use dagmar_standalone::{embedded, git, pipeline_files};
+
+use crate::arguments::{AmountArguments, OutputFormat, ParameterArguments};
+use crate::commands::runs;
 use crate::exit::Exit;
-use crate::failure::Done;
-use crate::reference::{Reference, bracketed, dotted};
-use dagmar_client::Client;
-use dagmar_standalone::live::{Live, Standing};
-use dagmar_standalone::{git, sources};
+use crate::failure::{Done, Failure};
+use crate::follow::{self, Verbosity, View};
+use crate::session::{Session, print_line};
+use crate::{pipeline, render, source, submission};
 
-use super::find::{choose, find, gone, interrupted, no_such_step, settled, taken_over};
-use super::follow::{Verbosity, View};
-use super::own::First;
-use super::{Session, causes, edited, finish, own, reproduce, run, stdout};
+#[derive(Clone, Debug, Args)]
+pub struct RetryArguments {
+    /// The run: a name, a prefix of one, @latest or @failed
+    #[arg(add = runs())]
+    pub run: String,
+    /// The pipeline to continue with; by default the run's own file
+    pub file: Option<PathBuf>,
+    /// Run this step and its dependents instead of the failed steps, also in a live run. `MAP[3]`
+    /// is an item, `MAP[3].STEP` a step in it. Repeat the flag for more
+    #[arg(long, value_name = "NAME")]
+    pub step: Vec<String>,
+    /// Run this item of a map again; with several maps, --step names the map
+    #[arg(long, value_name = "N")]
+    pub item: Vec<u32>,
+    /// Include failed steps whose failure was handled
+    #[arg(long, conflicts_with_all = ["step", "item"])]
+    pub all_failed: bool,
+    /// Keep the results of successful steps even if their files or other inputs have changed
+    #[arg(long)]
+    pub keep_successful: bool,
+    /// Use the recorded pipeline and code instead of the working tree
+    #[arg(long, conflicts_with_all = ["file", "param", "params", "config"])]
+    pub original: bool,
+    /// Print which steps would run and why, and run nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub parameters: ParameterArguments,
+    /// Print the run log as JSON when the run has ended, or the plan of a dry run
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: OutputFormat,
+    #[command(flatten)]
+    pub amount: AmountArguments,
+}
 
 pub fn perform(session: &Session, arguments: &RetryArguments) -> Done {
-    let reference = Reference::parse_run("retry", &arguments.run)?;
-    if let Some(cluster) = &session.cluster {
-        return elsewhere(session, cluster, arguments);
+    session.set_quiet(arguments.amount.quiet);
+    let run = session.resolve_run("retry", &arguments.run)?;
+    let run_log = session.service.run_log(&run)?;
+    let graph = run_log.decode_graph()?;
+    let RunLog { record, graph: encoded, entries } = run_log;
+    // The process of a local run ends only after its last stream.
+    drop(entries);
+
+    let selection = selection(arguments, &run, &graph)?;
+    let recorded = Submission::from_record(record.clone(), encoded, new_request_id()?);
+    let request = RetryRequest {
+        request: recorded.request,
+        run: run.clone(),
+        selection: selection.clone(),
+        source: choose_source(session, arguments, &record, &graph, recorded)?,
+        keep_successful: arguments.keep_successful,
+        submitter: None,
+    };
+    if arguments.dry_run {
+        return follow::report_plan(&session.service.plan_retry(request)?, arguments.output);
     }
-    finish::clean_up(&session.project)?;
-    let run = choose(session, &reference)?;
+
+    let view = View { answer: arguments.output, ..View::of(Verbosity::of(arguments.amount)) };
+    let started = session.service.retry(request, view.attached())?;
+    let Some(plan) = &started.plan else { return report_live_retry(&record, &selection) };
+    let kept = render::plan::kept_steps(plan.kept);
+    session.notices().info(format!("{run}  retry {}: {kept}", plan.generation));
+    follow::report_start(session, &started);
+    follow::to_end(session, started, view)
+}
+
+fn choose_source(
+    session: &Session,
+    arguments: &RetryArguments,
+    record: &RunRecord,
+    graph: &Graph,
+    mut recorded: Submission,
+) -> Result<RetrySource, Failure> {
+    let (run, context) = (&record.run_id, &record.context);
+    let ParameterArguments { param, params, config } = &arguments.parameters;
+    let has_overrides =
+        arguments.file.is_some() || !param.is_empty() || params.is_some() || config.is_some();
     let names_steps = !(arguments.step.is_empty() && arguments.item.is_empty());
-    match settled(&session.project, &run)? {
-        Some(Standing::Owned(_)) if names_steps => {
-            let found = find(session, run.as_str())?;
-            let run_log = found.runs.run_log(&run)?;
-            let graph = run_log.decode_graph()?;
-            let wanted = wanted(arguments, &run, &graph)?;
-            if run_log.record.context.code_snapshot.is_none() {
-                edited::check_live(&session.project, &run, (&graph, run_log.entries), &wanted)?;
+    if record.status == RunStatus::Running && names_steps && !has_overrides {
+        return Ok(RetrySource::Recorded);
+    }
+    if arguments.original {
+        return Ok(RetrySource::Original);
+    }
+    let with_recorded = |reason: String, help: String| {
+        let message = format!("{reason}, so it is retried with its recorded pipeline and code");
+        if has_overrides {
+            return Err(Error::new(Code::Usage, message).with_help(help).into());
+        }
+        session.notices().info(message);
+        Ok(RetrySource::Recorded)
+    };
+    if let Some(owner) = other_owner(session, context)? {
+        let help = format!("dagmar run FILE --use-cached {run}    starts a run of your own");
+        return with_recorded(format!("{run} belongs to {owner}"), help);
+    }
+
+    let root = session.project.root();
+    let name_file = format!("dagmar retry {run} FILE    continues it with that pipeline");
+    let (file, is_from_file) = (&context.pipeline_file, context.pipeline_digest.is_some());
+    let has_snapshot = context.code_snapshot.is_some();
+    let file = match &arguments.file {
+        Some(file) => file.as_path(),
+        None if !is_in_project(root, context) => {
+            return with_recorded(format!("this is not the project of {run}"), name_file);
+        }
+        None if is_from_file && root.join(file).is_file() => Path::new(file),
+        None if has_overrides => {
+            let message = format!("{run} has no pipeline file that could be compiled again");
+            return Err(Error::new(Code::Usage, message).with_help(name_file).into());
+        }
+        None => {
+            if is_from_file {
+                let notice = format!("{file} is gone; {run} continues with the submitted version");
+                session.notices().info(notice);
             }
-            return beside(&*found.runs, &run_log.record, wanted);
+            if has_snapshot {
+                submission::add_snapshot(session, &mut recorded)?;
+            }
+            return Ok(RetrySource::Current(Box::new(recorded)));
         }
-        standing => check_has_ended(session, &run, standing)?,
-    }
-    let Some(archive) = Archive::newest(&session.project.history(), &run)? else {
-        return Err(gone(&run).into());
     };
-    let record = archive.manifest.record.clone();
-    let file = own::changed_file(session, &record.context);
-    if let Some(file) = file.as_ref().filter(|file| !file.is_gone) {
-        return Err(changed(&record, &file.name).into());
+    if let Some(changed) = pipeline_files::changed(root, context) {
+        session.notices().info(changed);
     }
-    let plan = planned(session, &archive, |graph| wanted(arguments, &run, graph))?;
-    if record.context.code_snapshot.is_none() {
-        edited::check_ended(&session.project, &archive, &plan)?;
-    }
-
-    let generation = record.generation + 1;
-    let Some(live) = Live::claim_next(&session.project, &run, generation)? else {
-        return Err(taken_over(&run).into());
-    };
-    hand_on(&archive, &live)?;
-    sources::hand_on(&live, &archive.sources()?)?;
-    let verbosity = Verbosity::of(arguments.amount);
-    if verbosity != Verbosity::Quiet {
-        session.hint(&format!("{run}  retry {generation}: {}", keeps(plan.kept())));
-        if let Some(gone) = file {
-            session.hint(&format!("{gone}; {run} continues with the submitted version"));
-        }
-    }
-    let mut submission =
-        Submission::again(record.clone(), archive.graph()?, dagmar_api::new_request_id()?);
-    let code = choose_project(session, &mut submission, verbosity)?;
-    snapshots::note(&mut submission, &record);
-    live.note_jobs(record.context.jobs)?;
-    if verbosity != Verbosity::Quiet {
-        causes::tell_changed(session, archive.run_log()?, code)?;
-    }
-    let first = First::Import { submission, generation, steps: plan.steps() };
-    own::run_to_end(session, live, first, View { answer: arguments.output, ..View::of(verbosity) })
+    let current = compile_again(session, &arguments.parameters, file, record, graph)?;
+    Ok(RetrySource::Current(Box::new(current)))
 }
 
-/// Chooses the files for a submission that runs again here: those that are here now, or in a
-/// directory without its project those that it had. Returns the project that steps get copies of.
-pub fn choose_project(
-    session: &Session,
-    again: &mut Submission,
-    verbosity: Verbosity,
-) -> Result<Option<Digest>, Error> {
-    let (run, context) = (&again.run, &mut again.context);
-    let is_here = own::is_project_of(session, context);
-    let kept = context.code_snapshot.or(context.exported_snapshot).filter(|_| !is_here);
-    let kept = kept.filter(|kept| reproduce::check_copies(session, run, *kept).is_ok());
-    if let Some(kept) = kept {
-        context.code_snapshot = Some(kept);
-        if verbosity != Verbosity::Quiet {
-            session.hint(&format!("  its project is not here: steps get the files that {run} had"));
-        }
-    } else if context.code_snapshot.is_some() {
-        context.code_snapshot = Some(run::copy_project(session, &again.graph, verbosity)?);
+/// The schedule or the other user that started the run. The working tree must not replace their code.
+fn other_owner(session: &Session, context: &RunContext) -> Result<Option<String>, Error> {
+    if let Some(schedule) = &context.schedule {
+        return Ok(Some(format!("the schedule {schedule}")));
     }
-    Ok(context.code_snapshot)
+    // In a directory the owner's name can be that of `sudo`, of a certificate or of a pod, although
+    // the run is the caller's. And a run in place has no other code than the working tree.
+    let has_recorded_code = context.code_snapshot.or(context.exported_snapshot).is_some();
+    if session.service.shares_working_tree()
+        && (!has_recorded_code || context.client_host == submission::host_name())
+    {
+        return Ok(None);
+    }
+    let Some(owner) = context.owner() else { return Ok(None) };
+    Ok((owner.name != session.service.caller()?.name).then(|| owner.name.clone()))
 }
 
-/// Plans the next generation of a run of this directory.
-pub fn planned(
+/// Many projects have a `pipeline.yaml`, so the file name alone proves nothing.
+fn is_in_project(root: &Path, context: &RunContext) -> bool {
+    let is_in_place = context.code_snapshot.or(context.exported_snapshot).is_none();
+    context.project == git::project_name(root)
+        || pipeline_files::is_project_of(root, context)
+        || is_in_place && root.join(&context.pipeline_file).is_file()
+}
+
+/// Compiles a pipeline with the configuration and the explicit parameters that the run had.
+fn compile_again(
     session: &Session,
-    archive: &Archive,
-    wanted: impl FnOnce(&Graph) -> Result<RetrySelection, Error>,
-) -> Result<Plan, Error> {
-    let record = &archive.manifest.record;
-    let run = &record.run_id;
-    let graph = graph::decode(&archive.graph()?)
-        .map_err(|error| Error::new(Code::Damaged, format!("the graph of {run} {error}")))?;
-    let plan = plan(archive, &graph, wanted(&graph)?)?.map_err(|why| match why {
-        NoRetry::NoSuchStep { path } => no_such_step(run, &path),
-        why => refusal(record, why),
+    parameters: &ParameterArguments,
+    file: &Path,
+    record: &RunRecord,
+    graph: &Graph,
+) -> Result<Submission, Failure> {
+    let (context, is_local) = (&record.context, session.service.shares_working_tree());
+    let parameters = source::with_recorded_config(parameters, context);
+    let mut source =
+        source::of(session, &format!("retry {}", record.run_id), Some(file), &parameters)?;
+    source.room = is_local.then(|| embedded::room(context.jobs));
+    // A value that was only the default follows the pipeline.
+    let default = |name: &str| graph.parameters.iter().find(|it| it.name == name)?.default.as_ref();
+    source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
+    let compiled = pipeline::compile(&source).map_err(|findings| {
+        let run = shell_word(record.run_id.as_str());
+        session
+            .notices()
+            .info(format!("dagmar retry {run} --original    ignores the working tree"));
+        Failure::Rejected(findings)
     })?;
-    check_files(run, &plan, &BlobStore::open(&session.project.catalog())?)?;
-    Ok(plan)
-}
-
-/// Gives the next generation what the last one noted: the output of attempts, and the identity of
-/// their code.
-pub fn hand_on(archive: &Archive, live: &Live) -> Result<(), Error> {
-    archive.link_logs_into(&live.logs())?;
-    for code in &archive.manifest.code {
-        git::remember(live.dir(), code)?;
+    let shares_files = compiled.puts_inside;
+    let mut current = submission::new(session, &source, compiled, record.run_id.clone())?;
+    (current.tag, current.context.jobs) = (record.tag.clone(), context.jobs.filter(|_| is_local));
+    if context.code_snapshot.is_some() || !is_local {
+        submission::add_snapshot(session, &mut current)?;
+    } else if shares_files {
+        submission::serialize_shared_writes(session, &mut current)?;
     }
-    Ok(())
-}
-
-/// Retries a run on a cluster, with the files that are here now if this is its project.
-fn elsewhere(session: &Session, cluster: &Arc<Client>, arguments: &RetryArguments) -> Done {
-    let found = find(session, &arguments.run)?;
-    let run_log = session.service.run_log(&found.run)?;
-    let wanted = wanted(arguments, &found.run, &run_log.decode_graph()?)?;
-    if run_log.record.status == RunStatus::Running {
-        return beside(&**cluster, &run_log.record, wanted);
-    }
-    let verbosity = Verbosity::of(arguments.amount);
-    let context = &run_log.record.context;
-    let changed = own::changed_file(session, context);
-    let is_here = own::is_project_of(session, context);
-    let code = match context.code_snapshot.filter(|_| is_here) {
-        Some(then) => {
-            Some(run::copy_project(session, &run_log.graph, verbosity)?).filter(|now| *now != then)
-        }
-        None => None,
-    };
-    let (earlier, root) = (&context.code_identities, session.project.root());
-    let new = |manifest| NewCode {
-        manifest,
-        identities: git::for_context(earlier, root, dagmar_daemon::clock::wall()),
-    };
-    let kept =
-        cluster.retry(&found.run, dagmar_api::new_request_id()?, wanted, code.map(new), None)?;
-    if verbosity != Verbosity::Quiet {
-        session.hint(&format!("{}  retry: {}", found.run, keeps(kept)));
-        if let Some(file) = changed.filter(|file| !file.is_gone) {
-            let (file, run) = (file.name, &found.run);
-            session.hint(&format!("  {file} is not that of {run}, which keeps its own files"));
-            session.hint(&format!("  dagmar amend {run}    continues it with those that are here"));
-        }
-        if code.is_some() {
-            causes::tell_changed(session, run_log, code)?;
+    // All generations log to one MLflow run.
+    if let (Some(tracker), Some(earlier)) = (&mut current.context.tracker, &context.tracker)
+        && tracker.target == earlier.target
+    {
+        tracker.mlflow_run_id.clone_from(&earlier.mlflow_run_id);
+        if tracker.mlflow_run_id.is_some() {
+            submission::add_tracking(session, &mut current)?;
         }
     }
-    let view = View { answer: arguments.output, ..View::of(verbosity) };
-    crate::follow::wait(session, &found.run, view, None)
+    Ok(current)
 }
 
-/// Lets named steps run again while their run goes on elsewhere, and does not wait for them.
-fn beside(runs: &dyn RunService, record: &RunRecord, wanted: RetrySelection) -> Done {
-    let names: Vec<String> = match &wanted {
-        RetrySelection::Named(steps) => steps.iter().map(|step| bracketed(step)).collect(),
-        RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
-    };
+/// Steps that run again within a live run are not waited for.
+fn report_live_retry(record: &RunRecord, selection: &RetrySelection) -> Done {
     let run = &record.run_id;
-    runs.retry(run, dagmar_api::new_request_id()?, wanted, None, None)?;
-    let files = match record.context.code_snapshot {
-        Some(_) => format!(" with the files that {run} began with"),
-        None => String::new(),
-    };
-    let mut out = stdout();
-    names.iter().try_for_each(|name| writeln!(out, "{run}/{name} runs again{files}"))?;
-    out.flush()?;
+    let files =
+        record.context.code_snapshot.map(|_| format!(" with the files that {run} began with"));
+    for step in selection.named().into_iter().flatten() {
+        print_line(format!(
+            "{run}/{} runs again{}",
+            bracketed(step),
+            files.as_deref().unwrap_or("")
+        ))?;
+    }
     Ok(Exit::Success)
 }
 
-pub fn keeps(steps: u64) -> String {
-    let kept = words::format_count(steps, "step");
-    format!("{kept} {}", if steps == 1 { "keeps its result" } else { "keep their results" })
-}
-
-fn check_has_ended(
-    session: &Session,
+fn selection(
+    arguments: &RetryArguments,
     run: &RunId,
-    standing: Option<Standing>,
-) -> Result<(), Error> {
-    match standing {
-        Some(Standing::Ended) => Ok(()),
-        Some(Standing::Owned(owner)) => {
-            let pid = owner.pid;
-            let message = format!("{run} is still running: process {pid} works on it");
-            Err(Error::new(Code::StillRunning, message)
-                .with_help(format!("dagmar logs -f {run}    and retry it when it has ended"))
-                .with_help(format!(
-                    "dagmar retry {run} --step NAME    runs a failed step again now"
-                ))
-                .with_help(format!("dagmar cancel {run}")))
-        }
-        // A look at the run removes the remains of a retry that was never accepted.
-        Some(Standing::Interrupted) if !find(session, run.as_str())?.is_interrupted => Ok(()),
-        Some(Standing::Interrupted) => Err(interrupted(run)),
-        None => Err(gone(run)),
-    }
-}
-
-/// The steps that the command line asks for.
-fn wanted(arguments: &RetryArguments, run: &RunId, graph: &Graph) -> Result<RetrySelection, Error> {
-    let mut steps = BTreeSet::new();
-    for step in &arguments.step {
-        let Some(path) = dotted(step) else { return Err(no_such_step(run, step)) };
-        steps.insert(path);
-    }
+    graph: &Graph,
+) -> Result<RetrySelection, Error> {
+    let path = |step: &String| dotted(step).unwrap_or_else(|| step.clone());
+    let mut steps: BTreeSet<String> = arguments.step.iter().map(path).collect();
     if !arguments.item.is_empty() {
         let map = match (steps.pop_first(), steps.is_empty()) {
             (Some(map), true) => map,
@@ -245,11 +257,7 @@ fn wanted(arguments: &RetryArguments, run: &RunId, graph: &Graph) -> Result<Retr
         };
         steps = arguments.item.iter().map(|item| format!("{map}.{item}")).collect();
     }
-    Ok(match (steps.is_empty(), arguments.all_failed) {
-        (false, _) => RetrySelection::Named(steps),
-        (true, true) => RetrySelection::AllFailed,
-        (true, false) => RetrySelection::Failed,
-    })
+    Ok(RetrySelection::new(steps, arguments.all_failed))
 }
 
 /// The only map of a pipeline, which `--item` then means.
@@ -284,15 +292,4 @@ fn find_maps(graph: &Graph, section: SectionNo, around: &str, maps: &mut Vec<Str
             }
         }
     }
-}
-
-/// `file` is the pipeline itself, or one that it nests.
-fn changed(record: &RunRecord, file: &str) -> Error {
-    let (run, pipeline) = (&record.run_id, &record.context.pipeline_file);
-    let message = format!("{file} has changed since {run} was submitted");
-    Error::new(Code::PipelineChanged, message)
-        .with_detail("a retry runs the pipeline that was submitted, and would ignore the change")
-        .with_help(format!("dagmar amend {run}    continues it with the change"))
-        .with_help(format!("undo the change, then dagmar retry {run}"))
-        .with_help(format!("dagmar run {pipeline}    starts a new run with the change"))
 }

@@ -1,41 +1,55 @@
-//! `dagmar run`: compiles the pipeline, claims a name, and runs it here or in the background.
+//! `dagmar run`: compiles a pipeline, submits it, and follows the run.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use bytes::Bytes;
-use dagmar_api::{Reuse, StartMode, SubmitRequest};
+use dagmar_api::{Reuse, StartMode, SubmitRequest, list_runs};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
-use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::parameter;
+use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::{Submission, words};
-use dagmar_integrations::sinks::tracker;
-use dagmar_standalone::{names, nested};
+use dagmar_runs::single_step::{SingleStep, StepInputs};
+use dagmar_standalone::{artifacts, code, embedded, names, nested};
 
-use crate::arguments::{AloneArguments, RunArguments};
+use super::export_pipeline;
+use crate::arguments::RunArguments;
 use crate::failure::{Done, Failure};
-use crate::pipeline;
-use crate::pipeline::{Compiled, PipelineSource};
+use crate::follow::{self, Verbosity, View};
+use crate::pipeline::{self, Compiled, PipelineSource};
+use crate::reference::Reference;
 use crate::render::text::escaped;
-use dagmar_common::ids::check_run_id;
-use dagmar_standalone::code::{self};
-use dagmar_standalone::{embedded, git, in_place};
+use crate::session::Session;
+use crate::{source, submission};
 
-use super::follow::{Verbosity, View};
-use super::{Session, alone, export_pipeline, follow, images, reuse, source};
+/// How many runs `--step --from @latest` looks through.
+const SEARCHED_RUNS_MAX: usize = 1_000;
 
 /// `is_local` is the flag `--local`.
 pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
     session.set_quiet(arguments.amount.quiet);
     let can_run_in_place = session.service.shares_working_tree();
-    let mut source = source::to_run(session, arguments)?;
+    let is_in_place = can_run_in_place && !arguments.isolated;
+    let (step, debug) = (arguments.step.as_deref(), arguments.debug);
+    if !can_run_in_place {
+        check_cluster_flags(arguments)?;
+    }
+
+    let mut source = match (&arguments.from, step) {
+        (Some(from), None) => source_from_run(session, arguments, from)?,
+        _ => source::to_run(session, arguments)?,
+    };
     source.room = can_run_in_place.then(|| embedded::room(arguments.jobs));
-    let seen = alone::take_values(session, &arguments.alone, &mut source)?;
-    let mut compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
-    let AloneArguments { step, debug, .. } = &arguments.alone;
-    if can_run_in_place && pipeline::elsewhere(&source.configuration).is_some() {
+    let recorded = arguments.from.as_deref().zip(step);
+    let recorded = recorded.map(|(from, step)| step_inputs(session, from, step, &mut source));
+    let recorded = recorded.transpose()?;
+    let mut compiled = pipeline::compile(&source).map_err(Failure::Rejected)?;
+    if can_run_in_place
+        && !arguments.dry_run
+        && pipeline::elsewhere(&source.configuration).is_some()
+    {
         return export_pipeline::export(
             session,
             (&source, &compiled),
@@ -44,54 +58,60 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
             arguments.output,
         );
     }
-    let terminal = debug.then(|| alone::terminal(session)).transpose()?;
-    if step.is_some() || *debug {
-        compiled = alone::cut_out(compiled, &source, &arguments.alone, seen)?;
+    let terminal = debug.then(terminal).transpose()?;
+    if step.is_some() || debug {
+        compiled = single_step(session, arguments, &source, compiled, recorded, is_in_place)?;
     }
     // A single step declares no parameters, and its output is all that there is to see.
     let is_single = source.text.is_some() && !source::is_on_stdin(arguments) || step.is_some();
-    let is_shown = is_single && !arguments.amount.quiet && !arguments.detach && !debug;
-    let has_output = arguments.logs || is_shown;
-    let arguments = &RunArguments { logs: has_output, ..arguments.clone() };
     if !arguments.amount.quiet && !is_single && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }
-    let asked =
-        arguments.run_id.clone().or_else(run_id).as_deref().map(check_run_id).transpose()?;
-    if !can_run_in_place && arguments.jobs.is_some() {
-        return Err(no_jobs().into());
+
+    let description = describe(&source, &compiled);
+    let shares_files = compiled.puts_inside;
+    let asked = arguments.run_id.clone().or_else(run_id_from_environment);
+    let run = asked.as_deref().map_or_else(|| Ok(names::generate()), check_run_id)?;
+    let mut submission = submission::new(session, &source, compiled, run)?;
+    (submission.generated, submission.tag) = (asked.is_none(), arguments.tag.clone());
+    submission.context.jobs = arguments.jobs;
+    if step.is_some() || debug {
+        // A retry must not compile the whole pipeline in place of this step.
+        submission.context.pipeline_digest = None;
     }
+    let use_cached = arguments.use_cached.as_ref().map(|run| session.resolve_run("run", run));
+    let use_cached = use_cached.transpose()?;
+    if arguments.dry_run {
+        return dry_run(session, arguments, submission, use_cached, is_in_place);
+    }
+
     if can_run_in_place {
         nested::check_not_on_cluster(is_local)?;
-        alone::check_files(&session.project, &compiled, arguments)?;
     }
+    if !is_in_place {
+        // Only a program can have its modules outside of the project.
+        if source.text.is_some() {
+            code::check_modules(&session.project, &submission.graph)?;
+        }
+        submission::add_snapshot(session, &mut submission)?;
+    } else if shares_files {
+        submission::serialize_shared_writes(session, &mut submission)?;
+    }
+    submission::add_tracking(session, &mut submission)?;
+
     let verbosity = Verbosity::of(arguments.amount);
-    let is_isolated = arguments.isolated || !can_run_in_place;
-    let code =
-        is_isolated.then(|| copy_for(session, (&source, &compiled), verbosity)).transpose()?;
-    let description = describe(&source, &compiled);
-    let (generated, run) = (asked.is_none(), asked.unwrap_or_else(names::generate));
-    let submission = submission(session, (&source, compiled), &Some(run.clone()), arguments, code)?;
-    let mut submission = Submission { run, generated, ..submission };
-    let earlier = arguments.use_cached.as_ref();
-    let reuse =
-        earlier.map(|earlier| reuse(session, earlier, &mut submission, verbosity)).transpose()?;
-    let earlier = submission.context.original_run_id.clone();
     let mode = if arguments.detach {
         StartMode::Detached
     } else {
         StartMode::Attached { detail: verbosity.detail(), terminal }
     };
+    let reuse = use_cached.clone().map(Reuse::ValidResults);
     let started = session.service.submit(SubmitRequest { submission, reuse, mode })?;
-    if let Some(earlier) = earlier.filter(|_| !can_run_in_place && verbosity != Verbosity::Quiet) {
-        reuse::tell_taken(
-            session,
-            &started.run,
-            &RunId::new(&earlier),
-            (started.kept, &started.steps),
-        );
+    if let (Some(earlier), Some(plan)) = (use_cached, &started.plan) {
+        let kept = words::format_count(plan.kept, "result");
+        session.notices().info(format!("{}  takes {kept} of {earlier}", started.run));
     }
-    started.warnings.iter().for_each(|warning| session.notices().info(warning));
+    follow::report_start(session, &started);
     if arguments.detach {
         return follow::report_detached(session, &started.run, arguments.output);
     }
@@ -101,55 +121,165 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
     let mut session = session.clone();
     // A step that is being debugged has the terminal for itself.
     session.err.is_live &= !debug;
+    let has_output = arguments.logs || is_single && !arguments.amount.quiet && !debug;
     follow::to_end(&session, started, View { verbosity, has_output, answer: arguments.output })
 }
 
-/// Submits a recorded run again under another name, and follows it.
-pub fn submit_again(
+fn dry_run(
     session: &Session,
-    asked: Option<RunId>,
-    submission: Submission,
-    view: View,
+    arguments: &RunArguments,
+    mut submission: Submission,
+    use_cached: Option<RunId>,
+    is_in_place: bool,
 ) -> Done {
-    let (generated, run) = (asked.is_none(), asked.unwrap_or_else(names::generate));
-    let submission = Submission { run, generated, ..submission };
-    let started =
-        session.service.submit(SubmitRequest { submission, reuse: None, mode: view.attached() })?;
-    started.warnings.iter().for_each(|warning| session.notices().info(warning));
-    follow::to_end(session, started, view)
+    let has_cache = submission.decode_graph()?.tasks.iter().any(|task| task.cache);
+    if !is_in_place && (use_cached.is_some() || has_cache) {
+        match submission::add_snapshot(session, &mut submission) {
+            // A viewer may not upload files, and gets the rest of the plan.
+            Err(error) if use_cached.is_none() => {
+                session.hint(&format!("no results are compared: {error}"));
+            }
+            uploaded => uploaded?,
+        }
+    }
+    let plan = session.service.plan_run(submission, use_cached)?;
+    if !plan.forecast_run_id.is_empty() {
+        session.notices().info(format!(
+            "compared with {}; a step also runs if its worker has other variables, secrets, \
+             packages or files",
+            plan.forecast_run_id
+        ));
+    }
+    follow::report_plan(&plan, arguments.output)
 }
 
-fn no_jobs() -> Error {
-    Error::new(Code::Usage, "--jobs is for runs on this machine")
-        .with_detail("on a cluster, each worker has its own number of cpus")
-        .with_help("max_parallel: N on a step that holds others")
+fn check_cluster_flags(arguments: &RunArguments) -> Result<(), Error> {
+    if arguments.debug {
+        return Err(Error::new(Code::Usage, "--debug is for runs on this machine")
+            .with_help("the same without --on, and without DAGMAR_ADDR"));
+    }
+    if arguments.jobs.is_some() {
+        return Err(Error::new(Code::Usage, "--jobs is for runs on this machine")
+            .with_detail("on a cluster, each worker has its own number of cpus")
+            .with_help("max_parallel: N on a step that holds others"));
+    }
+    Ok(())
 }
 
-/// The results that `--use-cached` asks for.
-fn reuse(
+/// `--from RUN`: the current pipeline with the parameters of that run. The pipeline and the
+/// configuration default to the files that the run named.
+fn source_from_run(
     session: &Session,
-    earlier: &str,
-    submission: &mut Submission,
-    verbosity: Verbosity,
-) -> Result<Reuse, Error> {
-    if !session.service.shares_working_tree() {
-        let earlier = reuse::earlier(session, "run", earlier)?;
-        reuse::note(submission, &earlier.run);
-        return Ok(Reuse::Earlier(earlier));
+    arguments: &RunArguments,
+    from: &str,
+) -> Result<PipelineSource, Error> {
+    let run = session.resolve_run("run --from", from)?;
+    let record = session.service.run_log(&run)?.record;
+    let (context, mut arguments) = (&record.context, arguments.clone());
+    if arguments.file.is_none() && arguments.command.is_empty() {
+        let file = &context.pipeline_file;
+        if context.pipeline_digest.is_none() || !session.project.root().join(file).is_file() {
+            let message = format!("the pipeline file of {run} is not here");
+            return Err(Error::new(Code::NoPipelineFile, message)
+                .with_help(format!("dagmar run FILE --from {run}"))
+                .with_help(format!("dagmar reproduce {run}    runs its recorded pipeline")));
+        }
+        arguments.file = Some(file.into());
+        arguments.parameters = source::with_recorded_config(&arguments.parameters, context);
     }
-    let archive = reuse::ended(session, "run", earlier)?;
-    let earlier = &archive.manifest.record.run_id;
-    reuse::note(submission, earlier);
-    let plan = reuse::plan_to_begin(session, &archive, submission, true)?;
-    if verbosity != Verbosity::Quiet {
-        reuse::tell_taken(session, &submission.run, earlier, (plan.kept(), &plan.told()));
+    let mut source = source::to_run(session, &arguments)?;
+    source::inherit_parameters(&mut source, &record, |_, _| true);
+    Ok(source)
+}
+
+/// `--step STEP --from RUN`: adds the values that the step got in that run to `source`, below `-p`.
+fn step_inputs(
+    session: &Session,
+    from: &str,
+    step: &str,
+    source: &mut PipelineSource,
+) -> Result<(RunId, StepInputs), Error> {
+    let Reference { run, path, attempt } = Reference::parse(&format!("{from}/{step}"))?;
+    let latest = if run == "@latest" { latest_whole_run(session, &source.file)? } else { None };
+    let run = latest.map_or_else(|| session.service.resolve(&run), Ok)?;
+    let run_log = session.service.run_log(&run)?;
+    let inputs = StepInputs::recorded(run_log, &path.unwrap_or_default(), attempt)?;
+    // As variables they are read by their declared types. Of two with one name, the later counts.
+    let values = inputs.values.iter();
+    source
+        .environment
+        .extend(values.map(|(name, it)| (parameter::variable(name), it.spelled().into())));
+    Ok((run, inputs))
+}
+
+/// After some runs of single steps, `@latest` still means the run that gave them their values.
+fn latest_whole_run(session: &Session, file: &Path) -> Result<Option<RunId>, Error> {
+    let (mut runs, _) = list_runs(&*session.service, ListQuestion::default(), SEARCHED_RUNS_MAX)?;
+    let file = file.display().to_string();
+    if runs.iter().any(|run| run.pipeline == file) {
+        runs.retain(|run| run.pipeline == file);
     }
-    reuse::restore(session, submission, &plan)?;
-    Ok(Reuse::Taken(dagmar_runs::retry::taken(&plan, 0)?))
+    if runs.iter().any(|run| run.counts.all() > 1) {
+        runs.retain(|run| run.counts.all() != 1);
+    }
+    Ok(runs.into_iter().next().map(|run| run.run_id))
+}
+
+/// Reduces a pipeline to the step of `--step` or `--debug`.
+fn single_step(
+    session: &Session,
+    arguments: &RunArguments,
+    source: &PipelineSource,
+    compiled: Compiled,
+    recorded: Option<(RunId, StepInputs)>,
+    is_in_place: bool,
+) -> Result<Compiled, Error> {
+    let whole = graph::decode(&compiled.graph);
+    let whole = whole.map_err(|error| Error::new(Code::Internal, error.to_string()))?;
+    let (from, inputs) = recorded.unzip();
+    let mut inputs = inputs.unwrap_or_default();
+    let given = source.arguments.iter().filter_map(|argument| argument.split_once('='));
+    inputs.overrides.extend(given.map(|(name, _)| Arc::from(name)));
+    let mut step =
+        SingleStep::extract(&whole, arguments.step.as_deref(), compiled.parameters, inputs)?;
+    if arguments.debug {
+        step.make_interactive();
+    }
+    match from {
+        // Without artifacts of an earlier run, the step uses the files that are there.
+        None => step.task().catalog.is_optional = true,
+        Some(from) if is_in_place => {
+            artifacts::check_single_step(
+                &session.project,
+                &step.graph.tasks[0],
+                &step.parameters,
+                &from,
+            )?;
+        }
+        Some(_) => {}
+    }
+    Ok(Compiled {
+        graph: graph::encode(&step.graph).into(),
+        parameters: step.parameters,
+        step_count: 1,
+        context: RunContext { preceding_steps: step.preceding_steps, ..compiled.context },
+        ..compiled
+    })
+}
+
+/// The terminal of this process, to which `--debug` attaches the step.
+fn terminal() -> Result<PathBuf, Error> {
+    let name = rustix::termios::ttyname(std::io::stdin(), Vec::new());
+    let name = name.ok().and_then(|name| name.into_string().ok());
+    name.map(PathBuf::from).ok_or_else(|| {
+        Error::new(Code::Usage, "--debug needs a terminal")
+            .with_detail("the input of this command is something else")
+            .with_help("the same without --debug")
+    })
 }
 
 /// The name that `RUNNABLE_RUN_ID` gives to the run. Inside a step it is that of the outer run.
-fn run_id() -> Option<String> {
+fn run_id_from_environment() -> Option<String> {
     let name = std::env::var("RUNNABLE_RUN_ID").ok().filter(|name| !name.is_empty())?;
     let is_outer = std::env::var("DAGMAR_RUN").is_ok_and(|outer| outer == name);
     (!is_outer).then_some(name)
@@ -158,129 +288,6 @@ fn run_id() -> Option<String> {
 /// `pipeline.yaml@3f9c1e  5 steps`
 fn describe(source: &PipelineSource, compiled: &Compiled) -> String {
     let file = escaped(&source.file.display().to_string());
-    let graph = dagmar_common::graph::Graph::hash(&compiled.graph);
     let steps = words::format_count(compiled.step_count as u64, "step");
-    format!("{file}@{graph:.6}  {steps}")
-}
-
-/// Stores the files of the project for the steps of a new run.
-fn copy_for(
-    session: &Session,
-    (source, compiled): (&PipelineSource, &Compiled),
-    verbosity: Verbosity,
-) -> Result<Digest, Error> {
-    // Only a program can have its modules elsewhere.
-    if source.text.is_some() {
-        code::check_modules(&session.project, &compiled.graph)?;
-    }
-    copy_project(session, &compiled.graph, verbosity)
-}
-
-/// Stores the files of the project where its steps get copies of them, and returns the hash that
-/// names them in a submission.
-pub fn copy_project(
-    session: &Session,
-    graph: &[u8],
-    verbosity: Verbosity,
-) -> Result<Digest, Error> {
-    session.set_quiet(verbosity == Verbosity::Quiet);
-    code::upload(&*session.service, &session.project, graph, &session.notices())
-}
-
-/// Builds the submission. Its run id is filled in once a directory is claimed. With `code`, each
-/// step gets a copy of these files.
-pub fn submission(
-    session: &Session,
-    (source, mut compiled): (&PipelineSource, Compiled),
-    name: &Option<RunId>,
-    arguments: &RunArguments,
-    code: Option<Digest>,
-) -> Result<Submission, Error> {
-    let mut context = context(source, &compiled);
-    context.jobs = arguments.jobs;
-    context.code_snapshot = code;
-    let name = name.as_ref().map_or("", |name| name.as_str());
-    if compiled.puts_inside && session.service.shares_working_tree() && code.is_none() {
-        let tell = |line: &String| (!arguments.amount.quiet).then(|| session.hint(line));
-        change(&mut compiled.graph, |graph| {
-            in_place::take_turns(graph).iter().for_each(|line| _ = tell(line));
-        })?;
-    }
-    match tracker::begin(&mut context, &arguments.tag, name) {
-        Ok(variables) => add_variables(&mut compiled.graph, &variables)?,
-        // The metrics are told when the run has ended.
-        Err(error) => session.hint(&format!("warning: {error}")),
-    }
-    if !session.service.shares_working_tree() {
-        images::note(&mut context, &compiled.graph)?;
-        context.code_identities =
-            git::for_context(&[], session.project.root(), dagmar_daemon::clock::wall());
-    }
-    Ok(Submission {
-        request: dagmar_api::new_request_id()?,
-        run: RunId::new(""),
-        generated: false,
-        tag: arguments.tag.clone(),
-        context,
-        graph: compiled.graph,
-        parameters: compiled.parameters,
-    })
-}
-
-/// Adds variables to the environment of all steps. Those that a step sets itself stay.
-fn add_variables(encoded: &mut Bytes, variables: &[(String, String)]) -> Result<(), Error> {
-    if variables.is_empty() {
-        return Ok(());
-    }
-    change(encoded, |graph| {
-        for task in &mut graph.tasks {
-            let env = &mut task.surroundings.env;
-            let is_missing =
-                |(name, _): &&(String, String)| !env.iter().any(|(known, _)| known == name);
-            let added: Vec<_> = variables.iter().filter(is_missing).cloned().collect();
-            env.extend(added);
-            env.sort();
-        }
-    })
-}
-
-/// Changes an encoded graph.
-pub fn change(encoded: &mut Bytes, change: impl FnOnce(&mut Graph)) -> Result<(), Error> {
-    let mut graph = graph::decode(encoded)
-        .map_err(|error| Error::new(Code::Internal, format!("the graph {error}")))?;
-    change(&mut graph);
-    *encoded = graph::encode(&graph).into();
-    Ok(())
-}
-
-/// The files and the services of a new run.
-pub fn context(source: &PipelineSource, compiled: &Compiled) -> RunContext {
-    let file =
-        |path: Option<&Path>| path.map(|path| path.display().to_string()).unwrap_or_default();
-    RunContext {
-        client: format!("dagmar {}", env!("CARGO_PKG_VERSION")),
-        client_host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        pipeline_name: compiled.name.clone(),
-        pipeline_file: file(Some(&source.file)),
-        pipeline_digest: source.text.is_none().then_some(compiled.source_digest),
-        nested_files: compiled
-            .nested
-            .iter()
-            .map(|(file, digest)| (file.clone(), *digest))
-            .collect(),
-        parameters_file: file(source.parameters_file.as_deref()),
-        configuration_file: file(source.configuration.files.first().map(PathBuf::as_path)),
-        explicit_parameters: given(source).into_iter().map(str::to_owned).collect(),
-        ..compiled.context.clone()
-    }
-}
-
-/// The parameters that the user gave, in whatever spelling: `amend` gives them again.
-fn given(source: &PipelineSource) -> BTreeSet<&str> {
-    let arguments = source.arguments.iter().filter_map(|it| it.split_once('='));
-    let variables = source.environment.iter().filter_map(|(variable, _)| {
-        parameter::PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))
-    });
-    let values = source.values.keys().map(String::as_str);
-    arguments.map(|(name, _)| name.trim_end_matches(':')).chain(variables).chain(values).collect()
+    format!("{file}@{:.6}  {steps}", Graph::hash(&compiled.graph))
 }

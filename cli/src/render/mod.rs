@@ -10,6 +10,7 @@ mod items;
 pub mod left;
 pub mod metrics;
 pub mod output;
+pub mod plan;
 pub mod progress;
 pub mod queue;
 pub mod report;

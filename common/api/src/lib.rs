@@ -4,6 +4,7 @@
 //! the operations, and `dagmar_client::Client` forwards them over gRPC.
 
 mod notices;
+mod retry;
 mod run_log;
 mod start;
 mod step_filter;
@@ -17,16 +18,17 @@ use crossbeam_channel::Receiver;
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
-use dagmar_common::record::{CodeIdentity, RunSummary};
+use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
 pub use notices::{NoticeLevel, Notices};
+pub use retry::{ReproduceRequest, RetryRequest, RetrySource};
 pub use run_log::{Entries, JsonChunks, RunLog};
 pub use start::{Completion, Foreground, Reuse, StartMode, Started, SubmitRequest};
 pub use step_filter::{StepFilter, no_such_attempt, no_such_step};
@@ -43,15 +45,25 @@ pub trait RunService: RunAccess {
     /// Continues a paused run where it is, or an interrupted one in this process.
     fn resume(&self, run: &RunId, request: RequestId, mode: StartMode) -> Result<Started, Error>;
 
-    /// Starts the next generation of an ended run, and returns how many steps keep their results.
-    fn retry(
+    /// Starts the next generation of an ended or paused run. In a live run, named steps run again
+    /// at once, and the response has no plan.
+    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<Started, Error>;
+
+    /// Starts a new run with the recorded pipeline, code and images of an ended one.
+    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<Started, Error>;
+
+    /// Returns which steps [`Self::submit`] would run, with the valid results of `use_cached`.
+    fn plan_run(
         &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        submitter: Option<Submitter>,
-    ) -> Result<u64, Error>;
+        submission: Submission,
+        use_cached: Option<RunId>,
+    ) -> Result<v1::RunPlan, Error>;
+
+    /// Returns which steps [`Self::retry`] would run.
+    fn plan_retry(&self, request: RetryRequest) -> Result<v1::RunPlan, Error>;
+
+    /// The identity that the caller's runs record.
+    fn caller(&self) -> Result<Submitter, Error>;
 
     /// Finds the run that a name, a unique prefix, `@latest` or `@failed` refers to.
     fn resolve(&self, reference: &str) -> Result<RunId, Error>;
@@ -163,14 +175,6 @@ pub trait RunAccess: Send + Sync + 'static {
         request: RequestId,
         selection: RetrySelection,
     ) -> Result<(), Error>;
-}
-
-/// The files of a project for a retry.
-#[derive(Clone, Debug, PartialEq)]
-pub struct NewCode {
-    pub manifest: Digest,
-    /// The commits of all generations, for the context of the run.
-    pub identities: Vec<CodeIdentity>,
 }
 
 /// The answer to a step that waits for an approval.

@@ -6,9 +6,10 @@ use crossbeam_channel::Receiver;
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::again::{Earlier, StepPlan, Taken};
 use dagmar_common::record::follow::{Change, Detail};
+use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{RunSummary, Submission};
+use dagmar_proto::v1;
 
 pub struct SubmitRequest {
     pub submission: Submission,
@@ -25,9 +26,9 @@ impl From<Submission> for SubmitRequest {
 /// Results that a run starts with.
 pub enum Reuse {
     /// Those of an earlier run that are still valid.
-    Earlier(Earlier),
-    /// Those that the client has chosen.
-    Taken(Taken),
+    ValidResults(RunId),
+    /// Those that the run got in a directory.
+    Transferred(TransferredSteps),
 }
 
 /// Which process executes the run of a directory. Runs on a cluster are always detached.
@@ -47,11 +48,9 @@ pub enum StartMode {
 /// A run that has been started durably.
 pub struct Started {
     pub run: RunId,
-    /// How many results it takes from an earlier run or generation.
-    pub kept: u64,
-    /// Which steps keep their results, and why the others run.
-    pub steps: Vec<StepPlan>,
-    /// Steps that no worker can run at the moment, one line each.
+    /// Present if it takes over results from an earlier run or generation.
+    pub plan: Option<v1::RunPlan>,
+    /// Lines for the user, such as about steps that no worker can run at the moment.
     pub warnings: Vec<String>,
     /// Present if the run executes in this process.
     pub foreground: Option<Box<dyn Foreground>>,
@@ -60,7 +59,7 @@ pub struct Started {
 impl Started {
     /// A run that executes in another process.
     pub fn detached(run: RunId) -> Self {
-        Started { run, kept: 0, steps: Vec::new(), warnings: Vec::new(), foreground: None }
+        Started { run, plan: None, warnings: Vec::new(), foreground: None }
     }
 }
 

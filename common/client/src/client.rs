@@ -20,18 +20,18 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::connection::{self, Certificate, Connection, Credentials, Places};
 use dagmar_api::{
-    Approval, JsonChunks, NewCode, Notices, Reuse, RunAccess, RunLog, RunService, StartMode,
-    Started, SubmitRequest,
+    Approval, JsonChunks, Notices, ReproduceRequest, RetryRequest, RetrySource, Reuse, RunAccess,
+    RunLog, RunService, StartMode, Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::Digest;
 use dagmar_common::ids::{RequestId, RunId};
-use dagmar_common::record::again::Planned;
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::Submission;
 use dagmar_common::record::eta::Eta;
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
 use dagmar_common::record::{RunSummary, words};
 use dagmar_proto::convert::{
@@ -321,24 +321,50 @@ impl Client {
     }
 }
 
+impl Client {
+    fn call_retry(
+        &self,
+        request: RetryRequest,
+        dry_run: bool,
+    ) -> Result<v1::RetryRunResponse, Error> {
+        let RetryRequest { request, run, selection, source, keep_successful, .. } = request;
+        let request = v1::RetryRunRequest {
+            request_id: id_bytes(request),
+            run_id: run.to_string(),
+            steps: selection.named().into_iter().flatten().cloned().collect(),
+            all_failed: selection == RetrySelection::AllFailed,
+            original: matches!(source, RetrySource::Original),
+            current: match source {
+                RetrySource::Current(submission) => Some(submit_request(*submission)),
+                RetrySource::Recorded | RetrySource::Original => None,
+            },
+            keep_successful,
+            dry_run,
+        };
+        // Planning reads the whole run log.
+        self.ask_within(
+            SUBMITTED_WITHIN,
+            |mut service| async move { service.retry_run(request).await },
+        )
+    }
+}
+
 impl RunService for Client {
     fn submit(&self, request: SubmitRequest) -> Result<Started, Error> {
         let mut message = submit_request(request.submission);
         match &request.reuse {
-            Some(Reuse::Earlier(earlier)) => message.earlier = Some(earlier.into()),
-            Some(Reuse::Taken(taken)) => message.taken = Some(taken.into()),
+            Some(Reuse::ValidResults(run)) => message.use_cached_run_id = run.to_string(),
+            Some(Reuse::Transferred(steps)) => message.transferred = Some(steps.into()),
             None => {}
         }
         // The coordinator recognizes the request id, so a repeat makes no second run.
-        let mut answer = self.ask_patiently(REPEATS, || {
+        let v1::SubmitResponse { run_id, warnings, plan } = self.ask_patiently(REPEATS, || {
             let message = message.clone();
             let submit =
                 |mut service: RunServiceClient<_>| async move { service.submit(message).await };
             self.ask_within(SUBMITTED_WITHIN, submit)
         })?;
-        let warnings = std::mem::take(&mut answer.warnings);
-        let Planned { run, kept, steps } = answer.into();
-        Ok(Started { run, kept, steps, warnings, foreground: None })
+        Ok(Started { run: RunId::new(&run_id), plan, warnings, foreground: None })
     }
 
     fn resume(&self, run: &RunId, request: RequestId, _mode: StartMode) -> Result<Started, Error> {
@@ -348,34 +374,51 @@ impl RunService for Client {
         Ok(Started::detached(run.clone()))
     }
 
-    fn retry(
+    fn retry(&self, request: RetryRequest, _mode: StartMode) -> Result<Started, Error> {
+        let run = request.run.clone();
+        let v1::RetryRunResponse { plan, warnings } = self.call_retry(request, false)?;
+        Ok(Started { run, plan, warnings, foreground: None })
+    }
+
+    fn reproduce(&self, request: ReproduceRequest, _mode: StartMode) -> Result<Started, Error> {
+        let request = v1::ReproduceRunRequest {
+            request_id: id_bytes(request.request),
+            original_run_id: request.original.to_string(),
+            run_id: request.run.to_string(),
+            run_id_generated: request.generated,
+        };
+        let v1::ReproduceRunResponse { run_id, warnings } = self.ask_patiently(REPEATS, || {
+            let request = request.clone();
+            self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
+                service.reproduce_run(request).await
+            })
+        })?;
+        Ok(Started { warnings, ..Started::detached(RunId::new(&run_id)) })
+    }
+
+    fn plan_run(
         &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        _submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        let all_failed = wanted == RetrySelection::AllFailed;
-        let steps = match wanted {
-            RetrySelection::Named(steps) => steps.into_iter().collect(),
-            RetrySelection::Failed | RetrySelection::AllFailed => Vec::new(),
-        };
-        let (request_id, run_id) = (id_bytes(request), run.as_str().to_owned());
-        let code = code.map(|code| (code.manifest.0.to_vec(), code.identities));
-        let (code_snapshot, code_identities) = code.unwrap_or_default();
-        let request = v1::RetryRunRequest {
-            request_id,
-            run_id,
-            steps,
-            all_failed,
-            code_snapshot,
-            code_identities,
-        };
-        // A large run is read twice for the answer.
-        let retry =
-            |mut service: RunServiceClient<_>| async move { service.retry_run(request).await };
-        self.ask_within(SUBMITTED_WITHIN, retry).map(|answer| answer.kept)
+        submission: Submission,
+        use_cached: Option<RunId>,
+    ) -> Result<v1::RunPlan, Error> {
+        let use_cached_run_id = use_cached.map(|run| run.to_string()).unwrap_or_default();
+        let submission =
+            Some(v1::SubmitRequest { use_cached_run_id, ..submit_request(submission) });
+        let request = v1::PlanRunRequest { submission };
+        let response = self.ask_within(SUBMITTED_WITHIN, |mut service| async move {
+            service.plan_run(request).await
+        })?;
+        Ok(response.plan.unwrap_or_default())
+    }
+
+    fn plan_retry(&self, request: RetryRequest) -> Result<v1::RunPlan, Error> {
+        Ok(self.call_retry(request, true)?.plan.unwrap_or_default())
+    }
+
+    fn caller(&self) -> Result<Submitter, Error> {
+        let request = v1::GetCallerRequest {};
+        let caller = self.ask(|mut service| async move { service.get_caller(request).await })?;
+        Ok(Submitter { name: caller.name, role: caller.role })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {
@@ -523,7 +566,7 @@ impl RunAccess for Client {
         request: RequestId,
         selection: RetrySelection,
     ) -> Result<(), Error> {
-        self.retry(run, request, selection, None, None).map(drop)
+        self.call_retry(RetryRequest::recorded(run.clone(), request, selection), false).map(drop)
     }
 
     fn why(&self, run: &RunId, path: Option<&str>) -> Result<Vec<Reason>, Error> {

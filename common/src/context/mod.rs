@@ -81,6 +81,7 @@ impl RunContext {
         for (field, text) in [
             ("client", &self.client),
             ("client_host", &self.client_host),
+            ("project", &self.project),
             ("pipeline_name", &self.pipeline_name),
             ("pipeline_file", &self.pipeline_file),
             ("parameters_file", &self.parameters_file),
@@ -122,6 +123,11 @@ impl RunContext {
     /// The name of the pipeline, or else that of its file.
     pub fn pipeline(&self) -> &str {
         if self.pipeline_name.is_empty() { &self.pipeline_file } else { &self.pipeline_name }
+    }
+
+    /// The user who started the run. Others may have retried it since.
+    pub fn owner(&self) -> Option<&Submitter> {
+        self.first_submitter.as_ref().or(self.submitter.as_ref())
     }
 
     pub fn notifier_address(&self) -> Option<&ServiceAddress> {

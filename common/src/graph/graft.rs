@@ -73,6 +73,26 @@ impl Graph {
         Ok(graph.finish())
     }
 
+    /// Whether this is the graph `submitted` after steps of its run have written sections into it.
+    pub fn has_grown_from(&self, submitted: &Graph) -> bool {
+        let mut grown = submitted.clone();
+        for (composite, own) in grown.composites.iter_mut().zip(&self.composites) {
+            if let CompositeMode::Written { sections, .. } = &mut composite.mode
+                && let CompositeMode::Written { sections: written, .. } = &own.mode
+            {
+                sections.clone_from(written);
+            }
+        }
+        let is_new = |section: SectionNo| section.0 as usize >= submitted.sections.len();
+        grown.tasks.extend(self.tasks.iter().skip(submitted.tasks.len()).cloned());
+        grown.composites.extend(self.composites.iter().skip(submitted.composites.len()).cloned());
+        grown.sections.extend(self.sections.iter().skip(submitted.sections.len()).cloned());
+        grown.fail_fast.extend(self.fail_fast.iter().filter(|section| is_new(**section)));
+        grown.conditions.extend(self.conditions.iter().filter(|it| is_new(it.section)).cloned());
+        share(&mut grown.tasks);
+        grown == *self
+    }
+
     /// The number of sections around this one.
     fn depth(&self, section: SectionNo) -> usize {
         let above = |section: &SectionNo| self.section(*section).parent().map(|(above, _)| above);

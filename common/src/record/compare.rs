@@ -16,6 +16,8 @@ use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, words};
 pub const PARAMETER: &str = "parameter ";
 /// The same for the Python environment of a step.
 pub const PACKAGES_OF: &str = "packages of ";
+/// The same for the image of a step.
+pub const IMAGE_OF: &str = "image of ";
 
 /// One run, as far as a comparison needs it.
 #[derive(Clone, Debug)]

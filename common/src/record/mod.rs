@@ -1,6 +1,5 @@
 //! The record of a run: the source of archives and of every rendering of a run log.
 
-pub mod again;
 mod approval;
 pub mod compare;
 mod described;
@@ -10,6 +9,7 @@ mod fixture;
 pub mod follow;
 pub mod json;
 pub mod list;
+pub mod retry;
 mod run_log;
 pub mod segment;
 mod state;

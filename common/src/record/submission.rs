@@ -6,6 +6,8 @@ use bytes::Bytes;
 
 use super::RunRecord;
 use crate::context::RunContext;
+use crate::error::{Code, Error};
+use crate::graph::{self, Graph};
 use crate::ids::{RequestId, RunId};
 use crate::value::Value;
 
@@ -25,10 +27,14 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// Submits an earlier run once more, under its name.
-    pub fn again(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
+    pub fn decode_graph(&self) -> Result<Graph, Error> {
+        graph::decode(&self.graph).map_err(|error| Error::new(Code::BadGraph, error.to_string()))
+    }
+
+    /// The submission of a recorded run under its own id, without what its coordinator added.
+    pub fn from_record(record: RunRecord, graph: Bytes, request: RequestId) -> Submission {
         let mut context = record.context;
-        context.submitter = None;
+        (context.submitter, context.first_submitter, context.schedule) = (None, None, None);
         context.forget_other_snapshots();
         if record.generation == 0 {
             context.first_submit_time = Some(record.submitted);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, bounded};
 use dagmar_api::Approval;
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::RetrySelection;
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};

@@ -4,16 +4,16 @@ use std::path::Path;
 
 use crossbeam_channel::Receiver;
 
-use dagmar_api::{NewCode, RunAccess, RunLog, StartMode, Started};
-use dagmar_common::context::Submitter;
+use dagmar_api::{RunAccess, RunLog, StartMode, Started};
 use dagmar_common::error::Error;
-use dagmar_common::ids::{Digest, RequestId, RunId};
-use dagmar_common::record::again::{Earlier, RetrySelection};
+use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunSummary, Submission};
+use dagmar_proto::v1;
 use dagmar_storage::CodeManifest;
 
-use crate::{BlobSource, History, Retention};
+use crate::archive::Archive;
+use crate::{BlobSource, History, Retention, WorkingTree};
 
 /// Where runs execute and are stored. [`Runs`](crate::Runs) builds every operation from this.
 pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
@@ -29,6 +29,10 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
         run: &RunId,
         call: impl Fn(&dyn RunAccess) -> Result<T, Error>,
     ) -> Result<T, Error>;
+
+    /// The last archive of a run, which is waited for if the run has just ended. Returns None if the
+    /// run is live, and fails if it is interrupted.
+    fn ended(&self, run: &RunId) -> Result<Option<Archive>, Error>;
 
     fn contains(&self, run: &RunId) -> Result<bool, Error>;
 
@@ -46,8 +50,13 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
     fn store_snapshot(&self, root: &Path, manifest: &CodeManifest) -> Result<Digest, Error>;
 
     /// The directory in which steps without a code snapshot run.
-    fn working_tree(&self) -> Option<&Path> {
+    fn working_tree(&self) -> Option<&dyn WorkingTree> {
         None
+    }
+
+    /// The workers of a cluster.
+    fn workers(&self) -> Result<Option<Vec<v1::WorkerSummary>>, Error> {
+        Ok(None)
     }
 
     /// Adds what the backend knows about a run that has not ended, but its log does not have.
@@ -64,17 +73,6 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
     fn for_stream(&self, _closed: Receiver<()>) -> Option<Self> {
         None
     }
-
-    fn submit_after(&self, submission: Submission, earlier: &Earlier) -> Result<Started, Error>;
-
-    fn retry(
-        &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        submitter: Option<Submitter>,
-    ) -> Result<u64, Error>;
 }
 
 /// A new run, or the next generation of an archived one.
@@ -89,6 +87,9 @@ pub struct ImportedSteps {
     pub generation: u32,
     /// Encoded for the state machine's import command.
     pub steps: Vec<u8>,
+    /// Whether the kept results are known to match the current files. If not, the run must go on
+    /// recording the files from which they were made.
+    pub inputs_verified: bool,
 }
 
 /// What happens to an interrupted run.

@@ -64,7 +64,7 @@ pub fn each(
     each_in(&record.parameters_at_start, visit);
     each_in(&record.parameters_at_end, visit);
     let context = &record.context;
-    for manifest in snapshots::projects(context).into_iter().chain(context.exported_snapshot) {
+    for manifest in snapshots::all(context).into_iter().chain(context.exported_snapshot) {
         each_of_project(manifest, read, visit)?;
     }
     each_of_steps(run_log.entries, visit)

@@ -29,7 +29,8 @@ pub struct InputFiles<'a> {
 
 impl<'a> InputFiles<'a> {
     pub fn of_backend(backend: &'a impl Backend) -> Result<Self, Error> {
-        let (history, working_tree) = (backend.history()?, backend.working_tree());
+        let (history, working_tree) =
+            (backend.history()?, backend.working_tree().map(|tree| tree.root()));
         Ok(InputFiles { blobs: backend, history, working_tree })
     }
 
@@ -92,7 +93,7 @@ impl<'a> InputFiles<'a> {
         record: &RunRecord,
         step: Option<&NodeRecord>,
     ) -> Result<InputFingerprints, Error> {
-        let own = step.and_then(|step| snapshots::other_project(&record.context, step, None));
+        let own = step.and_then(|step| snapshots::of_step(&record.context, step, None));
         let snapshot = own.or(record.context.code_snapshot);
         // A run may have been imported without its snapshot.
         let project = blobs::project(snapshot, &|blob| self.blobs.read_blob(blob));

@@ -3,12 +3,12 @@
 use dagmar_api::{Reuse, StartMode, Started, SubmitRequest};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{RequestId, RunId, check_run_id};
-use dagmar_common::record::again::Taken;
 use dagmar_common::record::follow::Change;
+use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{RunState, RunStatus};
 use dagmar_coordinator_core::retry::gathered;
 
-use crate::{Backend, ImportedSteps, Launch, Recovery};
+use crate::{Backend, ImportedSteps, Launch, Recovery, reuse};
 
 pub fn submit(backend: &impl Backend, request: SubmitRequest) -> Result<Started, Error> {
     let SubmitRequest { submission, reuse, mode } = request;
@@ -16,13 +16,12 @@ pub fn submit(backend: &impl Backend, request: SubmitRequest) -> Result<Started,
     check_run_id(submission.run.as_str())?;
     let import = match reuse {
         None => None,
-        Some(Reuse::Taken(Taken { generation, steps })) => {
+        Some(Reuse::Transferred(TransferredSteps { generation, steps })) => {
             let steps = gathered(steps.into_iter());
-            Some(ImportedSteps { generation, steps })
+            Some(ImportedSteps { generation, steps, inputs_verified: false })
         }
-        Some(Reuse::Earlier(earlier)) => {
-            check_run_id(earlier.run.as_str())?;
-            return backend.submit_after(submission, &earlier);
+        Some(Reuse::ValidResults(source)) => {
+            return reuse::submit(backend, submission, &source, mode);
         }
     };
     backend.start(Launch { submission, import }, mode)

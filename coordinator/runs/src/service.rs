@@ -6,22 +6,26 @@ use std::sync::Arc;
 use crossbeam_channel::Receiver;
 
 use dagmar_api::{
-    Approval, JsonChunks, NewCode, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
+    Approval, JsonChunks, ReproduceRequest, RetryRequest, RunAccess, RunLog, RunService, StartMode,
+    Started, SubmitRequest,
 };
 use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
-use dagmar_common::record::again::RetrySelection;
 use dagmar_common::record::eta::{self, Eta};
 use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
 use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
-use dagmar_common::record::{RunStatus, RunSummary};
+use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
 
-use crate::{Backend, blobs, diff, gc, lifecycle, lineage, metrics, remove, resolve, run_log_json};
+use crate::{
+    Backend, blobs, diff, dry_run, gc, lifecycle, lineage, metrics, remove, reproduce, resolve,
+    retry, run_log_json,
+};
 
 /// The runs of a cluster or of a directory.
 #[derive(Clone)]
@@ -36,15 +40,28 @@ impl<B: Backend> RunService for Runs<B> {
         lifecycle::resume(&self.0, run, request, mode)
     }
 
-    fn retry(
+    fn retry(&self, request: RetryRequest, mode: StartMode) -> Result<Started, Error> {
+        retry::retry(&self.0, request, mode)
+    }
+
+    fn reproduce(&self, request: ReproduceRequest, mode: StartMode) -> Result<Started, Error> {
+        reproduce::reproduce(&self.0, request, mode)
+    }
+
+    fn plan_run(
         &self,
-        run: &RunId,
-        request: RequestId,
-        wanted: RetrySelection,
-        code: Option<NewCode>,
-        submitter: Option<Submitter>,
-    ) -> Result<u64, Error> {
-        self.0.retry(run, request, wanted, code, submitter)
+        submission: Submission,
+        use_cached: Option<RunId>,
+    ) -> Result<v1::RunPlan, Error> {
+        dry_run::plan(&self.0, &submission, use_cached.as_ref())
+    }
+
+    fn plan_retry(&self, request: RetryRequest) -> Result<v1::RunPlan, Error> {
+        retry::dry_run(&self.0, request)
+    }
+
+    fn caller(&self) -> Result<Submitter, Error> {
+        Ok(Submitter { name: dagmar_daemon::user::name().to_owned(), role: String::new() })
     }
 
     fn resolve(&self, reference: &str) -> Result<RunId, Error> {

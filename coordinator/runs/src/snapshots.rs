@@ -1,93 +1,217 @@
-//! The projects of a run that a retry has mended: steps that kept their results had other files.
+//! The code snapshots of a run. After a retry with changed code it has several, because kept steps
+//! ran in the earlier ones.
 
-use dagmar_common::context::{ReplacedSnapshot, RunContext};
-use dagmar_common::error::Error;
-use dagmar_common::ids::Digest;
-use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunRecord, Submission, spread};
-use dagmar_common::time::WallTime;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use dagmar_api::RunLog;
+use dagmar_common::context::{ReplacedSnapshot, RunContext};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::record::compare::general;
+use dagmar_common::record::{NodeRecord, NodeStatus, RunRecord};
+use dagmar_common::time::WallTime;
 use dagmar_daemon::clock;
+use dagmar_storage::InputFingerprints;
 
-/// Steps that get another project than their run. With more, all get the last project.
-const STEPS_MAX: usize = 5_000;
+use crate::Backend;
+use crate::archive::Archive;
+use crate::blobs::{self, BlobSource};
+use crate::retry::plan::missing_blobs;
+use crate::steps::each_step;
 
-/// Notes in the next generation of a run which projects the run has had.
-pub fn note(next: &mut Submission, record: &RunRecord) {
+/// How many steps can have a snapshot of their own. With more, all get the last one.
+const PINNED_STEPS_MAX: usize = 5_000;
+
+/// Records in the context of a run's next generation which snapshots the earlier ones had.
+pub(crate) fn inherit(next: &mut RunContext, record: &RunRecord) {
     let snapshot = record.context.code_snapshot;
-    let mut all = record.context.replaced_snapshots.clone();
-    if snapshot.is_some() && snapshot != next.context.code_snapshot {
-        // The middle between two generations leaves most room for the clocks of workers.
+    next.step_snapshots.clear();
+    next.replaced_snapshots.clone_from(&record.context.replaced_snapshots);
+    if snapshot.is_some() && snapshot != next.code_snapshot {
+        // The middle between two generations tolerates the most clock skew of workers.
         let until = record.ended.unwrap_or(record.submitted).0.midpoint(clock::wall().0);
-        all.push(ReplacedSnapshot { until: Some(WallTime(until)), snapshot });
+        next.replaced_snapshots.push(ReplacedSnapshot { until: Some(WallTime(until)), snapshot });
     }
-    next.context.replaced_snapshots = all;
 }
 
-/// Gives each step of a submission the project with which the step ran last in a story. Returns
-/// false if all steps get the last project.
-pub fn pin(again: &mut Submission, run_log: RunLog) -> Result<bool, Error> {
-    let then = run_log.record.context;
-    let (mut steps, replaced) = (then.step_snapshots, then.replaced_snapshots);
-    let mut snapshot = again.context.code_snapshot;
-    if !replaced.is_empty() {
-        // The paths of the steps of each project, the last project included.
-        let mut paths = vec![Vec::new(); replaced.len() + 1];
-        for entry in run_log.entries {
-            spread(entry?, &mut |entry| {
-                if let RunLogEntry::Node(node) = entry
-                    && node.frames == 0
-                {
-                    // Results of `--use-cached` have no attempts, and fit the first project.
-                    let began = node.attempts.last().map(|last| last.began);
-                    paths[replaced.partition_point(|it| it.until < began)].push(node.path);
-                }
-                Ok::<(), Error>(())
-            })?;
-        }
-        let project =
-            |place: usize| replaced.get(place).map_or(then.code_snapshot, |it| it.snapshot);
-        let last = replaced.len();
-        // The list stays short if the run itself has the project of most steps.
-        let most = (0..=last).max_by_key(|place| paths[*place].len()).unwrap_or(last);
-        snapshot = project(most);
-        for (place, paths) in paths.iter().enumerate().filter(|(place, _)| *place != most) {
-            steps.extend(paths.iter().filter_map(|path| Some((path.to_string(), project(place)?))));
+/// Makes steps run in the recorded code of `run`: its own snapshots, or the one that was exported
+/// with it. With neither, they run in place.
+pub fn use_recorded(
+    backend: &impl Backend,
+    run: &RunId,
+    context: &mut RunContext,
+) -> Result<(), Error> {
+    // Only a directory has imported runs, whose files may be missing.
+    if backend.working_tree().is_none() {
+        return Ok(());
+    }
+    let is_complete = |snapshot| {
+        let mut all = HashSet::new();
+        blobs::each_of_project(snapshot, &|blob| backend.read_blob(blob), &mut |it| {
+            _ = all.insert(it)
+        })?;
+        Ok::<_, Error>(missing_blobs(backend, all)?.is_empty())
+    };
+    for snapshot in all(context) {
+        if !is_complete(snapshot)? {
+            return Err(missing(run));
         }
     }
-    if steps.is_empty() || steps.len() > STEPS_MAX {
+    if let (None, Some(exported)) = (context.code_snapshot, context.exported_snapshot) {
+        context.code_snapshot = is_complete(exported)?.then_some(exported);
+    }
+    Ok(())
+}
+
+pub(crate) fn missing(run: &RunId) -> Error {
+    Error::new(Code::FilesMissing, format!("the files of the project of {run} are not here"))
+        .with_detail("it was imported without its files")
+        .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
+}
+
+/// Gives each step of a new run the snapshot in which it last ran according to `run_log`. Returns
+/// false if all steps get the last snapshot.
+pub(crate) fn pin_steps(next: &mut RunContext, run_log: RunLog) -> Result<bool, Error> {
+    let recorded = run_log.record.context;
+    let (mut pinned, replaced) = (recorded.step_snapshots, recorded.replaced_snapshots);
+    let mut default = recorded.code_snapshot;
+    if !replaced.is_empty() {
+        // The steps of each snapshot, including the last one.
+        let mut paths = vec![Vec::new(); replaced.len() + 1];
+        each_step(run_log.entries, |step| {
+            if step.frames == 0 {
+                // Results from `--use-cached` have no attempts, and match the first snapshot.
+                let started = step.attempts.last().map(|last| last.began);
+                paths[replaced.partition_point(|it| it.until < started)].push(step.path);
+            }
+            Ok(())
+        })?;
+        let snapshot =
+            |at: usize| replaced.get(at).map_or(recorded.code_snapshot, |it| it.snapshot);
+        // The list is shortest if the most common snapshot is the default.
+        let common = (0..paths.len()).max_by_key(|at| paths[*at].len()).unwrap_or_default();
+        default = snapshot(common);
+        for (at, paths) in paths.iter().enumerate().filter(|(at, _)| *at != common) {
+            pinned.extend(paths.iter().filter_map(|path| Some((path.to_string(), snapshot(at)?))));
+        }
+    }
+    if pinned.is_empty() || pinned.len() > PINNED_STEPS_MAX {
         return Ok(false);
     }
-    again.context.code_snapshot = snapshot;
-    again.context.step_snapshots = steps;
+    (next.code_snapshot, next.step_snapshots) = (default, pinned);
     Ok(true)
 }
 
-/// The manifest of the project that a step had in an attempt, or in its last one. None for the last
-/// project of the run.
-pub fn other_project(
-    context: &RunContext,
-    step: &NodeRecord,
-    attempt: Option<u32>,
-) -> Option<Digest> {
+/// The snapshot in which an attempt of a step ran, by default its last. None means the run's
+/// `code_snapshot`.
+pub fn of_step(context: &RunContext, step: &NodeRecord, attempt: Option<u32>) -> Option<Digest> {
     let attempt = attempt.map_or(step.attempts.last(), |number| step.attempt(number));
     let replaced = || {
-        // Results of `--use-cached` have no attempts, and fit the first project.
-        let taken = (step.status == NodeStatus::Succeeded).then_some(WallTime(0));
-        let began = attempt.map(|attempt| attempt.began).or(taken)?;
-        context.replaced_snapshots.iter().find(|it| it.until >= Some(began))?.snapshot
+        // Results from `--use-cached` have no attempts, and match the first snapshot.
+        let reused = (step.status == NodeStatus::Succeeded).then_some(WallTime(0));
+        let started = attempt.map(|attempt| attempt.began).or(reused)?;
+        context.replaced_snapshots.iter().find(|it| it.until >= Some(started))?.snapshot
     };
     context.step_snapshots.get(&*step.path).copied().or_else(replaced)
 }
 
-/// The manifests of all projects that steps of a run have got copies of.
-pub fn projects(context: &RunContext) -> Vec<Digest> {
+/// Every snapshot in which steps of a run ran.
+pub fn all(context: &RunContext) -> Vec<Digest> {
     let replaced = context.replaced_snapshots.iter().filter_map(|it| it.snapshot);
     let mut all = Vec::from_iter(context.code_snapshot);
-    for manifest in replaced.chain(context.step_snapshots.values().copied()) {
-        if !all.contains(&manifest) {
-            all.push(manifest);
+    for snapshot in replaced.chain(context.step_snapshots.values().copied()) {
+        if !all.contains(&snapshot) {
+            all.push(snapshot);
         }
     }
     all
+}
+
+/// The versions of the project from which the steps of an ended run got their results.
+pub struct SourceHistory {
+    /// That of the last generation is first.
+    versions: Vec<InputFingerprints>,
+    /// Indices into `versions`, by task. A task that is absent ran in the first.
+    of_tasks: BTreeMap<String, BTreeSet<usize>>,
+}
+
+impl SourceHistory {
+    pub fn of(archive: &Archive, store: &dyn BlobSource) -> Result<Self, Error> {
+        let read = |snapshot| {
+            blobs::project(snapshot, &|blob| store.read_blob(blob)).map(Option::unwrap_or_default)
+        };
+        let newest = &archive.manifest.record;
+        let last = &newest.context;
+        // Everything differs from a snapshot that is gone.
+        let mut versions = vec![read(last.code_snapshot).unwrap_or_default()];
+        let mut of_tasks = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut indices = BTreeMap::from([(last.code_snapshot, 0)]);
+        let mut index_of = |snapshot: Option<Digest>, versions: &mut Vec<InputFingerprints>| {
+            *indices.entry(snapshot).or_insert_with(|| {
+                versions.push(read(snapshot).unwrap_or_default());
+                versions.len() - 1
+            })
+        };
+        // When each version came into use, newest first.
+        let mut since = Vec::new();
+        let older = archive.earlier()?;
+        let older = older.iter().map(|older| &older.manifest.record);
+        let mut records = std::iter::once(newest).chain(older).peekable();
+        while let Some(record) = records.next() {
+            let context = &record.context;
+            let index = index_of(context.code_snapshot, &mut versions);
+            since.push((record.submitted, index));
+            for (path, snapshot) in &context.step_snapshots {
+                let index = index_of(Some(*snapshot), &mut versions);
+                of_tasks.entry(general(path)).or_default().insert(index);
+            }
+            let previous = records.peek();
+            let was_sent = previous.map_or(0, |it| it.generation + 1) < record.generation;
+            if was_sent && let Some(transfer) = &context.transfer {
+                since.push((
+                    previous.and_then(|it| it.ended).unwrap_or(WallTime(0)),
+                    versions.len(),
+                ));
+                let edited = transfer.edited_files.iter().map(String::as_str);
+                versions.push(versions[index].clone().with_edited(edited));
+            }
+        }
+        if versions.len() > 1 || all(last).len() > 1 {
+            each_step(archive.entries(), |step| {
+                // A run that was fetched has no archives of its earlier generations.
+                let recorded = of_step(last, &step, None);
+                let recorded = recorded.map(|snapshot| index_of(Some(snapshot), &mut versions));
+                let archived = step.attempts.last().map(|attempt| {
+                    let version = since.iter().find(|(since, _)| *since <= attempt.began);
+                    version.map_or(recorded.unwrap_or(0), |(_, index)| *index)
+                });
+                for index in recorded.into_iter().chain(archived) {
+                    of_tasks.entry(general(&step.path)).or_default().insert(index);
+                }
+                Ok(())
+            })?;
+        }
+        // Steps that ran in place have recorded their files themselves, for all generations.
+        versions[0].after(archive.sources()?);
+        Ok(SourceHistory { versions, of_tasks })
+    }
+
+    pub fn versions(&self) -> &[InputFingerprints] {
+        &self.versions
+    }
+
+    pub(crate) fn latest(&self) -> &InputFingerprints {
+        &self.versions[0]
+    }
+
+    /// Calls `compare` with the index of each version in which a task ran, and merges the answers.
+    pub(crate) fn compare(
+        &self,
+        path: &str,
+        compare: impl Fn(usize) -> Vec<String>,
+    ) -> Vec<String> {
+        let Some(indices) = self.of_tasks.get(path) else { return compare(0) };
+        let merged: BTreeSet<String> = indices.iter().flat_map(|index| compare(*index)).collect();
+        merged.into_iter().collect()
+    }
 }

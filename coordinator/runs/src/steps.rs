@@ -5,7 +5,7 @@ use dagmar_common::error::Error;
 use dagmar_common::record::{NodeRecord, RunLogEntry, spread};
 
 /// Visits every step, including each step of frames that are stored folded.
-pub(crate) fn each_step(
+pub fn each_step(
     entries: Entries,
     mut visit: impl FnMut(NodeRecord) -> Result<(), Error>,
 ) -> Result<(), Error> {

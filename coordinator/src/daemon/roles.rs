@@ -45,6 +45,8 @@ const RIGHTS: &[(&str, Right)] = &[
     ("/dagmar.v1.RunService/ResumeRun", Roles(SUBMITTERS)),
     ("/dagmar.v1.RunService/ResolveRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/RetryRun", Roles(SUBMITTERS)),
+    ("/dagmar.v1.RunService/ReproduceRun", Roles(SUBMITTERS)),
+    ("/dagmar.v1.RunService/PlanRun", Roles(VIEWERS)),
     ("/dagmar.v1.RunService/RemoveRuns", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/CollectGarbage", Roles(OPERATORS)),
     ("/dagmar.v1.RunService/DiffRuns", Roles(VIEWERS)),

@@ -7,22 +7,24 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
+use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
 use dagmar_common::record::RunLogEntry;
-use dagmar_common::record::again::{Earlier, Planned, Taken};
+use dagmar_common::record::Submission;
 use dagmar_common::record::follow::{Detail, LogQuestion};
-use dagmar_proto::convert::{Malformed, digests, list_question, request_id, submission, to_status};
+use dagmar_proto::convert::{Malformed, list_question, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureServiceServer;
 use dagmar_proto::v1::run_service_server::{self, RunServiceServer};
 
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::{RetrySelection, TransferredSteps};
 
 use super::streams::{Messages, on_demand, relay};
 use super::{Caller, source};
 use dagmar_api::{
-    Approval, NewCode, Reuse, RunAccess, RunLog, RunService, StartMode, Started, SubmitRequest,
+    Approval, ReproduceRequest, RetryRequest, RetrySource, Reuse, RunAccess, RunLog, RunService,
+    StartMode, Started, SubmitRequest,
 };
 use dagmar_daemon::panics::isolated;
 
@@ -116,16 +118,14 @@ impl run_service_server::RunService for RunGrpc {
     ) -> Result<Response<v1::SubmitResponse>, Status> {
         let submitter = Caller::of(request.extensions()).submitter();
         let mut request = request.into_inner();
-        let earlier = request.earlier.take().map(Earlier::from);
-        let taken = request.taken.take().map(Taken::try_from).transpose().map_err(malformed)?;
+        let transferred = request.transferred.take().map(TransferredSteps::try_from);
+        let transferred = transferred.transpose().map_err(malformed)?.map(Reuse::Transferred);
+        let reuse = use_cached(&request)?.map(Reuse::ValidResults).or(transferred);
         let submit = move |runs: &dyn RunService| {
-            let submission = submission(source::compiled(request, submitter)?);
-            let submission = submission.map_err(|fault| unreadable(&fault))?;
-            let reuse = earlier.map(Reuse::Earlier).or(taken.map(Reuse::Taken));
-            let started =
+            let submission = checked(request, submitter)?;
+            let Started { run, plan, warnings, .. } =
                 runs.submit(SubmitRequest { submission, reuse, mode: StartMode::Detached })?;
-            let Started { run, kept, steps, warnings, .. } = started;
-            Ok(v1::SubmitResponse { warnings, ..Planned { run, kept, steps }.into() })
+            Ok(v1::SubmitResponse { run_id: run.to_string(), warnings, plan })
         };
         Ok(Response::new(self.ask(submit).await?))
     }
@@ -314,12 +314,9 @@ impl run_service_server::RunService for RunGrpc {
         &self,
         request: Request<v1::GetCallerRequest>,
     ) -> Result<Response<v1::GetCallerResponse>, Status> {
-        let role = match Caller::of(request.extensions()) {
-            Caller::Member(member) => member.role.to_string(),
-            Caller::Local | Caller::Nobody => String::new(),
-        };
+        let Submitter { name, role } = Caller::of(request.extensions()).submitter();
         let is_coordinator = !self.runs.shares_working_tree();
-        Ok(Response::new(v1::GetCallerResponse { role, is_coordinator }))
+        Ok(Response::new(v1::GetCallerResponse { role, is_coordinator, name }))
     }
 
     async fn approve_step(
@@ -352,18 +349,66 @@ impl run_service_server::RunService for RunGrpc {
         let request = request.into_inner();
         let id = request_id(&request.request_id).map_err(malformed)?;
         let run = run_id(&request.run_id)?;
-        let wanted = match (request.steps.is_empty(), request.all_failed) {
-            (false, _) => RetrySelection::Named(request.steps.into_iter().collect()),
-            (true, true) => RetrySelection::AllFailed,
-            (true, false) => RetrySelection::Failed,
+        let retry = move |runs: &dyn RunService| {
+            let v1::RetryRunRequest { request_id, steps, current, keep_successful, .. } = request;
+            let source = match current {
+                Some(current) => {
+                    let current = v1::SubmitRequest { request_id, ..current };
+                    RetrySource::Current(Box::new(checked(current, submitter.clone())?))
+                }
+                None if request.original => RetrySource::Original,
+                None => RetrySource::Recorded,
+            };
+            let selection = RetrySelection::new(steps.into_iter().collect(), request.all_failed);
+            let submitter = Some(submitter);
+            let retry =
+                RetryRequest { request: id, run, selection, source, keep_successful, submitter };
+            if request.dry_run {
+                return Ok(v1::RetryRunResponse {
+                    plan: Some(runs.plan_retry(retry)?),
+                    warnings: vec![],
+                });
+            }
+            let Started { plan, warnings, .. } = runs.retry(retry, StartMode::Detached)?;
+            Ok(v1::RetryRunResponse { plan, warnings })
         };
-        let code = (!request.code_snapshot.is_empty()).then_some(request.code_snapshot);
-        let code = digests(code.as_slice()).map_err(malformed)?.pop();
-        let identities = request.code_identities;
-        let code = code.map(|manifest| NewCode { manifest, identities });
-        let kept =
-            self.ask(move |runs| runs.retry(&run, id, wanted, code, Some(submitter))).await?;
-        Ok(Response::new(v1::RetryRunResponse { kept }))
+        self.ask(retry).await.map(Response::new)
+    }
+
+    async fn plan_run(
+        &self,
+        request: Request<v1::PlanRunRequest>,
+    ) -> Result<Response<v1::PlanRunResponse>, Status> {
+        let submitter = Caller::of(request.extensions()).submitter();
+        let request = request.into_inner().submission.unwrap_or_default();
+        let use_cached = use_cached(&request)?;
+        self.analyze(move |runs| {
+            // Nothing is stored, so the caller need not send a request id.
+            let request = v1::SubmitRequest { request_id: vec![0; 16], ..request };
+            let plan = runs.plan_run(checked(request, submitter)?, use_cached)?;
+            Ok(v1::PlanRunResponse { plan: Some(plan) })
+        })
+        .await
+    }
+
+    async fn reproduce_run(
+        &self,
+        request: Request<v1::ReproduceRunRequest>,
+    ) -> Result<Response<v1::ReproduceRunResponse>, Status> {
+        let submitter = Some(Caller::of(request.extensions()).submitter());
+        let request = request.into_inner();
+        let request = ReproduceRequest {
+            request: request_id(&request.request_id).map_err(malformed)?,
+            original: run_id(&request.original_run_id)?,
+            run: run_id(&request.run_id)?,
+            generated: request.run_id_generated,
+            submitter,
+        };
+        let reproduce = move |runs: &dyn RunService| {
+            let Started { run, warnings, .. } = runs.reproduce(request, StartMode::Detached)?;
+            Ok(v1::ReproduceRunResponse { run_id: run.to_string(), warnings })
+        };
+        self.ask(reproduce).await.map(Response::new)
     }
 
     async fn why(
@@ -386,6 +431,16 @@ impl run_service_server::RunService for RunGrpc {
         let run = run_id(&request.into_inner().run_id)?;
         Ok(Response::new(self.ask(move |runs| runs.eta(&run)).await?.into()))
     }
+}
+
+/// Validates a submission, and compiles its pipeline if it has one.
+fn checked(request: v1::SubmitRequest, submitter: Submitter) -> Result<Submission, Error> {
+    submission(source::compiled(request, submitter)?).map_err(|fault| unreadable(&fault))
+}
+
+fn use_cached(request: &v1::SubmitRequest) -> Result<Option<RunId>, Status> {
+    let run = &request.use_cached_run_id;
+    (!run.is_empty()).then(|| run_id(run)).transpose()
 }
 
 /// The record, the graph and the entries of a run, in this order.

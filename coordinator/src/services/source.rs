@@ -19,7 +19,7 @@ pub fn compiled(
     submitter: Submitter,
 ) -> Result<v1::SubmitRequest, Error> {
     let mut context = submitted_context(&request.context)?;
-    context.submitter = Some(submitter);
+    (context.submitter, context.first_submitter, context.schedule) = (Some(submitter), None, None);
     if request.run_id.is_empty() {
         // The same for every retry of the request.
         request.run_id = format!("run-{:.8}", Digest::of(&request.request_id));

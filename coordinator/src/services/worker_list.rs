@@ -65,17 +65,22 @@ impl WorkerList {
     }
 }
 
+impl LiveRuns {
+    pub(crate) fn workers(&self) -> Result<Vec<v1::WorkerSummary>, Error> {
+        self.look_at_workers(|state: &State, now| {
+            let members = state.workers().filter(|worker| !worker.is_removed);
+            members.map(|worker| summary(&worker, now)).collect()
+        })
+    }
+}
+
 #[tonic::async_trait]
 impl WorkerListService for WorkerList {
     async fn list_workers(
         &self,
         _request: Request<v1::ListWorkersRequest>,
     ) -> Result<Response<v1::ListWorkersResponse>, Status> {
-        let list = |state: &State, now| {
-            let here = state.workers().filter(|worker| !worker.is_removed);
-            here.map(|worker| summary(&worker, now)).collect()
-        };
-        let workers = self.ask(move |here| here.look_at_workers(list)).await?;
+        let workers = self.ask(LiveRuns::workers).await?;
         Ok(Response::new(v1::ListWorkersResponse { workers }))
     }
 

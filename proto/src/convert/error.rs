@@ -98,7 +98,6 @@ fn grpc_code(code: Code) -> tonic::Code {
         | Code::Interrupted
         | Code::StillRunning
         | Code::NothingToRetry
-        | Code::PipelineChanged
         | Code::FilesMissing
         | Code::Older => tonic::Code::FailedPrecondition,
         Code::Busy => tonic::Code::ResourceExhausted,

@@ -2,7 +2,7 @@
 
 use dagmar_common::context::RunContext;
 use dagmar_common::ids::{LogIndex, RunId};
-use dagmar_common::record::again::{Earlier, Planned, StepPlan, Taken};
+use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::{
     Alike, ApprovalDecision, AttemptRecord, FrameRecord, NodeRecord, RunLogEntry, RunRecord,
     RunSummary, Submission,
@@ -26,72 +26,25 @@ pub fn submit_request(submission: Submission) -> v1::SubmitRequest {
         parameters: values(&submission.parameters),
         context: submission.context.to_bytes(),
         pipeline: String::new(),
-        earlier: None,
-        taken: None,
+        use_cached_run_id: String::new(),
+        transferred: None,
     }
 }
 
-impl From<&Earlier> for v1::EarlierRun {
-    fn from(earlier: &Earlier) -> Self {
-        let Earlier { run, goes_on, only_plan } = earlier;
-        let (goes_on, only_plan) = (*goes_on, *only_plan);
-        v1::EarlierRun { run_id: run.as_str().to_owned(), goes_on, only_plan }
+impl From<&TransferredSteps> for v1::TransferredSteps {
+    fn from(transferred: &TransferredSteps) -> Self {
+        let steps = transferred.steps.iter().map(Into::into).collect();
+        v1::TransferredSteps { generation: transferred.generation, steps }
     }
 }
 
-impl From<v1::EarlierRun> for Earlier {
-    fn from(message: v1::EarlierRun) -> Self {
-        let v1::EarlierRun { run_id, goes_on, only_plan } = message;
-        Earlier { run: RunId::new(&run_id), goes_on, only_plan }
-    }
-}
-
-impl From<&Taken> for v1::TakenResults {
-    fn from(taken: &Taken) -> Self {
-        let steps = taken.steps.iter().map(Into::into).collect();
-        v1::TakenResults { generation: taken.generation, steps }
-    }
-}
-
-impl TryFrom<v1::TakenResults> for Taken {
+impl TryFrom<v1::TransferredSteps> for TransferredSteps {
     type Error = Malformed;
 
-    fn try_from(message: v1::TakenResults) -> Result<Self, Malformed> {
-        let steps = message.steps.into_iter().map(NodeRecord::try_from);
-        Ok(Taken { generation: message.generation, steps: steps.collect::<Result<_, _>>()? })
-    }
-}
-
-impl From<Planned> for v1::SubmitResponse {
-    fn from(planned: Planned) -> Self {
-        let step = |StepPlan { path, kept, again, reasons }: StepPlan| v1::PlannedStep {
-            path,
-            kept,
-            again,
-            reasons,
-        };
-        v1::SubmitResponse {
-            run_id: planned.run.as_str().to_owned(),
-            warnings: Vec::new(),
-            kept: planned.kept,
-            steps: planned.steps.into_iter().map(step).collect(),
-        }
-    }
-}
-
-impl From<v1::SubmitResponse> for Planned {
-    fn from(message: v1::SubmitResponse) -> Self {
-        let step = |v1::PlannedStep { path, kept, again, reasons }: v1::PlannedStep| StepPlan {
-            path,
-            kept,
-            again,
-            reasons,
-        };
-        Planned {
-            run: RunId::new(&message.run_id),
-            kept: message.kept,
-            steps: message.steps.into_iter().map(step).collect(),
-        }
+    fn try_from(message: v1::TransferredSteps) -> Result<Self, Malformed> {
+        let steps =
+            message.steps.into_iter().map(NodeRecord::try_from).collect::<Result<_, _>>()?;
+        Ok(TransferredSteps { generation: message.generation, steps })
     }
 }
 

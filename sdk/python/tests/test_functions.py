@@ -162,7 +162,7 @@ def test_step_can_choose_its_interpreter(project: Project) -> None:
     assert project.logs("step") == "custom\n"
 
     def plan() -> list[str]:
-        return project.dagmar("plan", "--use-cached", "r").stdout.splitlines()
+        return project.dagmar("run", "--dry-run", "--use-cached", "r").stdout.splitlines()
 
     project.write("env/pyvenv.cfg")
     assert plan() == ["file  keeps its result", "step  keeps its result"]

@@ -116,7 +116,7 @@ steps:
     {
         assert!(refused.err.contains(told), "{told}: {refused:?}");
     }
-    let plan = other.dagmar(&["plan", "--use-cached", "r"]);
+    let plan = other.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     for name in ["words", "out.txt"] {
         assert!(plan.out.contains(&format!("its result {name} is not in the catalog")), "{plan:?}");
     }
@@ -152,7 +152,7 @@ fn a_run_takes_the_files_of_its_project_along() {
     assert_eq!(take("r"), "");
     let again = other.dagmar(&["retry", "r"]);
     assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.err.contains("steps get the files that r had"), "{again:?}");
+    assert!(again.err.contains("with its recorded pipeline and code"), "{again:?}");
     assert_eq!(other.dagmar(&["logs", "r/a:2"]).out, "said by the job\n");
     assert_eq!(take("good"), "");
     let same = other.dagmar(&["reproduce", "good"]);

@@ -64,8 +64,8 @@ fn a_removed_run_leaves_nothing_of_any_of_its_generations() {
     project.write("note", "another note");
     assert_eq!(project.dagmar(&["retry", "one"]).code, Some(1));
     project.write("good", "");
-    let amended = project.dagmar(&["amend", "one", "-p", "who=nobody"]);
-    assert_eq!(amended.code, Some(0), "{amended:?}");
+    let retried = project.dagmar(&["retry", "one", "-p", "who=nobody"]);
+    assert_eq!(retried.code, Some(0), "{retried:?}");
     let other = project.dagmar(&["run", "--run-id", "two"]);
     assert_eq!(other.code, Some(0), "{other:?}");
     let removed = project.dagmar(&["rm", "one"]);

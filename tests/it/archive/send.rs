@@ -37,7 +37,7 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
     project.write("Bergen", "");
     let sent = project.dagmar(&["send", "r", on]);
     assert_eq!(sent.code, Some(1), "{sent:?}");
-    assert!(sent.err.contains(&format!("r  goes on on {on}: 2 steps keep their results")));
+    assert!(sent.err.contains(&format!("r  continues on {on}: 2 steps keep their results")));
     assert!(sent.err.contains("stays in this directory: dagmar logs r"), "{}", sent.err);
     let logs = |step: &str| cluster.dagmar(&["logs", step]).out;
     assert_eq!(logs("r/each"), "each[1].ask:2 | Bergen\n", "the other item keeps its result");
@@ -95,7 +95,8 @@ fn a_result_is_not_taken_for_a_file_that_was_edited_before_the_run_was_sent() {
     project.write("a.txt", "new");
     project.write("c.txt", "there");
     assert_eq!(project.dagmar(&["send", "r", &cluster.address]).code, Some(0));
-    let plan = project.dagmar(&["plan", "--use-cached", "r", "--on", &cluster.address]).out;
+    let plan =
+        project.dagmar(&["run", "--dry-run", "--use-cached", "r", "--on", &cluster.address]).out;
     for fate in ["a  runs: file a.txt", "b  keeps its result", "c  keeps its result"] {
         assert!(plan.contains(fate), "{plan}");
     }
@@ -124,7 +125,7 @@ fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
         project.write("w.sh", "echo v=one >>$DAGMAR_OUTPUT; [ $1 = a ]");
         assert_eq!(dagmar(&["run", "--run-id", "r"]).code, Some(1));
         project.write("w.sh", mended);
-        assert_eq!(dagmar(&["retry", "r"]).code, Some(0));
+        assert_eq!(dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
         assert_eq!(dagmar(&["run", "--run-id", "fresh"]).code, Some(0));
         let diff = dagmar(&["diff", "r", "fresh"]);
         assert!(diff.out.contains("file w.sh"), "{diff:?}");
@@ -136,7 +137,7 @@ fn each_step_of_a_mended_run_keeps_its_project_wherever_the_run_goes() {
     let project = TestProject::with(steps);
     project.write("w.sh", mended);
     assert_eq!(project.dagmar(&["import", "r", "--on", &cluster.address]).code, Some(0));
-    let plan = project.dagmar(&["plan", "--use-cached", "r"]);
+    let plan = project.dagmar(&["run", "--dry-run", "--use-cached", "r"]);
     assert!(plan.out.contains("a  runs: file w.sh"), "{plan:?}");
     let again = project.dagmar(&["reproduce", "r"]);
     assert_eq!(again.code, Some(0), "{again:?}");

@@ -35,13 +35,16 @@ fn a_step_runs_again_only_after_a_change() {
     );
 
     project.remove("clean.txt");
-    assert_eq!(project.dagmar(&["plan"]).out, "clean  keeps its result\ncount  runs\n");
+    assert_eq!(project.dagmar(&["run", "--dry-run"]).out, "clean  keeps its result\ncount  runs\n");
     assert_eq!(run(&project, "r2", &[]), 1);
     assert_eq!(why("r2"), "r2/clean  took the result of r1/clean\n");
     assert_eq!(project.dagmar(&["logs", "r2/count"]).out, "a\nb\n2\n", "its file is there again");
 
     project.write("raw.txt", "c\n");
-    assert_eq!(project.dagmar(&["plan"]).out, "clean  runs: file raw.txt\ncount  runs\n");
+    assert_eq!(
+        project.dagmar(&["run", "--dry-run"]).out,
+        "clean  runs: file raw.txt\ncount  runs\n"
+    );
     assert_eq!(run(&project, "r4", &[]), 2);
     let expected = "r4/clean  ran: something has changed since r1/clean\n  file raw.txt\n";
     assert_eq!(why("r4"), expected);
@@ -60,7 +63,7 @@ fn a_plan_follows_results_down_the_graph() {
         project.write("raw.txt", text);
         run(&project, name, &[]);
     }
-    let plan = || project.dagmar(&["plan"]).out;
+    let plan = || project.dagmar(&["run", "--dry-run"]).out;
     project.write("raw.txt", "a\n");
     assert_eq!(plan(), "clean  keeps its result\ncount  keeps its result\n", "those of r1");
     project.write("raw.txt", "new\n");
@@ -161,7 +164,7 @@ steps:
     assert_eq!(first, "r1/clean  ran: no earlier run has a result of this step\n");
     assert_eq!(run(&cluster, "r2"), "r2/clean  took the result of r1/clean\n");
     assert_eq!(cluster.dagmar(&["logs", "r2/clean"]).out, "", "it did not run");
-    let plan = cluster.dagmar(&["plan"]);
+    let plan = cluster.dagmar(&["run", "--dry-run"]);
     assert!(plan.out.starts_with("clean  keeps its result\ntell   runs  ("), "{plan:?}");
 
     Cluster::kill(&mut cluster.worker);
@@ -236,7 +239,7 @@ steps:
     assert!(why("r2/f").contains("took the result of r1/f"), "{}", why("r2/f"));
     assert!(why("r2/g").contains("took the result of r1/g"), "{}", why("r2/g"));
     install("one", 2);
-    let plan = dagmar("one", &["plan", "--use-cached", "r2"]).out;
+    let plan = dagmar("one", &["run", "--dry-run", "--use-cached", "r2"]).out;
     let named = "runs: package tiny of python3";
     assert_eq!(plan, format!("f  {named}\ng  {named}\n"));
     assert_eq!(run("one", "r3"), (2.into(), 2.into()));
@@ -273,5 +276,5 @@ c  is skipped: `when` is false, unless an earlier step writes other values
 d  runs
 e  runs
 ";
-    assert_eq!(project.dagmar(&["plan"]).out, expected);
+    assert_eq!(project.dagmar(&["run", "--dry-run"]).out, expected);
 }

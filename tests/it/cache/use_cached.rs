@@ -1,4 +1,4 @@
-//! Results of an earlier run for a changed pipeline: `--use-cached`, `plan` and `amend`.
+//! Results of an earlier run for a changed pipeline: `--use-cached`, `--dry-run` and `retry`.
 
 use crate::support::cluster::Cluster;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject};
@@ -17,9 +17,9 @@ steps:
 parameters: {cities: [Oslo, Bergen]}
 ";
 
-/// The steps that `plan` names, with the first word of what it says about them.
+/// The steps that a dry run names, with the first word of what it says about them.
 fn plan(project: &TestProject, more: &[&str]) -> String {
-    let said = project.dagmar(&[&["plan", "--use-cached", "r1"][..], more].concat());
+    let said = project.dagmar(&[&["run", "--dry-run", "--use-cached", "r1"][..], more].concat());
     assert_eq!(said.code, Some(0), "{}", said.err);
     let lines = said.out.lines().map(|line| {
         let (step, fate) = line.split_once("  ").expect("a step and its fate");
@@ -134,7 +134,7 @@ fn whatever_a_step_reads_counts() {
     let run = dagmar(&["run", "--run-id", "r1"], "test");
     assert_eq!(run.code, Some(0), "{}", run.err);
     let plan = |stage: &str| {
-        let said = dagmar(&["plan", "--use-cached", "r1"], stage).out;
+        let said = dagmar(&["run", "--dry-run", "--use-cached", "r1"], stage).out;
         let again = said.lines().filter(|line| !line.ends_with("keeps its result"));
         again.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
     };
@@ -193,8 +193,8 @@ fn a_changed_file_is_noticed_whatever_its_name_and_place() {
     assert!(refused.err.contains("is not as r1 found it"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("exit 1", "exit 0"));
-    let amended = project.dagmar(&["amend", "r1"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r1"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert_eq!(project.dagmar(&["logs", "r1/last:2"]).out, "x is new\n");
 }
 
@@ -214,7 +214,7 @@ steps:
     let next = project.dagmar(&["run", "--run-id", "r2", "--use-cached", "r1"]);
     assert_eq!(next.code, Some(0), "{next:?}");
     assert!(next.err.contains("takes 1 result of r1"), "{next:?}");
-    assert!(next.err.contains("make  runs: file gen.txt, which it has left"), "{next:?}");
+    assert!(next.err.contains("make  runs: file gen.txt, which it wrote"), "{next:?}");
     assert_eq!(project.dagmar(&["logs", "r2/read"]).out, "made\n");
 }
 
@@ -241,9 +241,9 @@ fn a_file_to_which_all_runs_append_changes_no_step() {
         assert_eq!(project.dagmar(&["run", "--run-id", run]).code, Some(1));
     }
     project.write("pipeline.yaml", &project.read("pipeline.yaml").replace("ehco", "cat log; echo"));
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
-    assert!(amended.err.contains("1 step keeps its result"), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
+    assert!(retried.err.contains("1 step keeps its result"), "{}", retried.err);
     assert_eq!(project.read("ran"), "load\ntell\nload\ntell\ntell\n");
 }
 
@@ -261,11 +261,11 @@ steps:
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "--isolated"]).code, Some(1));
     project.write("s.txt", "2");
     project.write("f.sh", "true");
-    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
     // The retry has kept a result that was made of the first file.
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
-    assert!(amended.err.contains("a  runs: file s.txt"), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
+    assert!(retried.err.contains("a  runs: file s.txt"), "{}", retried.err);
     assert_eq!(project.record("r").expect("it is there")["parameters"]["x"], 2);
 }
 
@@ -274,30 +274,28 @@ fn a_mistake_in_the_pipeline_costs_one_step() {
     let project = TestProject::with(TYPO);
     assert_eq!(project.dagmar(&["run", "--run-id", "r", "-p", "region=us"]).code, Some(1));
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo"));
-    let refused = project.dagmar(&["retry", "r"]);
-    assert!(refused.err.contains("dagmar amend r"), "{}", refused.err);
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
-    assert!(amended.err.contains("r  goes on: 1 step keeps its result"), "{}", amended.err);
-    assert!(amended.err.contains("tell  runs: command"), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
+    assert!(retried.err.contains("r  retry 1: 1 step keeps its result"), "{}", retried.err);
+    assert!(retried.err.contains("tell  runs: command"), "{}", retried.err);
     assert_eq!(project.read("ran"), "load\ntell\ntell\n");
     assert_eq!(project.dagmar(&["logs", "r/tell:2"]).out, "us-3\n");
     let record = project.record("r").expect("a run log");
     assert_eq!(record["steps"]["tell"]["attempts"].as_array().map(Vec::len), Some(2));
 
-    let refused = project.dagmar(&["amend", "r"]);
+    let refused = project.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("nothing has changed since"), "{}", refused.err);
     // A default that has changed, and a value that was given at first.
     project.write("pipeline.yaml", &TYPO.replace("ehco", "echo").replace("rows: 3", "rows: 4"));
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
     assert_eq!(project.dagmar(&["logs", "r/tell:3"]).out, "us-4\n");
     assert_eq!(project.names(".dagmar/runs/r"), ["0", "1", "2"], "each generation has an archive");
     // A step that was deleted is no step of the result.
     let alone = TYPO.replace("rows: 3", "rows: 4");
     project.write("pipeline.yaml", alone.split("  tell:").next().expect("it has a beginning"));
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{}", amended.err);
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{}", retried.err);
     let steps = project.record("r").expect("a run log")["steps"].clone();
     assert!(steps["load"].is_object() && steps["tell"].is_null(), "{steps}");
 }
@@ -313,27 +311,9 @@ steps: {one: {command: 'echo n=$n; false'}}
     let mended = steps.replace("n: 1", "n: 9");
     for (attempt, steps) in [(2, mended.clone()), (3, mended.replace("false", "true"))] {
         project.write("pipeline.yaml", &steps);
-        project.dagmar(&["amend", "r"]);
+        project.dagmar(&["retry", "r"]);
         assert_eq!(project.dagmar(&["logs", &format!("r/one:{attempt}")]).out, "n=1\n");
     }
-}
-
-#[test]
-fn an_amended_run_repeats_nothing_that_must_not_run_twice() {
-    let steps = "
-steps:
-  order: {command: 'echo 1'}
-  pay: {needs: [order], command: 'echo paid >> paid', idempotent: false}
-  tell: {needs: [pay], command: 'false'}
-";
-    let project = TestProject::with(steps);
-    assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    project.write("pipeline.yaml", &steps.replace("echo 1", "echo 2"));
-    let refused = project.dagmar(&["amend", "r"]);
-    assert!(refused.err.contains("would run pay again"), "{}", refused.err);
-    project.write("pipeline.yaml", &steps.replace("false'", "true'"));
-    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
-    assert_eq!(project.read("paid"), "paid\n");
 }
 
 #[test]
@@ -379,13 +359,13 @@ steps:
     assert_eq!(cluster.dagmar(&["run", "-p", &given, "--run-id", "r"]).code, Some(1));
     let steps = steps.replace("; false", "");
     project.write("pipeline.yaml", &steps);
-    let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "r"]);
+    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &given, "--use-cached", "r"]);
     assert_eq!(fates(&plan), ["load  keeps its result", "tell  runs: command"], "{plan:?}");
-    let amended = cluster.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{amended:?}");
-    assert!(amended.err.contains("1 step keeps its result"), "{amended:?}");
+    let retried = cluster.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{retried:?}");
+    assert!(retried.err.contains("1 step keeps its result"), "{retried:?}");
     assert_eq!(cluster.dagmar(&["logs", "r/tell:2"]).out, "one\n");
-    let refused = cluster.dagmar(&["amend", "r"]);
+    let refused = cluster.dagmar(&["retry", "r"]);
     assert!(refused.err.contains("nothing has changed since"), "{refused:?}");
 
     project.write("pipeline.yaml", &steps.replace("cat out", "cat -n out"));
@@ -402,7 +382,7 @@ steps:
     assert!(again.err.contains("runs: its result out.txt is not in the catalog"), "{again:?}");
     assert_eq!((again.code, &*project.read("ran")), (Some(0), "load\nload\n"), "{again:?}");
     project.write("load.sh", "echo two > out.txt");
-    let plan = cluster.dagmar(&["plan", "-p", &given, "--use-cached", "s"]);
+    let plan = cluster.dagmar(&["run", "--dry-run", "-p", &given, "--use-cached", "s"]);
     let expected = ["load  runs: file load.sh", "tell  runs: it comes after load"];
     assert_eq!(fates(&plan), expected, "{plan:?}");
 }

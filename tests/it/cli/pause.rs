@@ -58,42 +58,44 @@ fn a_paused_run_goes_on_with_a_changed_pipeline() {
     let project = TestProject::with(STEPS);
     let run = project.start(&["run", "--run-id", "r"]);
     pause(&project, &|arguments| project.dagmar(arguments));
-    assert_eq!(project.dagmar(&["amend", "r", "none.yaml"]).code, Some(2));
+    assert_eq!(project.dagmar(&["retry", "r", "none.yaml"]).code, Some(2));
     assert!(!project.dagmar(&["ls"]).out.contains("cancelled"), "a refusal changes nothing");
     project.write("pipeline.yaml", &STEPS.replace("echo two", "echo changed"));
-    let amended = project.dagmar(&["amend", "r"]);
-    assert_eq!(amended.code, Some(0), "{amended:?}");
+    let retried = project.dagmar(&["retry", "r"]);
+    assert_eq!(retried.code, Some(0), "{retried:?}");
     assert_eq!(run.end().code, Some(3), "its first process tells of the cancel");
     assert_eq!(project.read("ran"), "one\nchanged\n");
 }
 
 #[test]
-fn closing_steps_wait_for_the_end_of_the_amended_run() {
+fn closing_steps_wait_for_the_end_of_the_retried_run() {
     let steps = format!("{STEPS}  close: {{when: always(), command: 'echo close >> $room/ran'}}\n");
-    let steps = steps.replace("one: {", "one: {idempotent: false, ");
     let changed = steps.replace("echo two", "echo changed");
-    let amend = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
+    let retry = |project: &TestProject, dagmar: &dyn Fn(&[&str]) -> CommandOutput| {
         pause(project, dagmar);
-        project.write("pipeline.yaml", &steps.replace("echo one", "echo twice"));
-        let refused = dagmar(&["amend", "r"]);
-        assert!(refused.err.contains("would run one again"), "{refused:?}");
+        project.write("pipeline.yaml", &changed);
+        let planned = dagmar(&["retry", "r", "--dry-run"]);
+        assert!(planned.out.contains("two    runs: command"), "{planned:?}");
+        project.write("pipeline.yaml", "steps: {one: {comand: 'true'}}");
+        let refused = dagmar(&["retry", "r"]);
+        assert_eq!(refused.code, Some(2), "{refused:?}");
         assert!(dagmar(&["why", "r"]).out.contains("the run is paused"), "{refused:?}");
         project.write("pipeline.yaml", &changed);
-        let amended = dagmar(&["amend", "r"]);
-        assert_eq!(amended.code, Some(0), "{amended:?}");
-        assert!(!amended.err.contains("was cancelled"), "{amended:?}");
+        let retried = dagmar(&["retry", "r"]);
+        assert_eq!(retried.code, Some(0), "{retried:?}");
+        assert!(!retried.err.contains("was cancelled"), "{retried:?}");
         assert_eq!(project.read("ran"), "one\nchanged\nclose\n");
     };
     let project = TestProject::with(&steps);
     let run = project.start(&["run", "--run-id", "r"]);
-    amend(&project, &|arguments| project.dagmar(arguments));
+    retry(&project, &|arguments| project.dagmar(arguments));
     run.end();
 
     let cluster = Cluster::with(&steps);
     let here = format!("room={}", cluster.project.path("").display());
     let begun = cluster.dagmar(&["run", "--detach", "--run-id", "r", "-p", &here]);
     assert_eq!(begun.code, Some(0), "{begun:?}");
-    amend(&cluster.project, &|arguments| cluster.dagmar(arguments));
+    retry(&cluster.project, &|arguments| cluster.dagmar(arguments));
 }
 
 #[test]
@@ -126,9 +128,7 @@ fn a_paused_run_that_is_sent_goes_on_in_one_place() {
     run.end();
     let place = format!("sent to {}", cluster.address);
     assert!(project.dagmar(&["ls"]).out.contains(&place));
-    for verb in ["retry", "amend"] {
-        let refused = project.dagmar(&[verb, "r"]);
-        assert!(refused.err.contains(&place), "{refused:?}");
-    }
+    let refused = project.dagmar(&["retry", "r"]);
+    assert!(refused.err.contains(&place), "{refused:?}");
     assert_eq!(project.read("ran"), "one\ntwo\n");
 }

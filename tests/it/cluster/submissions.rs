@@ -52,3 +52,21 @@ fn the_coordinator_records_the_authenticated_submitter_of_each_generation() {
     assert_eq!(submitter()["role"], "operator");
     assert!(cluster.dagmar(&["show", "r"]).out.contains(" (operator)\n"));
 }
+
+#[test]
+fn the_working_tree_never_replaces_the_code_of_another_user() {
+    let cluster = Cluster::with("steps: {a: {command: sh a.sh}}");
+    cluster.project.write("a.sh", "exit 1");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    cluster.project.write("a.sh", "exit 0");
+    join(&cluster, "operator");
+    // Retrying a run does not make it one's own.
+    for (flags, code) in [(&[][..], 1), (&[], 1), (&["-p", "x=1"], 2)] {
+        let mut retry = cluster.project.command(&["retry", "r", "--on", "operator"]);
+        retry.args(flags).env("XDG_CONFIG_HOME", cluster.project.path("home"));
+        let output = retry.output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && stderr.contains("r belongs to"), "{stderr}");
+    }
+    assert_eq!(cluster.dagmar(&["retry", "r"]).code, Some(0));
+}

@@ -160,7 +160,7 @@ steps:
     let retried = retry.env("PLACE", "laptop").output().expect("the program starts");
     let said = String::from_utf8_lossy(&retried.stderr);
     assert!(retried.status.success(), "{said}");
-    assert!(said.contains("its project is not here: steps get the files that r had"), "{said}");
+    assert!(said.contains("this is not the project of r"), "{said}");
     assert_eq!(laptop.dagmar(&["logs", "r/b:2"]).out, "1 on laptop\n");
 }
 

@@ -106,6 +106,8 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     let run = listed.split_whitespace().find(|word| word.starts_with("often-2"));
     let run = run.unwrap_or_else(|| panic!("no run: {listed}"));
     assert_eq!(cluster.dagmar(&["logs", &format!("{run}/say")]).out, "hello\n");
+    let retried = cluster.dagmar(&["retry", run, "--step", "say", "--dry-run"]);
+    assert!(retried.err.contains("belongs to the schedule often"), "{retried:?}");
     // The past outlives the removal of the run, a new text and the coordinator.
     crate::support::project::until("the run is removed", || {
         (cluster.dagmar(&["rm", run]).code == Some(0)).then_some(())
@@ -117,7 +119,7 @@ fn a_cluster_runs_a_pipeline_by_itself() {
     let has_next_run = later.contains("often-2") && !later.contains(run);
     assert!(later.contains("removed") || has_next_run, "{later}");
 
-    assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar rerun"));
+    assert!(cluster.dagmar(&["schedule", "start", "often"]).err.contains("dagmar run --from"));
     assert_eq!(cluster.dagmar(&["schedule", "add"]).code, Some(0));
     assert!(cluster.dagmar(&["schedule", "add"]).out.contains("replaces"));
     let other = TestProject::with("schedule: 0 6 * * *\nsteps: {a: {type: stub}}");

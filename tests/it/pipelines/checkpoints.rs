@@ -48,9 +48,9 @@ steps:
     project.write("data.txt", "old\n");
     assert_eq!(project.dagmar(&["run", "--isolated", "--run-id", "r"]).code, Some(1));
     project.write("data.txt", "new\n");
-    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(1), "the step begins anew");
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(1), "the step begins anew");
     project.write("unread.txt", "");
-    assert_eq!(project.dagmar(&["amend", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
     assert_eq!(project.dagmar(&["logs", "r/a:3"]).out, "new\n");
 }
 

@@ -38,14 +38,14 @@ fn a_typo_in_one_item_of_a_list_costs_one_item() {
         ("[7,2]", "2 steps keep their results", json!([8, 3])),
     ];
     for (list, told, sums) in edits {
-        let said = typed(&project, &format!("amend r -p numbers={list}"), 0).err;
+        let said = typed(&project, &format!("retry r -p numbers={list}"), 0).err;
         assert!(said.contains(told) && said.contains("look  runs: parameter numbers"), "{said}");
         assert_eq!(project.record("r").expect("a run log")["parameters"]["sum"], sums);
     }
 }
 
 #[test]
-fn an_amended_run_keeps_its_configuration_and_its_values() {
+fn a_retried_run_keeps_its_configuration_and_its_values() {
     let steps = "steps: {a: {secrets: [KEY], command: 'echo $x $y ${#KEY}; false'}}";
     let project = TestProject::with(steps);
     project.write("c.yaml", "secrets: {type: dotenv}");
@@ -53,7 +53,7 @@ fn an_amended_run_keeps_its_configuration_and_its_values() {
     typed(&project, "run --run-id r -c c.yaml -p x=5", 1);
     project.write("pipeline.yaml", &steps.replace("false", "true"));
     project.write("values.yaml", "y: 7");
-    typed(&project, "amend r --params values.yaml", 0);
+    typed(&project, "retry r --params values.yaml", 0);
     assert_eq!(typed(&project, "logs r/a:2", 0).out, "5 7 6\n");
 }
 
@@ -69,7 +69,7 @@ fn a_kept_result_replaces_no_file_that_was_edited() {
     File::open(project.path("r.md"))
         .and_then(|it| it.set_modified(later))
         .expect("the file is ours");
-    for command in ["amend r", "run --use-cached r", "run --use-cached r --detach"] {
+    for command in ["retry r", "run --use-cached r", "run --use-cached r --detach"] {
         assert!(typed(&project, command, 2).err.contains("r.md was edited"));
         assert_eq!((project.read("r.md"), project.live()), ("mine".to_owned(), Vec::new()));
     }
@@ -87,7 +87,7 @@ fn a_link_that_leads_elsewhere_is_a_change() {
         typed(&project, &format!("run --run-id r {place}"), 0);
         project.remove("latest");
         symlink("2", project.path("latest")).expect("the link is new");
-        assert!(typed(&project, "amend r", 0).err.contains("runs: file latest/n"));
+        assert!(typed(&project, "retry r", 0).err.contains("runs: file latest/n"));
     }
 }
 
@@ -120,7 +120,7 @@ fn files_of_secrets_and_earlier_exports_stay_at_home() {
     let elsewhere = TestProject::new();
     elsewhere.write("prod.env", "KEY=another-one");
     typed(&elsewhere, &format!("import {}", project.path("first.tar").display()), 0);
-    typed(&elsewhere, "rerun first --run-id again", 0);
+    typed(&elsewhere, "reproduce first --run-id again", 0);
     assert_eq!(typed(&elsewhere, "logs again/a", 0).out, "7\n");
 }
 
@@ -136,7 +136,7 @@ fn a_shell_leaves_no_run_behind() {
 fn a_shorter_list_is_a_change_though_no_step_runs() {
     let project = TestProject::with(&ITEMS.replace("cat $DAGMAR_LISTS", "true"));
     typed(&project, "run --run-id r -p numbers=[1,2]", 0);
-    typed(&project, "amend r -p numbers=[1]", 0);
+    typed(&project, "retry r -p numbers=[1]", 0);
     assert_eq!(project.record("r").expect("a run log")["parameters"]["sum"], json!([2]));
 }
 
@@ -161,5 +161,5 @@ fn a_file_of_the_project_counts_for_the_step_that_puts_its_copy() {
     project.write("t", "a\n");
     typed(&project, "run --run-id r --isolated", 1);
     project.write("t", "mine\n");
-    assert!(typed(&project, "amend r", 1).err.contains("a  runs: file t"));
+    assert!(typed(&project, "retry r", 1).err.contains("a  runs: file t"));
 }

@@ -15,18 +15,14 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     project.write("rows-eu", "120");
     project.write("rows-us", "80");
     assert_eq!(project.dagmar(&["run", "--run-id", "one"]).code, Some(0));
-    let again = project.dagmar(&["rerun", "one", "--run-id", "two"]);
+    let again = project.dagmar(&["run", "--from", "one", "--run-id", "two"]);
     assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.err.contains("two  repeats one"), "{again:?}");
     let same = project.dagmar(&["diff", "one", "two"]);
     assert_eq!((same.code, same.out.as_str()), (Some(0), "one and two have the same results\n"));
 
-    // The run has the graph that was submitted, whatever the file says now.
-    project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));
     project.write("rows-eu", "130");
-    let again = project.dagmar(&["rerun", "one", "--run-id", "three"]);
+    let again = project.dagmar(&["run", "--from", "one", "--run-id", "three"]);
     assert_eq!(again.code, Some(0), "{again:?}");
-    assert!(again.err.contains("pipeline.yaml has changed"), "{again:?}");
     let told = project.dagmar(&["diff", "one", "three"]).out;
     assert!(told.starts_with("one and three first differ in load\n"), "{told}");
     assert!(told.contains("\nbefore any step ran\n  file rows-eu  "), "{told}");

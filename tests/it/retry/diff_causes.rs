@@ -249,18 +249,3 @@ fn a_retry_names_changed_files_and_uses_them_here_and_on_a_cluster() {
     assert_eq!(retried.code, Some(0), "{retried:?}");
     assert!(retried.err.contains("  changed since: file s.sh"), "{retried:?}");
 }
-
-#[test]
-fn a_retry_from_another_project_keeps_the_files_of_the_run() {
-    let project = TestProject::with("steps: {a: {command: 'cat f; exit 1'}}");
-    project.write("f", "first\n");
-    let cluster = Cluster::with_settings(project, Settings::default());
-    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
-    cluster.project.write("f", "second\n");
-    cluster.project.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
-    let retried = cluster.dagmar(&["retry", "r"]);
-    assert_eq!(retried.code, Some(1));
-    let named = "pipeline.yaml is not that of r, which keeps its own files\n  dagmar amend r ";
-    assert!(retried.err.contains(named), "{retried:?}");
-    assert_eq!(cluster.dagmar(&["logs", "r/a:2"]).out, "first\n");
-}

@@ -55,7 +55,7 @@ fn a_run_that_a_retry_has_mended_is_reproduced() {
     project.write("f.sh", "exit 1");
     assert_eq!(project.dagmar(&["run", "--run-id", "r"]).code, Some(1));
     project.write("f.sh", "exit 0");
-    assert_eq!(project.dagmar(&["retry", "r"]).code, Some(0));
+    assert_eq!(project.dagmar(&["retry", "r", "--keep-successful"]).code, Some(0));
     let again = project.dagmar(&["reproduce", "r"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     assert!(again.err.contains("taken as it is now: file f.sh"), "{again:?}");
@@ -74,7 +74,7 @@ steps:
     );
     assert_eq!(project.dagmar(&["run", "--run-id", "d1"]).code, Some(0));
     assert_eq!(project.dagmar(&["run", "--run-id", "d2", "-p", "day=2"]).code, Some(0));
-    let planned = project.dagmar(&["plan", "--use-cached", "d1"]);
+    let planned = project.dagmar(&["run", "--dry-run", "--use-cached", "d1"]);
     assert!(!planned.out.contains("runs"), "{planned:?}");
     let again = project.dagmar(&["reproduce", "d1"]);
     assert_eq!(again.code, Some(0), "{again:?}");
@@ -114,10 +114,10 @@ steps:
     project.write("f.sh", old);
     assert_eq!(dagmar(&[&["run", "--run-id", "m"], more].concat()).code, Some(1));
     project.write("f.sh", "echo v=new >> $DAGMAR_OUTPUT");
-    assert_eq!(dagmar(&["retry", "m"]).code, Some(0));
+    assert_eq!(dagmar(&["retry", "m", "--keep-successful"]).code, Some(0));
     let again = dagmar(&["reproduce", "m", "--run-id", "n"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     project.write("f.sh", old);
-    let plan = dagmar(&["plan", "--use-cached", "n"]);
+    let plan = dagmar(&["run", "--dry-run", "--use-cached", "n"]);
     assert!(plan.out.contains("runs: file f.sh"), "one item had another file: {plan:?}");
 }

@@ -43,19 +43,21 @@ fn a_run_is_retried_until_it_succeeds() {
     let check = |arguments: &[&str], code, expected: &str| {
         assert_eq!(ran(&project, arguments), (Some(code), expected.to_owned()), "{arguments:?}");
     };
+    // The files that let steps succeed are inputs of all items.
+    let retry = ["retry", "r", "--keep-successful"];
     for name in ["load", "Oslo"] {
         project.write(name, "");
     }
     check(&["run", "--run-id", "r"], 1, "Bergen, Bodo, Oslo, load");
-    check(&["retry", "r"], 1, "Bergen, Bodo");
+    check(&retry, 1, "Bergen, Bodo");
     project.write("Bergen", "");
     check(&["retry", "r", "--item", "1"], 1, "Bergen");
     project.write("Bodo", "");
-    check(&["retry", "r"], 1, "Bodo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
-    let failed = project.dagmar(&["retry", "r"]);
+    check(&retry, 1, "Bodo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
+    let failed = project.dagmar(&retry);
     assert!(failed.err.contains("dagmar retry r"), "{}", failed.err);
     project.write("tell", "");
-    check(&["retry", "r"], 0, "tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
+    check(&retry, 0, "tell [\"Oslo\", \"Bergen\", \"Bodo\"]");
 
     let record = project.record("r").expect("a run log");
     let attempts = record["steps"]["tell"]["attempts"].as_array().map(Vec::len);
@@ -75,14 +77,15 @@ fn a_run_is_retried_until_it_succeeds() {
         assert_eq!(said.code, Some(1), "{arguments:?}: {}", said.err);
         assert!(said.err.contains(code), "{arguments:?}: {}", said.err);
     };
-    refused(&["retry", "r"], "E0307");
+    refused(&retry, "E0307");
     check(
         &["retry", "r", "--step", "each[0].ask"],
         0,
         "Oslo, tell [\"Oslo\", \"Bergen\", \"Bodo\"]",
     );
     project.write("pipeline.yaml", "steps: {a: {command: 'true'}}");
-    refused(&["retry", "r", "--step", "load"], "E0308");
+    let removed = project.dagmar(&["retry", "r", "--step", "load"]);
+    assert!(removed.err.contains("r has no step load"), "{removed:?}");
 }
 
 /// The second step waits for a file `go`, and fails if there is a file `fail`.
@@ -321,13 +324,13 @@ fn a_run_that_was_killed_in_its_closing_step_runs_that_step_again() {
 }
 
 #[test]
-fn a_retry_is_refused_if_a_nested_file_has_changed() {
+fn a_retry_uses_a_changed_nested_file() {
     let project = TestProject::with("steps: {d: {type: dag, dag_definition: inner.yaml}}\n");
     project.write("inner.yaml", "steps: {s: {command: 'test -e ok'}}\n");
     assert_eq!(ran(&project, &["run", "--run-id", "r"]).0, Some(1));
     project.write("inner.yaml", "steps: {s: {command: 'true'}}\n");
     let said = project.dagmar(&["retry", "r"]);
-    assert!(said.code != Some(0) && said.err.contains("inner.yaml has changed"), "{said:?}");
+    assert!(said.code == Some(0) && said.err.contains("inner.yaml has changed"), "{said:?}");
 }
 
 #[test]

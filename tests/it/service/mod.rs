@@ -3,6 +3,7 @@
 mod inspection;
 mod lifecycle;
 mod retention;
+mod retry;
 
 use std::sync::Arc;
 

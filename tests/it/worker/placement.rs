@@ -41,7 +41,7 @@ fn a_step_runs_where_its_large_files_are() {
     let cluster = Cluster::with(HEAVY);
     let _second = cluster.worker(&["--data", "v", "--name", "second", "--label", "zone=a"]);
     until("both workers have joined", || {
-        let plan = cluster.dagmar(&["plan"]).out;
+        let plan = cluster.dagmar(&["run", "--dry-run"]).out;
         (plan == "make  runs  (on second)\nuse   runs  (on any of 2 workers)\n").then_some(())
     });
     let project = format!("room={}", cluster.project.path("").display());

@@ -18,8 +18,8 @@ use crate::mlflow::{Credentials, Ended, Mlflow, Point};
 /// The experiment of runs without a tag.
 const EXPERIMENT: &str = "Default";
 
-/// Creates a run of MLflow, and notes it in the context. Returns the variables with which steps
-/// find it: the client of MLflow reads them.
+/// Creates an MLflow run and records it in the context, unless the context has one. Returns the
+/// variables with which the MLflow client in a step finds it.
 pub fn begin(
     context: &mut RunContext,
     tag: &str,
@@ -30,10 +30,13 @@ pub fn begin(
     let (Some(ServiceAddress::Url(url)), Some(tracker)) = (address, &mut context.tracker) else {
         return Ok(Vec::new());
     };
-    let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
-    let run = Mlflow::at(&server, Credentials::FromEnvironment)
-        .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
-        .map_err(|why| unreachable(&why))?;
+    let create = || {
+        let server = WebUrl::parse(&url).map_err(|why| unreachable(&why.to_string()))?;
+        Mlflow::at(&server, Credentials::FromEnvironment)
+            .and_then(|mlflow| mlflow.begin(experiment(tag), name, milliseconds(clock::now().wall)))
+            .map_err(|why| unreachable(&why))
+    };
+    let run = tracker.mlflow_run_id.clone().map_or_else(create, Ok)?;
     tracker.mlflow_run_id = Some(run.clone());
     let mut variables = vec![
         ("MLFLOW_TRACKING_URI", url.as_str()),

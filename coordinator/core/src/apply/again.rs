@@ -11,7 +11,7 @@ use crate::retry::{NoRetry, Plan, Planner};
 use crate::rules::EntryContext;
 use crate::rules::again::Part;
 use crate::state::State;
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::RetrySelection;
 
 impl State {
     pub(super) fn retry_step(

@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, Condition, EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::graph::{Composite, CompositeMode, Condition, EdgeKind, Graph, NodeKind, Task};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeRecord;
 use dagmar_common::record::compare::general;
@@ -64,6 +64,9 @@ pub struct Changes {
     lists: BTreeMap<String, (Arc<str>, ListEdit)>,
     /// The paths of all tasks, in order of declaration.
     pub(super) tasks: Vec<String>,
+    /// Non-idempotent steps of the earlier run in sections that a step is going to write again. The
+    /// changed graph does not have them yet.
+    pub(super) rewritten_once: BTreeSet<String>,
 }
 
 impl Changes {
@@ -79,7 +82,18 @@ impl Changes {
             changes: Changes::default(),
         };
         comparison.section("", Some(SectionNo(0)), SectionNo(0));
-        comparison.changes
+        let mut changes = comparison.changes;
+        // Written sections, and branches whose names are numbers, share paths.
+        let mut seen = BTreeSet::new();
+        changes.tasks.retain(|path| seen.insert(path.clone()));
+        if earlier.composites.iter().any(Composite::is_written) {
+            let once = earlier.steps().filter(|(_, task)| task.care.once);
+            let is_rewritten =
+                |path: &String| !changes.has(path) && changed.may_have(&path.replace(".*.", ".0."));
+            let rewritten = once.map(|(path, _)| general(&path)).filter(is_rewritten).collect();
+            changes.rewritten_once = rewritten;
+        }
+        changes
     }
 
     /// The reasons for which a task runs again: its own, or those of a step that holds it.
@@ -110,6 +124,11 @@ impl Changes {
             || self.has_other_item(path)
     }
 
+    /// Whether a step is in a frame that starts from scratch, and perhaps with other values.
+    pub(super) fn is_in_changed_frame(&self, path: &str) -> bool {
+        self.has_other_item(path) || enclosing(path).any(|step| self.is_changed(step))
+    }
+
     /// Whether a step lies in an item that its list does not have at this place any more.
     pub(super) fn has_other_item(&self, path: &str) -> bool {
         let Some(place) = path.split('.').nth(1).and_then(|key| key.parse().ok()) else {
@@ -124,11 +143,14 @@ impl Changes {
     }
 }
 
-/// The paths of the steps that hold a step, from the outermost on, and its own.
+/// The paths of the composites around a step, outermost first.
+pub(super) fn enclosing(path: &str) -> impl Iterator<Item = &str> {
+    // Names of steps and keys of frames alternate.
+    path.match_indices('.').step_by(2).map(|(end, _)| &path[..end])
+}
+
 fn way_to(path: &str) -> impl Iterator<Item = &str> {
-    // Names of steps and keys of frames take turns.
-    let ends = path.match_indices('.').map(|(at, _)| at).step_by(2);
-    ends.chain([path.len()]).map(|end| &path[..end])
+    enclosing(path).chain([path])
 }
 
 struct Comparison<'a> {
@@ -313,15 +335,24 @@ impl Comparison<'_> {
         let bodies = composite.sections();
         for (frame, body) in (0..).zip(&bodies) {
             let key = composite.key(frame, *body);
-            let before = known.get(&key).copied();
+            let before = match (&composite.mode, earlier) {
+                // Written sections share one key, and differ in their source.
+                (CompositeMode::Written { sections, .. }, Some(earlier)) => {
+                    earlier.written(sections[frame as usize].source).map(|it| earlier.body(it))
+                }
+                _ => known.get(&key).copied(),
+            };
             differs |= before.is_none();
             let around = format!("{}.", general(&format!("{path}.{key}")));
             differs |= self.section(&around, before, *body);
         }
-        differs |= known.len() != bodies.len();
+        let earlier_bodies = earlier.map_or(0, |earlier| earlier.sections().len());
+        differs |= earlier_bodies != bodies.len();
         let is_same = earlier.is_some_and(|earlier| shape(&earlier.mode) == shape(&composite.mode));
         match () {
-            () if composite.is_written() => vec!["a step writes the steps in it".to_owned()],
+            () if composite.is_written() && earlier_bodies != bodies.len() => {
+                vec!["a step writes the steps in it".to_owned()]
+            }
             () if !is_same => vec!["how it runs its steps".to_owned()],
             // Each iteration starts with the values of the one before.
             () if differs && composite.is_loop() => vec!["the steps in it".to_owned()],

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::Graph;
-use dagmar_common::ids::NodeNo;
+use dagmar_common::ids::{NodeNo, SectionNo};
+use dagmar_common::record::compare::general;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry};
 
 /// The end of one step.
@@ -30,21 +31,34 @@ pub(super) struct Ends {
     frames: BTreeMap<String, BTreeSet<Box<str>>>,
     /// Paths that were asked for and did not appear yet.
     unseen: BTreeSet<String>,
-    /// The names of steps that must not run twice, and the paths at which they may have run.
-    once: BTreeSet<Box<str>>,
+    /// The steps that must not run twice, by path with `*` for the numbers of frames.
+    once: BTreeSet<String>,
+    /// The paths at which these may have run.
     done_once: BTreeSet<Arc<str>>,
 }
 
 impl Ends {
     /// Also looks for the given paths.
     pub fn watching(graph: &Graph, paths: &BTreeSet<String>) -> Self {
-        let once = graph.sections.iter().flat_map(|section| {
-            let runs_once = |node: &NodeNo| graph.runs_once(section.kind(*node));
-            section.nodes().filter(runs_once).map(|node| section.name(node).into())
+        let once = (0..).map(SectionNo).zip(&graph.sections).flat_map(|(number, section)| {
+            let runs_once = move |node: &NodeNo| graph.runs_once(section.kind(*node));
+            section
+                .nodes()
+                .filter(runs_once)
+                .map(move |node| general(&graph.path(number, node, &[])))
         });
         let mut ends = Ends { unseen: paths.clone(), once: once.collect(), ..Ends::default() };
         paths.iter().for_each(|path| ends.note_frames(path));
         ends
+    }
+
+    pub fn add_non_idempotent(&mut self, paths: &BTreeSet<String>) {
+        self.once.extend(paths.iter().cloned());
+    }
+
+    /// For a new run, in which every step may run once more.
+    pub fn forget_non_idempotent(&mut self) {
+        self.once.clear();
     }
 
     pub fn push(&mut self, entry: &RunLogEntry) {
@@ -71,8 +85,9 @@ impl Ends {
 
     fn push_node(&mut self, node: &NodeRecord) {
         self.unseen.remove(&*node.path);
-        let name = node.path.rsplit('.').next().unwrap_or_default();
-        let runs_once = self.once.contains(name) && !node.attempts.is_empty();
+        let runs_once = !self.once.is_empty()
+            && !node.attempts.is_empty()
+            && self.once.contains(&general(&node.path));
         let end = match node.status {
             NodeStatus::Failed => match node.attempts.last() {
                 Some(last) if last.status == AttemptStatus::Unknown => End::Unknown,

@@ -4,7 +4,7 @@
 mod changes;
 mod ends;
 mod plan;
-mod told;
+mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{Digest, LogIndex, RunId};
 use dagmar_common::large;
 use dagmar_common::output::OutputKind;
-use dagmar_common::record::again::RetrySelection;
-use dagmar_common::record::again::{StepPlan, Taken};
 use dagmar_common::record::compare::general;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::segment::{Unreadable, decode_entry, encode_entry};
 use dagmar_common::record::{Alike, NodeRecord, NodeStatus, RunLogEntry, spread};
 
@@ -24,7 +24,8 @@ use crate::state::imported::alike_key;
 use crate::stored::encode_steps;
 pub use changes::{Changes, ExternalChanges, ListEdit, Written};
 use ends::Ends;
-use told::Told;
+use summary::Summary;
+pub use summary::{TaskAction, TaskPlan};
 
 /// The reason why a run cannot be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,7 +44,7 @@ pub enum NoRetry {
 /// Why a step that was cancelled does not run again by itself.
 const MAY_HAVE_RUN: &str = "cancelled while it ran, and must not run twice";
 
-/// Reads the story of an ended run for the first time, to see how its steps ended.
+/// Reads the run log of an ended run for the first time, to see how its steps ended.
 #[derive(Debug)]
 pub struct Planner<'a> {
     graph: &'a Graph,
@@ -68,9 +69,11 @@ struct Again {
     opens_anew: bool,
     /// Steps that a changed graph runs again.
     changes: Option<Changes>,
+    /// Non-idempotent steps that keep their results although `changes` has them.
+    protected: BTreeSet<Arc<str>>,
 }
 
-/// A plan of what runs again. Reads the story for the second time, and collects what to import.
+/// A plan of what runs again. Reads the run log for the second time, and collects what to import.
 #[derive(Debug, Default)]
 pub struct Plan {
     again: Again,
@@ -78,7 +81,10 @@ pub struct Plan {
     steps: BTreeMap<Arc<str>, Vec<u8>>,
     kept: u64,
     source: Option<RunId>,
-    told: Told,
+    /// The paths that the user selected.
+    selection: RetrySelection,
+    is_empty: bool,
+    summary: Summary,
     /// By the path of the step without numbers of frames, and the name of the file: the newest one.
     files: BTreeMap<(String, Arc<str>), HandedOn>,
     /// The steps that run again, by path without numbers of frames.
@@ -114,14 +120,18 @@ impl<'a> Planner<'a> {
         Planner { graph, wanted, ends, changes: None, source: None }
     }
 
-    /// Plans the next generation of a run with a changed graph. With a `source`, a new run takes
-    /// the results of that one.
-    pub fn changed(graph: &'a Graph, changes: Changes, source: Option<RunId>) -> Self {
+    /// Plans the next generation of a run, in which changed steps run besides the selected ones.
+    pub fn with_changes(graph: &'a Graph, wanted: RetrySelection, changes: Changes) -> Self {
+        let mut planner = Planner::new(graph, wanted);
+        planner.ends.add_non_idempotent(&changes.rewritten_once);
+        Planner { changes: Some(changes), ..planner }
+    }
+
+    /// Plans a new run that reuses the valid results of `source`.
+    pub fn reusing(graph: &'a Graph, source: RunId, changes: Changes) -> Self {
         let mut planner = Planner::new(graph, RetrySelection::AllFailed);
-        if source.is_some() {
-            planner.ends = Ends::default();
-        }
-        Planner { changes: Some(changes), source, ..planner }
+        planner.ends.forget_non_idempotent();
+        Planner { changes: Some(changes), source: Some(source), ..planner }
     }
 
     pub fn push(&mut self, entry: &RunLogEntry) {
@@ -132,19 +142,26 @@ impl<'a> Planner<'a> {
         if let Some(path) = self.ends.unseen() {
             return Err(NoRetry::NoSuchStep { path });
         }
-        let again = plan::again(self.graph, &self.wanted, &self.ends, self.changes.as_ref());
-        let mut again = match (again, self.changes) {
-            (None, None) => return Err(NoRetry::NothingToRun),
-            (again, changes) => Again { changes, ..again.unwrap_or_default() },
+        let is_removed = |path: &&String| {
+            // The path of an item ends with its key.
+            let step = changes::enclosing(path).last().filter(|_| path.split('.').count() % 2 == 0);
+            self.changes.as_ref().is_some_and(|changes| !changes.has(step.unwrap_or(path)))
         };
-        again.items = again.paths.iter().flat_map(|path| items_around(path)).collect();
-        let is_there = |path: &str| again.changes.as_ref().is_none_or(|it| it.has(path));
-        let runs_twice =
-            |path: &&Arc<str>| is_there(path) && again.contains(path) && !self.wanted.names(path);
-        match self.ends.done_once().find(runs_twice) {
-            Some(path) => Err(NoRetry::RunsTwice { path: path.clone() }),
-            None => Ok(Plan { again, source: self.source, ..Plan::default() }),
+        if let Some(path) = self.wanted.named().into_iter().flatten().find(is_removed) {
+            return Err(NoRetry::NoSuchStep { path: path.clone() });
         }
+        let again = plan::again(self.graph, &self.wanted, &self.ends, self.changes.as_ref());
+        let is_empty = again.is_none();
+        if is_empty && self.changes.is_none() {
+            return Err(NoRetry::NothingToRun);
+        }
+        let mut again = Again { changes: self.changes, ..again.unwrap_or_default() };
+        again.items = again.paths.iter().flat_map(|path| items_around(path)).collect();
+        for path in self.ends.done_once().filter(|path| !self.wanted.names(path)) {
+            again.protect(path)?;
+        }
+        let (source, selection) = (self.source, self.wanted);
+        Ok(Plan { again, source, selection, is_empty, ..Plan::default() })
     }
 }
 
@@ -158,6 +175,23 @@ fn items_around(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
 }
 
 impl Again {
+    /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
+    /// from scratch, because the step may then stand for another item.
+    fn protect(&mut self, path: &Arc<str>) -> Result<(), NoRetry> {
+        let is_removed = self.changes.as_ref().is_some_and(|changes| {
+            !changes.has(path) && !changes.rewritten_once.contains(&general(path))
+        });
+        if is_removed || !self.contains(path) {
+            return Ok(());
+        }
+        let is_in_changed_frame = |changes: &Changes| changes.is_in_changed_frame(path);
+        if self.follows_selection(path) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
+            return Err(NoRetry::RunsTwice { path: path.clone() });
+        }
+        self.protected.insert(path.clone());
+        Ok(())
+    }
+
     /// Whether something runs again in items that ended alike.
     fn is_in(&self, alike: &Alike) -> bool {
         let place = |item| (alike.composite.clone(), item);
@@ -165,15 +199,22 @@ impl Again {
         items.next().is_some()
             || self.loops.contains_key(&alike.composite)
             || self.contains(&alike.composite)
+            || self.changes.as_ref().is_some_and(|it| it.is_partly_changed(&alike.composite))
     }
 
     /// Whether the step, or something around it, runs again.
     fn contains(&self, path: &str) -> bool {
+        let is_changed =
+            |changes: &Changes| changes.contains(path) && !self.protected.contains(path);
+        self.follows_selection(path) || self.changes.as_ref().is_some_and(is_changed)
+    }
+
+    fn follows_selection(&self, path: &str) -> bool {
         let dots = path.match_indices('.').map(|(at, _)| at);
         dots.chain([path.len()]).any(|end| {
             let path = &path[..end];
             self.paths.contains(path) || self.is_later_iteration(path)
-        }) || self.changes.as_ref().is_some_and(|changes| changes.contains(path))
+        })
     }
 
     fn is_later_iteration(&self, path: &str) -> bool {
@@ -190,7 +231,10 @@ impl Plan {
             entry => entry,
         };
         spread(entry, &mut |entry| match entry {
-            RunLogEntry::Node(node) => self.import(node),
+            RunLogEntry::Node(node) => {
+                self.summary.push(&node, &self.again, self.selection.names(&node.path));
+                self.import(node)
+            }
             RunLogEntry::Frame(_) | RunLogEntry::Alike(_) => Ok(()),
         })
     }
@@ -199,13 +243,16 @@ impl Plan {
     fn keeps_all(&self, alike: &Alike) -> bool {
         let is_plain =
             |node: &NodeRecord| node.status == NodeStatus::Succeeded && node.outputs.is_empty();
-        let is_same_run = self.again.changes.is_none() && self.source.is_none();
-        is_same_run && alike.nodes.iter().all(is_plain) && !self.again.is_in(alike)
+        self.source.is_none() && alike.nodes.iter().all(is_plain) && !self.again.is_in(alike)
     }
 
     fn import_alike(&mut self, mut alike: Alike) -> Result<(), Unreadable> {
         let ran = alike.nodes.iter().filter(|node| !node.attempts.is_empty()).count();
         self.kept += ran as u64 * u64::from(alike.count);
+        for node in &alike.nodes {
+            let path = format!("{}.{}.{}", alike.composite, alike.first, node.path);
+            self.summary.push_kept(&path, alike.count.into());
+        }
         // The list of the map has them.
         alike.labels.clear();
         let (key, mut record) = (alike_key(&alike.composite, alike.first), Vec::new());
@@ -214,7 +261,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Takes the story of an earlier generation, newest first: the attempts of items and branches
+    /// Takes the run log of an earlier generation, newest first: the attempts of items and branches
     /// that later generations did not have.
     pub fn push_earlier(&mut self, entry: RunLogEntry) -> Result<(), Unreadable> {
         spread(entry, &mut |entry| match entry {
@@ -236,11 +283,8 @@ impl Plan {
     /// steps are decided anew, and so are stubs and composites, which have no attempts.
     fn import(&mut self, mut node: NodeRecord) -> Result<(), Unreadable> {
         let runs_again = self.again.contains(&node.path);
-        if let Some(changes) = &self.again.changes {
-            if !changes.has(&node.path) {
-                return Ok(());
-            }
-            self.told.push(&node, runs_again, changes);
+        if self.again.changes.as_ref().is_some_and(|changes| !changes.has(&node.path)) {
+            return Ok(());
         }
         if runs_again {
             self.reruns.insert(general(&node.path));
@@ -301,8 +345,16 @@ impl Plan {
     }
 
     /// All tasks of a changed graph, in order of declaration: whether they run, and why.
-    pub fn told(&self) -> Vec<StepPlan> {
-        self.again.changes.as_ref().map_or_else(Vec::new, |changes| self.told.of(changes))
+    pub fn tasks(&self) -> impl Iterator<Item = TaskPlan> {
+        self.again
+            .changes
+            .iter()
+            .flat_map(|changes| changes.tasks.iter().map(|path| self.summary.task(path, changes)))
+    }
+
+    /// Whether no step would run.
+    pub fn is_empty(&self) -> bool {
+        self.is_empty
     }
 
     /// The files that kept steps have handed on, with the path of each step. A later one takes the
@@ -350,10 +402,10 @@ impl Plan {
     }
 
     /// The same steps for a coordinator elsewhere, which has none of their output.
-    pub fn taken(&self, generation: u32) -> Result<Taken, Unreadable> {
+    pub fn transferred(&self, generation: u32) -> Result<TransferredSteps, Unreadable> {
         let mut steps = self.nodes()?;
         let attempts = steps.iter_mut().flat_map(|node| &mut node.attempts);
         attempts.for_each(|attempt| attempt.log = None);
-        Ok(Taken { generation, steps })
+        Ok(TransferredSteps { generation, steps })
     }
 }

@@ -10,7 +10,7 @@ use dagmar_common::record::NodeStatus;
 use super::ends::{End, Ends};
 use super::{Again, Changes};
 use crate::rules::behind_fail;
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::RetrySelection;
 
 /// Steps that are causes by themselves, besides those that were asked for by name. Cancelled steps
 /// always are.
@@ -70,8 +70,8 @@ impl Search<'_> {
                 // Only by name: the task may not be started twice without being asked for.
                 End::Unknown | End::Succeeded | End::Skipped => false,
             };
-            let is_named = self.named.contains(&*path)
-                || self.changes.is_some_and(|changes| changes.is_changed(&path));
+            let is_changed = self.changes.is_some_and(|changes| changes.is_changed(&path));
+            let is_named = self.named.contains(&*path) || is_changed && !ends.is_done_once(&path);
             let is_source = match section.kind(node) {
                 NodeKind::Composite(composite) if !is_named => {
                     self.composite(composite, &path, indices, is_cause, causes)

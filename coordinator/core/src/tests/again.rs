@@ -12,7 +12,7 @@ use super::retry::retried_with;
 use super::world::World;
 use crate::command::{Command, RetryStep};
 use crate::effect::Reply;
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::RetrySelection;
 
 const RUN: RunNo = RunNo(1);
 const GIVEN: &[(&str, &str)] = &[("xs", "[10, 20, 30]")];

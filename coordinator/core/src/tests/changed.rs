@@ -28,7 +28,7 @@ fn plan(world: &World, graph: &Graph, changed: &Graph) -> Plan {
         written: &written,
     };
     let changes = Changes::between(graph, changed, &surroundings);
-    let mut planner = Planner::changed(changed, changes, Some(RunId::new("run-1")));
+    let mut planner = Planner::reusing(changed, RunId::new("run-1"), changes);
     run_log().for_each(|entry| planner.push(&entry));
     let mut plan = planner.finish().expect("a new run can run everything");
     run_log().for_each(|entry| plan.push(entry).expect("a record can be encoded"));
@@ -81,8 +81,8 @@ fn what_follows_from_a_change_runs_again_and_says_why() {
     let mut changed = draw(&steps(&[task("more")]));
     change_command(&mut changed, "ask");
     let plan = plan(&world, &graph, &changed);
-    let told = plan.told().into_iter().map(|step| {
-        let (path, kept, again) = (step.path, step.kept, step.again);
+    let told = plan.tasks().map(|step| {
+        let (path, kept, again) = (step.path, step.kept, step.rerun);
         format!("{path} {kept}/{again} {}", step.reasons.join(", "))
     });
     assert_eq!(

@@ -11,7 +11,7 @@ use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
 use crate::retry::{NoRetry, Planner};
-use dagmar_common::record::again::RetrySelection;
+use dagmar_common::record::retry::RetrySelection;
 
 const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]")];
 /// The values that steps write, by the name of the step.

@@ -175,7 +175,8 @@ class Pipeline(_locations.Located):
         if retried := os.environ.get(_cli.RETRY_VARIABLE):
             if parameters_file or options.get("parameters"):
                 warnings.warn(f"{retried} is retried with its original parameters", stacklevel=2)
-            return _runs.Run(retried, on=options.get("on", "")).retry()
+            # runnable skips every successful step, whatever has changed in the code.
+            return _runs.Run(retried, on=options.get("on", "")).retry(keep_successful=True)
         return self.run(**_run_options(configuration_file, run_id, tag, parameters_file, options))
 
     def execute_streaming(

@@ -135,9 +135,14 @@ class Run:
         """Shows the progress until the run ends. Raises `RunFailed` unless it succeeds."""
         return self._follow("wait", self.id)
 
-    def retry(self, *steps: str) -> Run:
-        """Retries the failed steps, or the named ones, and everything downstream of them."""
+    def retry(self, *steps: str, keep_successful: bool = False) -> Run:
+        """Retries the failed and the changed steps, or the named ones, and everything downstream.
+
+        With `keep_successful`, changed inputs do not make a successful step run again.
+        """
         flags = [arg for step in steps for arg in ("--step", step)]
+        if keep_successful:
+            flags.append("--keep-successful")
         return self._follow("retry", self.id, *flags)
 
     def cancel(self) -> None:

@@ -3,16 +3,21 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
+use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES, name_behind};
+use dagmar_common::record::RunRecord;
+use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
 use crate::arguments::{ParameterArguments, RunArguments};
 use crate::pipeline::PipelineSource;
 
-use super::single::{self, Single};
-use super::{Session, config};
+use crate::configuration;
+use crate::session::Session;
+use crate::single_command::{self, Single};
 
 /// The name that stands for stdin on the command line.
 const STDIN: &str = "-";
@@ -30,7 +35,7 @@ pub fn to_run(session: &Session, arguments: &RunArguments) -> Result<PipelineSou
         [] => file
             .filter(|file| is_notebook(file) || !session.project.root().join(file).exists())
             .and_then(function),
-        command => Some(single::command(command)),
+        command => Some(single_command::command(command)),
     };
     let Some(Single { name, text }) = single else {
         return of(session, "run", file, &arguments.parameters);
@@ -83,7 +88,7 @@ fn is_notebook(file: &Path) -> bool {
 }
 
 fn function(path: &Path) -> Option<Single> {
-    single::function(path.to_str()?)
+    single_command::function(path.to_str()?)
 }
 
 /// Collects the pipeline file and all sources of parameters. `verb` is the command, for hints.
@@ -117,11 +122,38 @@ fn with(
         arguments,
         values: serde_json::Map::new(),
         environment: environment(),
-        configuration: config::choose(session, parameters.config.as_deref()),
+        configuration: configuration::choose(session, parameters.config.as_deref()),
         is_for_later: false,
         room: None,
         with_color: session.err.has_color,
     }
+}
+
+/// The arguments with the configuration file of an earlier run, unless they name one.
+pub fn with_recorded_config(
+    arguments: &ParameterArguments,
+    context: &RunContext,
+) -> ParameterArguments {
+    let recorded = Some(&context.configuration_file).filter(|file| !file.is_empty());
+    let config = arguments.config.clone().or(recorded.map(PathBuf::from));
+    ParameterArguments { config, ..arguments.clone() }
+}
+
+/// Adds the parameters of an earlier run, below `-p` and the environment: those that the user set
+/// explicitly, and the others that `keeps` accepts unless a parameters file replaces them.
+pub fn inherit_parameters(
+    source: &mut PipelineSource,
+    record: &RunRecord,
+    keeps: impl Fn(&str, &Value) -> bool,
+) {
+    let is_explicit = |name: &str| record.context.explicit_parameters.iter().any(|it| it == name);
+    let has_file = source.parameters_file.is_some();
+    let inherited = record.parameters_at_start.iter().filter(|(name, value)| {
+        !OutputKind::File.matches(name) && (is_explicit(name) || !has_file && keeps(name, value))
+    });
+    // As variables they are read by their declared types. Of two with one name, the later counts.
+    let inherited = inherited.map(|(name, it)| (parameter::variable(name), it.spelled().into()));
+    source.environment.splice(0..0, inherited);
 }
 
 fn is_parameters_file(argument: &str) -> bool {
@@ -131,7 +163,7 @@ fn is_parameters_file(argument: &str) -> bool {
 
 /// The file that `RUNNABLE_PARAMETERS_FILE` names.
 fn parameters_file() -> Option<PathBuf> {
-    config::variable("PARAMETERS_FILE").map(PathBuf::from)
+    configuration::variable("PARAMETERS_FILE").map(PathBuf::from)
 }
 
 fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf, Error> {

@@ -1,4 +1,4 @@
-//! The end of the steps before a closing step or a handler, for a run of that step alone.
+//! How the steps before a failure handler or a cleanup step ended, for a run of that step alone.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use dagmar_common::value::Value;
 
 /// The failures of a run in the section of one step.
 #[derive(Debug, Default)]
-pub struct Failures {
+pub(super) struct Failures {
     /// The path of the section, with a dot at its end; empty for the whole run.
     section: String,
     status: RunStatus,
-    /// Path and text of the current frame of a composite, and of those around it.
+    /// Path and label of the current frame of a composite, and of those around it.
     frames: Vec<(Arc<str>, Arc<str>)>,
-    /// Each with the path of its step.
-    told: Vec<(Arc<str>, String)>,
+    /// The reported failures, each with the path of its step.
+    reported: Vec<(Arc<str>, String)>,
 }
 
 impl Failures {
@@ -28,8 +28,8 @@ impl Failures {
         Failures { section: section.to_owned(), status, ..Failures::default() }
     }
 
-    /// Takes every entry of the run's story in its order.
-    pub fn take(&mut self, entry: &RunLogEntry) {
+    /// Takes the entries of the run log in order.
+    pub fn push(&mut self, entry: &RunLogEntry) {
         match entry {
             RunLogEntry::Frame(frame) => {
                 self.frames.retain(|(outer, _)| is_below(&frame.path, outer));
@@ -38,10 +38,10 @@ impl Failures {
             RunLogEntry::Node(node)
                 if node.status == NodeStatus::Failed && node.path.starts_with(&self.section) =>
             {
-                // A composite is only told by itself if nothing in it has failed.
-                self.told.retain(|(outer, _)| !is_below(&node.path, outer));
-                if self.told.len() < FAILURES_TOLD_MAX {
-                    self.told.push((node.path.clone(), self.failure(node)));
+                // A composite is reported only if no step in it has failed.
+                self.reported.retain(|(outer, _)| !is_below(&node.path, outer));
+                if self.reported.len() < FAILURES_TOLD_MAX {
+                    self.reported.push((node.path.clone(), self.failure(node)));
                 }
             }
             _ => {}
@@ -60,8 +60,8 @@ impl Failures {
         Before::failure(&node.path, item.as_deref(), about)
     }
 
-    /// State and failures for a step; None if it neither closes its section nor handles a failure.
-    pub fn before(
+    /// None unless the step is a cleanup step, or the handler of a failure.
+    pub fn preceding(
         &self,
         graph: &Graph,
         (section, step): (SectionNo, NodeNo),
@@ -71,35 +71,38 @@ impl Failures {
             graph.condition(section, node).is_some_and(|condition| condition.closing.is_some())
         };
         let closes = is_closing(step);
-        let is_told = |node: NodeNo| match closes {
-            true => !is_closing(node),
-            false => rows.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step)),
+        let precedes = |node: NodeNo| {
+            if closes {
+                !is_closing(node)
+            } else {
+                rows.edges(node).iter().any(|edge| edge == (EdgeKind::OnFailure, step))
+            }
         };
         let names: Vec<&str> =
-            rows.nodes().filter(|no| is_told(*no)).map(|no| rows.name(no)).collect();
+            rows.nodes().filter(|no| precedes(*no)).map(|no| rows.name(no)).collect();
         let name_of = |path: &str| path[self.section.len()..].split('.').next().map(str::to_owned);
-        let told = self
-            .told
+        let reported = self
+            .reported
             .iter()
             .filter(|(path, _)| name_of(path).is_some_and(|name| names.contains(&name.as_str())));
-        // The run keeps them beside its configuration, where large texts have no place.
-        let mut room = LARGE_VALUE_BYTES;
-        let told = told.map(|(_, failure)| failure.clone()).take_while(|text| {
-            let left = room.checked_sub(text.len());
-            room = left.unwrap_or_default();
+        // They are stored in the run context, whose size is limited.
+        let mut budget = LARGE_VALUE_BYTES;
+        let reported = reported.map(|(_, failure)| failure.clone()).take_while(|text| {
+            let left = budget.checked_sub(text.len());
+            budget = left.unwrap_or_default();
             left.is_some()
         });
-        let told: Vec<String> = told.collect();
-        if !closes && told.is_empty() {
+        let reported: Vec<String> = reported.collect();
+        if !closes && reported.is_empty() {
             return None;
         }
         let state = match self.status {
             RunStatus::Cancelled => "cancelled",
-            RunStatus::Failed if !told.is_empty() => "failed",
+            RunStatus::Failed if !reported.is_empty() => "failed",
             _ if !closes => "failed",
             _ => "succeeded",
         };
-        Some(PrecedingSteps { state: state.to_owned(), failures_json: Before::list(&told) })
+        Some(PrecedingSteps { state: state.to_owned(), failures_json: Before::list(&reported) })
     }
 }
 

@@ -1,0 +1,86 @@
+//! Plans: which steps run, which keep their results, and why.
+
+use serde_json::{Value as Json, json};
+
+use dagmar_api::bracketed;
+use dagmar_common::record::words::format_count;
+use dagmar_proto::v1::{PlannedStep, RunPlan, StepAction};
+
+use super::text::escaped;
+
+/// With more eligible workers, they are counted instead of named.
+const NAMED_WORKERS_MAX: u32 = 3;
+
+/// The changed files, and then one line for each task: `each[*].ask  runs: command`.
+pub fn lines(plan: &RunPlan) -> Vec<String> {
+    let more = |count, what| (count > 0).then(|| format!("and {}", format_count(count, what)));
+    let files = plan.changed_files.iter().map(super::diff::line);
+    let files = files.map(|line| format!("changed since: {}", line.trim()));
+    let names: Vec<String> = plan.steps.iter().map(|step| task_path(&step.path)).collect();
+    let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
+    let steps = plan.steps.iter().zip(&names).map(|(step, name)| {
+        let total = plan.worker_count.filter(|_| step.action() == StepAction::Run);
+        let workers = total.map(|total| format!("  ({})", workers(step, total)));
+        escaped(&format!("{name:width$}  {}{}", action(step), workers.unwrap_or_default()))
+    });
+    let files = files.chain(more(plan.omitted_files, "more file"));
+    files.chain(steps).chain(more(plan.omitted_steps, "more step")).collect()
+}
+
+pub fn json(plan: &RunPlan) -> Json {
+    let step = |step: &PlannedStep| {
+        let action = match step.action() {
+            StepAction::Keep => "keep",
+            StepAction::Skip => "skip",
+            StepAction::Run | StepAction::Unspecified => "run",
+        };
+        let mut json = json!({
+            "step": step.path, "action": action, "keeps": step.kept, "runs": step.rerun,
+            "reasons": step.reasons,
+        });
+        if plan.worker_count.is_some() {
+            json["workers"] = step.workers.clone().into();
+        }
+        json
+    };
+    let changed: Vec<_> = plan.changed_files.iter().map(|file| &file.subject).collect();
+    let steps: Vec<_> = plan.steps.iter().map(step).collect();
+    json!({ "changed_files": changed, "steps": steps, "omitted_steps": plan.omitted_steps })
+}
+
+/// `3 steps keep their results`
+pub fn kept_steps(count: u64) -> String {
+    let verb = if count == 1 { "keeps its result" } else { "keep their results" };
+    format!("{} {verb}", format_count(count, "step"))
+}
+
+/// The path of a task in all of its frames: `each[*].ask`.
+pub fn task_path(path: &str) -> String {
+    bracketed(path).replace(".*", "[*]")
+}
+
+fn action(step: &PlannedStep) -> String {
+    let action = match (step.action(), step.kept) {
+        (StepAction::Skip, _) => "is skipped".to_owned(),
+        (StepAction::Keep, 0 | 1) => "keeps its result".to_owned(),
+        (StepAction::Keep, kept) => format!("keeps its {kept} results"),
+        (_, 0) => "runs".to_owned(),
+        (_, kept) => {
+            format!(
+                "keeps {}, runs {}",
+                format_count(kept, "result"),
+                format_count(step.rerun, "time")
+            )
+        }
+    };
+    if step.reasons.is_empty() { action } else { format!("{action}: {}", step.reasons.join(", ")) }
+}
+
+fn workers(step: &PlannedStep, total: u32) -> String {
+    match step.eligible_worker_count {
+        0 => "no worker has what the step needs".to_owned(),
+        all if all == total && all > 1 => format!("on any of {all} workers"),
+        few if few <= NAMED_WORKERS_MAX => format!("on {}", step.workers.join(" or ")),
+        some => format!("on {some} of {total} workers"),
+    }
+}

@@ -1,0 +1,51 @@
+//! Requests that run an earlier run again.
+
+use dagmar_common::context::Submitter;
+use dagmar_common::ids::{RequestId, RunId};
+use dagmar_common::record::Submission;
+use dagmar_common::record::retry::RetrySelection;
+
+#[derive(Clone, Debug)]
+pub struct RetryRequest {
+    pub request: RequestId,
+    pub run: RunId,
+    pub selection: RetrySelection,
+    pub source: RetrySource,
+    /// Successful steps keep their results even if their inputs have changed. This is implied if
+    /// `selection` names steps.
+    pub keep_successful: bool,
+    /// The caller that a server has authenticated; None for this process.
+    pub submitter: Option<Submitter>,
+}
+
+/// The pipeline and the code of a retry.
+#[derive(Clone, Debug)]
+pub enum RetrySource {
+    /// Those of the caller's working tree. The id and the tag remain the run's.
+    Current(Box<Submission>),
+    /// The recorded ones. A run without a code snapshot uses the files that are there.
+    Recorded,
+    /// The recorded ones. A run without a code snapshot is refused if its files have changed.
+    Original,
+}
+
+impl RetryRequest {
+    /// A retry with the recorded pipeline and code.
+    pub fn recorded(run: RunId, request: RequestId, selection: RetrySelection) -> Self {
+        let source = RetrySource::Recorded;
+        RetryRequest { request, run, selection, source, keep_successful: false, submitter: None }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct ReproduceRequest {
+    pub request: RequestId,
+    /// The ended run that is reproduced.
+    pub original: RunId,
+    /// The id of the new run.
+    pub run: RunId,
+    /// Whether `run` gets a suffix if it is taken.
+    pub generated: bool,
+    /// The caller that a server has authenticated; None for this process.
+    pub submitter: Option<Submitter>,
+}

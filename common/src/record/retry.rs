@@ -1,0 +1,52 @@
+//! What a retry runs again, and what it takes over.
+
+use std::collections::BTreeSet;
+
+use super::NodeRecord;
+
+/// The steps of a run that moves from a directory to a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransferredSteps {
+    /// The generation as which the run continues; 0 for a new run.
+    pub generation: u32,
+    /// Steps that keep their results, and the earlier attempts of the others.
+    pub steps: Vec<NodeRecord>,
+}
+
+/// The steps that a user wants to run again. Their dependents and all cancelled steps run, too.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum RetrySelection {
+    /// Failed steps, unless the failure was handled.
+    #[default]
+    Failed,
+    AllFailed,
+    /// Steps and items of maps by dot path: `load`, `map.3`, `map.3.fetch`.
+    Named(BTreeSet<String>),
+}
+
+impl RetrySelection {
+    /// The named steps, or else the failed ones.
+    pub fn new(named: BTreeSet<String>, all_failed: bool) -> Self {
+        match (named.is_empty(), all_failed) {
+            (false, _) => RetrySelection::Named(named),
+            (true, true) => RetrySelection::AllFailed,
+            (true, false) => RetrySelection::Failed,
+        }
+    }
+
+    pub fn named(&self) -> Option<&BTreeSet<String>> {
+        match self {
+            RetrySelection::Named(paths) => Some(paths),
+            RetrySelection::Failed | RetrySelection::AllFailed => None,
+        }
+    }
+
+    /// Whether a step, or a composite or item around it, is named.
+    pub fn names(&self, path: &str) -> bool {
+        let is_around = |around: &String| {
+            path.strip_prefix(&**around)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        self.named().is_some_and(|named| named.iter().any(is_around))
+    }
+}

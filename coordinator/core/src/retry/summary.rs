@@ -1,0 +1,111 @@
+//! A plan summarized for users: for each task, whether it runs, and why.
+
+use std::collections::BTreeMap;
+
+use dagmar_common::record::compare::general;
+use dagmar_common::record::{NodeRecord, NodeStatus};
+
+use super::Again;
+use super::changes::{Changes, enclosing};
+
+const NEW_ITEM: &str = "its item is new";
+const NOT_REACHED: &str = "the earlier run did not reach it";
+
+/// The plan for one task, over all items and iterations around it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskPlan {
+    /// With `*` for the items of maps and the iterations of loops.
+    pub path: String,
+    pub action: TaskAction,
+    /// Instances that keep a successful result.
+    pub kept: u64,
+    /// Instances that run again, as far as the earlier run had them.
+    pub rerun: u64,
+    /// Empty for a task that succeeded and has not changed.
+    pub reasons: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskAction {
+    /// At least one instance runs.
+    Run,
+    Keep,
+    Skip,
+}
+
+/// Counts the steps of the earlier run, by path with `*` for the numbers of frames.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    steps: BTreeMap<String, Instances>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Instances {
+    kept: u64,
+    /// Failures that stay as they are.
+    failed: u64,
+    skipped: u64,
+    rerun: u64,
+    /// Why the first of them runs again.
+    reason: Option<&'static str>,
+}
+
+impl Summary {
+    pub fn push(&mut self, node: &NodeRecord, again: &Again, is_selected: bool) {
+        let Some(changes) = &again.changes else { return };
+        let instances = self.steps.entry(general(&node.path)).or_default();
+        let reason = match (node.status, again.contains(&node.path)) {
+            _ if changes.has_other_item(&node.path) => NEW_ITEM,
+            (NodeStatus::Succeeded, false) => return instances.kept += 1,
+            (NodeStatus::Skipped, false) => return instances.skipped += 1,
+            (NodeStatus::Failed, false) => return instances.failed += 1,
+            (NodeStatus::Succeeded, true) if is_selected => "it is selected",
+            (NodeStatus::Succeeded | NodeStatus::Skipped, true) => "a step before it runs again",
+            (NodeStatus::Failed, true) => "it failed",
+            _ if node.attempts.is_empty() => NOT_REACHED,
+            (_, true) => "it was cancelled",
+            (_, false) => return instances.failed += 1,
+        };
+        instances.rerun += 1;
+        instances.reason.get_or_insert(reason);
+    }
+
+    pub fn push_kept(&mut self, path: &str, count: u64) {
+        self.steps.entry(general(path)).or_default().kept += count;
+    }
+
+    pub fn task(&self, path: &str, changes: &Changes) -> TaskPlan {
+        let instances = self.steps.get(path).copied().unwrap_or_default();
+        let growth = changes.list_around(path).map_or(0, |(_, edit)| edit.growth);
+        let (kept, rerun) = (instances.kept, instances.rerun.saturating_add_signed(growth));
+        let changed = changes.why(path);
+        let because = |reason: &str| vec![reason.to_owned()];
+        let (action, reasons) = match (rerun > 0, kept + instances.failed > 0) {
+            (false, true) if !changed.is_empty() => {
+                let changed = changed.join(", ");
+                (TaskAction::Keep, vec![format!("it is not idempotent (changed: {changed})")])
+            }
+            _ if !changed.is_empty() => (TaskAction::Run, changed),
+            (true, _) => (TaskAction::Run, because(instances.reason.unwrap_or(NEW_ITEM))),
+            (false, true) if instances.failed > 0 => {
+                (TaskAction::Keep, because("it failed, but is not selected"))
+            }
+            (false, true) => (TaskAction::Keep, Vec::new()),
+            (false, false) if instances.skipped > 0 => {
+                (TaskAction::Skip, because("as in the earlier run"))
+            }
+            (false, false) if self.is_in_settled_step(path) => {
+                (TaskAction::Skip, because(NOT_REACHED))
+            }
+            (false, false) => (TaskAction::Run, because(NOT_REACHED)),
+        };
+        TaskPlan { path: path.to_owned(), action, kept, rerun, reasons }
+    }
+
+    /// Whether the nearest step around `path` that the earlier run reached ends as it did then, as a
+    /// conditional does that took another branch.
+    fn is_in_settled_step(&self, path: &str) -> bool {
+        let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();
+        nearest.is_some_and(|step| step.rerun + step.failed == 0)
+    }
+}

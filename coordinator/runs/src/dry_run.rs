@@ -1,0 +1,206 @@
+//! `run --dry-run`: which steps of a submission would run, why, and on which workers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_api::Entries;
+use dagmar_common::error::Error;
+use dagmar_common::graph::{Condition, EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::ids::RunId;
+use dagmar_common::large;
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::compare::general;
+use dagmar_common::record::{RunSummary, Submission};
+use dagmar_common::value::Value;
+use dagmar_common::view::{Scope, View};
+use dagmar_compiler::{Bindings, Conditions};
+use dagmar_proto::v1::{self, StepAction, WorkerStatus};
+
+use crate::retry::plan::{Listing, describe};
+use crate::steps::each_step;
+use crate::{Backend, reuse};
+
+/// For tasks with `cache: true`, by path: why they will run. No reason means a cache hit, and a
+/// task that is absent cannot be predicted.
+pub type CacheForecast = BTreeMap<String, Vec<String>>;
+
+const UNLESS_CACHED: &str = "unless an earlier run had the same files and values (`cache: true`)";
+const LISTED_WORKERS_MAX: usize = 100;
+
+pub(crate) fn plan(
+    backend: &impl Backend,
+    submission: &Submission,
+    use_cached: Option<&RunId>,
+) -> Result<v1::RunPlan, Error> {
+    let graph = submission.decode_graph()?;
+    let mut plan = match use_cached {
+        Some(source) => describe(&reuse::plan(backend, submission, source)?.1, Listing::All),
+        None => plan_from_cache(backend, submission, &graph)?,
+    };
+    let mut skipped = skipped_steps(submission, &graph);
+    for step in plan.steps.iter_mut().filter(|step| step.kept == 0) {
+        if let Some(reason) = skipped.remove(&step.path) {
+            step.set_action(StepAction::Skip);
+            (step.rerun, step.reasons) = (0, vec![reason]);
+        }
+    }
+    if let Some(workers) = backend.workers()? {
+        add_workers(&mut plan, &graph, workers);
+    }
+    Ok(plan)
+}
+
+fn plan_from_cache(
+    backend: &impl Backend,
+    submission: &Submission,
+    graph: &Graph,
+) -> Result<v1::RunPlan, Error> {
+    let mut plan = v1::RunPlan::default();
+    let mut forecast = CacheForecast::new();
+    if graph.tasks.iter().any(|task| task.cache) {
+        if let Some(tree) = backend.working_tree() {
+            forecast = tree.forecast_cache(submission, graph);
+        } else if let Some((run, found)) = forecast_from_last_run(backend, submission, graph)? {
+            (plan.forecast_run_id, forecast) = (run.to_string(), found);
+        }
+    }
+    let step = |(path, task): (String, &Task)| {
+        let (action, reasons) = match forecast.remove(&path) {
+            Some(reasons) if reasons.is_empty() => (StepAction::Keep, reasons),
+            Some(reasons) => (StepAction::Run, reasons),
+            None => (StepAction::Run, Vec::from_iter(task.cache.then(|| UNLESS_CACHED.to_owned()))),
+        };
+        let kept = (action == StepAction::Keep).into();
+        v1::PlannedStep { path, action: action.into(), kept, reasons, ..Default::default() }
+    };
+    let mut steps = graph.steps();
+    plan.steps = steps.by_ref().take(Listing::All.limit()).map(step).collect();
+    plan.omitted_steps = steps.count() as u64;
+    Ok(plan)
+}
+
+/// On a cluster only workers can look up the cache, because their environment is part of the key.
+/// So this compares the submission with the last run of its pipeline.
+fn forecast_from_last_run(
+    backend: &impl Backend,
+    submission: &Submission,
+    graph: &Graph,
+) -> Result<Option<(RunId, CacheForecast)>, Error> {
+    if submission.context.code_snapshot.is_none() {
+        return Ok(None);
+    }
+    let (runs, pipeline) = (backend.summaries()?, submission.context.pipeline());
+    let Some(last) = runs.iter().rfind(|run| run.ended.is_some() && run.is_of(pipeline)) else {
+        return Ok(None);
+    };
+    let (archive, plan) = reuse::plan(backend, submission, &last.run_id)?;
+    let uncached = uncached_steps(archive.entries(), &runs)?;
+    let running = graph.steps().filter(|(path, task)| !task.cache || uncached.contains(path));
+    let running: BTreeSet<String> = running.map(|(path, _)| path).collect();
+    let mut forecast = CacheForecast::new();
+    for mut task in plan.tasks().filter(|task| !running.contains(&task.path)) {
+        if !running.iter().any(|other| graph.precedes(other, &task.path)) {
+            task.reasons.extend((!task.reasons.is_empty()).then(|| UNLESS_CACHED.to_owned()));
+            forecast.insert(task.path, task.reasons);
+        }
+    }
+    Ok(Some((last.run_id.clone(), forecast)))
+}
+
+/// The steps of a run that left no cache entry, or that hit one of a run that has been removed.
+fn uncached_steps(entries: Entries, runs: &[RunSummary]) -> Result<BTreeSet<String>, Error> {
+    let exists = |entry: &Value| {
+        let entry = entry.to_json();
+        let from = entry["from"].as_str().and_then(|from| from.split('/').next());
+        from.is_none_or(|from| runs.iter().rev().any(|run| run.run_id.as_str() == from))
+    };
+    let mut uncached = BTreeSet::new();
+    each_step(entries, |step| {
+        // A step without attempts got its result from `--use-cached`.
+        if step.attempts.is_empty()
+            || !step
+                .outputs
+                .iter()
+                .any(|(name, entry)| OutputKind::CacheStatus.matches(name) && exists(entry))
+        {
+            uncached.insert(general(&step.path));
+        }
+        Ok(())
+    })?;
+    Ok(uncached)
+}
+
+/// The parameters that the first steps of a run see.
+pub fn initial_scope(submission: &Submission) -> Scope {
+    let values = submission.parameters.iter();
+    let overlay = values.fold(View::default(), |view, (name, it)| view.with(name, 0, it.clone()));
+    Scope { overlay, base: None }
+}
+
+/// The steps that the pipeline and its parameters disable, by path, each with the reason.
+fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, String> {
+    let (parameters, mut conditions) = (initial_scope(submission), Conditions::default());
+    let mut is_false = |when: &str| {
+        // A condition on a large value stays undecided.
+        let whole =
+            large::whole_scope(&parameters, |it| when.contains(it), &mut |_| Err(String::new()));
+        whole.is_ok_and(|parameters| {
+            let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
+            conditions.decide(when, &bindings) == Ok(false)
+        })
+    };
+    let depends_on_states = |it: &Condition| it.closing.is_some() || !it.states.is_empty();
+    let mut pending = Vec::new();
+    for condition in &graph.conditions {
+        let reason = match &condition.when {
+            None => "`enabled: false`",
+            Some(when) if !depends_on_states(condition) && is_false(when) => {
+                "`when` is false, unless an earlier step writes other values"
+            }
+            Some(_) => continue,
+        };
+        pending.push((condition.section, condition.node, reason.to_owned()));
+    }
+    let mut skipped = BTreeMap::new();
+    while let Some((number, node, reason)) = pending.pop() {
+        let (section, path) = (graph.section(number), graph.path(number, node, &[]));
+        if skipped.insert(path, reason).is_some() {
+            continue;
+        }
+        let name = section.name(node);
+        for (kind, next) in section.edges(node).iter() {
+            let is_independent = graph.condition(number, next).is_some_and(depends_on_states);
+            if kind == EdgeKind::Needs && !is_independent {
+                pending.push((number, next, format!("it needs {name}")));
+            }
+        }
+        let NodeKind::Composite(composite) = section.kind(node) else { continue };
+        for body in graph.composite(composite).sections() {
+            let inner = graph.section(body).nodes();
+            pending.extend(inner.map(|inner| (body, inner, format!("it is a part of {name}"))));
+        }
+    }
+    skipped
+}
+
+fn add_workers(plan: &mut v1::RunPlan, graph: &Graph, mut workers: Vec<v1::WorkerSummary>) {
+    workers.retain(|worker| !worker.drains && worker.status() != WorkerStatus::Lost);
+    plan.worker_count = Some(workers.len() as u32);
+    let offers = workers.iter().map(|worker| {
+        let amounts = worker.resources.iter().map(|it| (it.name.clone(), it.amount));
+        let labels = worker.labels.iter().map(|it| (it.key.clone(), it.value.clone()));
+        (worker, amounts.collect::<Vec<_>>(), labels.collect::<Vec<_>>())
+    });
+    let (offers, tasks): (Vec<_>, BTreeMap<_, _>) = (offers.collect(), graph.steps().collect());
+    for step in &mut plan.steps {
+        let Some(task) = tasks.get(&step.path) else { continue };
+        let needs = task.needs();
+        for (worker, amounts, labels) in &offers {
+            if task.resources.cpu_millis <= worker.cpu_millis && needs.fits(amounts, labels) {
+                step.eligible_worker_count += 1;
+                if step.workers.len() < LISTED_WORKERS_MAX {
+                    step.workers.push(worker.name.clone());
+                }
+            }
+        }
+    }
+}

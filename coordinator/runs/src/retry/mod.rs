@@ -1,0 +1,251 @@
+//! Retry: the next generation of a run, which imports the results that are still valid.
+//!
+//! [`changes`] compares the recorded pipeline and inputs with the requested ones, the core's
+//! [`Planner`] derives what runs again, and [`Backend::start`] writes the rest to the log as
+//! `Command::Import`.
+
+pub mod changes;
+pub mod plan;
+
+use dagmar_api::bracketed;
+use dagmar_api::{RetryRequest, RetrySource, StartMode, Started, new_request_id};
+use dagmar_common::context::RunContext;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::RunId;
+use dagmar_common::record::compare::Difference;
+use dagmar_common::record::follow::Detail;
+use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
+use dagmar_coordinator_core::retry::{NoRetry, Plan, Planner};
+use dagmar_proto::v1;
+use dagmar_storage::InputFingerprints;
+
+use crate::archive::Archive;
+use crate::inputs::InputFiles;
+use crate::{Backend, ImportedSteps, Launch, diff, snapshots};
+use changes::Scope;
+use plan::Listing;
+
+const LISTED_FILES_MAX: usize = 10;
+
+pub fn retry(
+    backend: &impl Backend,
+    request: RetryRequest,
+    mode: StartMode,
+) -> Result<Started, Error> {
+    let run = request.run.clone();
+    let archive = match backend.ended(&run)? {
+        Some(archive) => archive,
+        None if request.selection.named().is_some() => return retry_live_steps(backend, request),
+        None => end_paused(backend, &run, "to be retried", |draft| {
+            NextGeneration::plan(backend, draft, request.clone()).map(drop)
+        })?,
+    };
+    let next = NextGeneration::plan(backend, &archive, request)?;
+    let summary = next.describe(Listing::Notable);
+    if let Some(tree) = backend.working_tree() {
+        tree.restore(&archive, &next.submission, &next.plan)?;
+    }
+    let import = ImportedSteps {
+        generation: next.generation,
+        steps: next.plan.steps(),
+        inputs_verified: next.scope == Scope::DefinitionsAndInputs,
+    };
+    match backend.start(Launch { submission: next.submission, import: Some(import) }, mode) {
+        Ok(started) => Ok(Started { plan: Some(summary), ..started }),
+        Err(error) if error.code == Code::RunIdTaken => {
+            Err(Error::new(Code::StillRunning, format!("{run} is already being retried"))
+                .with_help(format!("dagmar wait {run}")))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns what [`retry`] would do, and changes nothing.
+pub fn dry_run(backend: &impl Backend, request: RetryRequest) -> Result<v1::RunPlan, Error> {
+    let archive = match backend.ended(&request.run)? {
+        Some(archive) => archive,
+        None if request.selection.named().is_some() => return Err(not_ended(&request.run)),
+        None => draft_of_paused(backend, &request.run)?,
+    };
+    Ok(NextGeneration::plan(backend, &archive, request)?.describe(Listing::All))
+}
+
+struct NextGeneration {
+    generation: u32,
+    submission: Submission,
+    scope: Scope,
+    plan: Plan,
+    changed_files: Vec<Difference>,
+}
+
+impl NextGeneration {
+    fn plan(
+        backend: &impl Backend,
+        archive: &Archive,
+        request: RetryRequest,
+    ) -> Result<Self, Error> {
+        let RetryRequest { request, run, selection, source, keep_successful, submitter } = request;
+        let record = &archive.manifest.record;
+        let is_original = matches!(source, RetrySource::Original);
+        let (mut submission, scope) = match source {
+            RetrySource::Current(current) if keep_successful || selection.named().is_some() => {
+                (*current, Scope::Definitions)
+            }
+            RetrySource::Current(current) => (*current, Scope::DefinitionsAndInputs),
+            RetrySource::Recorded | RetrySource::Original => {
+                let mut recorded =
+                    Submission::from_record(record.clone(), archive.graph()?, request);
+                snapshots::use_recorded(backend, &run, &mut recorded.context)?;
+                recorded.context.code_identities.clear();
+                (recorded, Scope::Definitions)
+            }
+        };
+        (submission.request, submission.run, submission.generated) = (request, run, false);
+        submission.tag.clone_from(&record.tag);
+        submission.context.submitter = submitter;
+        inherit(&mut submission.context, record);
+
+        let changed_files = changed_files(backend, archive, &submission.context)?;
+        if is_original && submission.context.code_snapshot.is_none() && !changed_files.is_empty() {
+            return Err(no_original_code(&submission.run, &changed_files));
+        }
+
+        let (recorded, mut graph) =
+            (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
+        if recorded != graph && recorded.has_grown_from(&graph) {
+            // Keeps the sections that steps have written, and with them their results.
+            (graph, submission.graph) = (recorded.clone(), archive.graph()?);
+        }
+        let changes = changes::find(backend, archive, &submission, [&recorded, &graph], scope)?;
+        let plan = plan::build(archive, Planner::with_changes(&graph, selection, changes))?;
+        if plan.is_empty()
+            && recorded == graph
+            && record.parameters_at_start == submission.parameters
+        {
+            return Err(plan::refusal(record, NoRetry::NothingToRun));
+        }
+        plan::check_results_exist(backend, &submission.run, &plan)?;
+        if let Some(tree) = backend.working_tree() {
+            tree.check_restore(archive, &submission, &plan)?;
+        }
+        let generation = record.generation + 1;
+        Ok(NextGeneration { generation, submission, scope, plan, changed_files })
+    }
+
+    fn describe(&self, listing: Listing) -> v1::RunPlan {
+        let listed = self.changed_files.iter().take(LISTED_FILES_MAX).cloned();
+        v1::RunPlan {
+            generation: self.generation,
+            changed_files: listed.map(diff::message).collect(),
+            omitted_files: self.changed_files.len().saturating_sub(LISTED_FILES_MAX) as u64,
+            ..plan::describe(&self.plan, listing)
+        }
+    }
+}
+
+/// Sets what the next generation records about the earlier ones, whatever the client has sent.
+fn inherit(next: &mut RunContext, record: &RunRecord) {
+    let last = &record.context;
+    let is_first = record.generation == 0;
+    next.first_submit_time = if is_first { Some(record.submitted) } else { last.first_submit_time };
+    next.first_submitter = last.owner().cloned();
+    next.schedule.clone_from(&last.schedule);
+    next.original_run_id.clone_from(&last.original_run_id);
+    next.transfer = None;
+    if next.code_snapshot == last.code_snapshot {
+        next.code_identities.clear();
+    }
+    next.code_identities.splice(..0, last.code_identities.iter().cloned());
+    snapshots::inherit(next, record);
+}
+
+/// The files that steps of the run read, and that the next generation has in another version.
+fn changed_files(
+    backend: &impl Backend,
+    archive: &Archive,
+    next: &RunContext,
+) -> Result<Vec<Difference>, Error> {
+    let last = &archive.manifest.record.context;
+    let recorded = last.code_snapshot.or(last.exported_snapshot);
+    if next.code_snapshot.is_some() && next.code_snapshot == recorded {
+        return Ok(Vec::new());
+    }
+    InputFiles::of_backend(backend)?.changed_since(archive.run_log()?, next.code_snapshot)
+}
+
+/// Runs failed steps again within the current generation, while the other steps continue.
+fn retry_live_steps(backend: &impl Backend, request: RetryRequest) -> Result<Started, Error> {
+    let run = &request.run;
+    if matches!(request.source, RetrySource::Current(_)) {
+        return Err(not_ended(run).with_detail("a live run cannot change its pipeline"));
+    }
+    backend.with_run(run, |access| {
+        if let Some(tree) = backend.working_tree() {
+            tree.check_live_retry(access.run_log(run)?, &request.selection)?;
+        }
+        access.retry_steps(run, request.request, request.selection.clone())
+    })?;
+    Ok(Started::detached(request.run))
+}
+
+/// Ends a paused run for its next generation, and returns its archive. The run stays paused if
+/// `check` refuses the archive that it would leave.
+pub fn end_paused(
+    backend: &impl Backend,
+    run: &RunId,
+    purpose: &str,
+    check: impl FnOnce(&Archive) -> Result<(), Error>,
+) -> Result<Archive, Error> {
+    check(&draft_of_paused(backend, run)?)?;
+    let (request, reason) = (new_request_id()?, format!("ended while paused, {purpose}"));
+    backend.with_run(run, |access| {
+        let changes = access.watch(run, Detail::Steps)?;
+        access.leave(run, request, &reason)?;
+        changes.iter().for_each(drop);
+        Ok(())
+    })?;
+    backend.ended(run)?.ok_or_else(|| not_ended(run))
+}
+
+/// The archive that a paused run would leave if it ended now. Fails for any other live run.
+fn draft_of_paused(backend: &impl Backend, run: &RunId) -> Result<Archive, Error> {
+    let run_log = backend.with_run(run, |access| {
+        if access.summary(run)?.state() != RunState::Paused {
+            return Err(not_ended(run).with_help(format!(
+                "dagmar retry {run} --step NAME    runs a failed step again now"
+            )));
+        }
+        access.run_log(run)
+    })?;
+    let sources = match backend.working_tree() {
+        Some(tree) => tree.sources_of_live_run(&run_log)?,
+        None => InputFingerprints::default(),
+    };
+    let draft = Archive::draft(&backend.history()?, run_log, sources)?;
+    for entry in draft.entries() {
+        if let RunLogEntry::Node(node) = entry?
+            && node.attempts.last().is_some_and(|last| last.status == AttemptStatus::Running)
+        {
+            let message = format!("{run}/{} is still running", bracketed(&node.path));
+            return Err(Error::new(Code::StillRunning, message)
+                .with_help(format!("dagmar why {run}    shows when it has ended"))
+                .with_help(format!("dagmar cancel {run}    ends it now")));
+        }
+    }
+    Ok(draft)
+}
+
+pub fn not_ended(run: &RunId) -> Error {
+    Error::new(Code::StillRunning, format!("{run} has not ended yet"))
+        .with_help(format!("dagmar wait {run}"))
+}
+
+fn no_original_code(run: &RunId, changed: &[Difference]) -> Error {
+    let message = format!("{run} has no code snapshot, and its files have changed");
+    let error = Error::new(Code::FilesMissing, message);
+    let details = changed.iter().take(LISTED_FILES_MAX).map(|it| format!("changed: {}", it.what));
+    details
+        .fold(error, Error::with_detail)
+        .with_help(format!("dagmar retry {run}    uses the current files"))
+        .with_help("dagmar run --isolated    records a snapshot of a new run")
+}

@@ -1,0 +1,183 @@
+//! Runs the core's planner over an archive, and checks and describes its plan.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use dagmar_api::no_such_step;
+use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::large;
+use dagmar_common::output::Output;
+use dagmar_common::record::compare::general;
+use dagmar_common::record::retry::TransferredSteps;
+use dagmar_common::record::segment::Unreadable;
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
+use dagmar_coordinator_core::retry::{NoRetry, Plan, Planner, TaskAction, TaskPlan};
+use dagmar_proto::v1;
+
+use crate::Backend;
+use crate::archive::Archive;
+use crate::steps::each_step;
+
+/// How many missing results an error names.
+const NAMED_MAX: usize = 5;
+/// How many blobs a retry looks for while its client waits. Steps notice the loss of any other.
+const CHECKED_BLOBS_MAX: usize = 1_000;
+
+/// Which tasks a [`v1::RunPlan`] lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listing {
+    All,
+    /// Those that run, or that are kept for a reason which the user should know.
+    Notable,
+}
+
+impl Listing {
+    pub(crate) fn limit(self) -> usize {
+        match self {
+            Listing::All => 100_000,
+            Listing::Notable => 10,
+        }
+    }
+}
+
+/// Reads the archive twice: to find what runs again, and then to collect the rest.
+pub fn build(archive: &Archive, mut planner: Planner<'_>) -> Result<Plan, Error> {
+    archive.verify_segments()?;
+    for entry in archive.entries() {
+        planner.push(&entry?);
+    }
+    let mut plan = planner.finish().map_err(|why| refusal(&archive.manifest.record, why))?;
+    for entry in archive.entries() {
+        plan.push(entry?).map_err(internal)?;
+    }
+    // Items that come back keep their attempts from every earlier generation.
+    if plan.opens_anew() {
+        for earlier in archive.earlier()? {
+            for entry in earlier.entries() {
+                plan.push_earlier(entry?).map_err(internal)?;
+            }
+        }
+    }
+    Ok(plan)
+}
+
+/// The steps of a plan for a cluster that does not have the run's archives.
+pub fn transferred(plan: &Plan, generation: u32) -> Result<TransferredSteps, Error> {
+    plan.transferred(generation).map_err(internal)
+}
+
+fn internal(error: Unreadable) -> Error {
+    Error::new(Code::Internal, error.to_string())
+}
+
+pub(crate) fn describe(plan: &Plan, listing: Listing) -> v1::RunPlan {
+    let is_notable = |task: &TaskPlan| task.action != TaskAction::Skip && !task.reasons.is_empty();
+    let mut tasks = plan.tasks().filter(|task| listing == Listing::All || is_notable(task));
+    let steps = tasks.by_ref().take(listing.limit()).map(planned_step).collect();
+    let omitted_steps = tasks.count() as u64;
+    v1::RunPlan { kept: plan.kept(), steps, omitted_steps, ..Default::default() }
+}
+
+fn planned_step(TaskPlan { path, action, kept, rerun, reasons }: TaskPlan) -> v1::PlannedStep {
+    let action = match action {
+        TaskAction::Run => v1::StepAction::Run,
+        TaskAction::Keep => v1::StepAction::Keep,
+        TaskAction::Skip => v1::StepAction::Skip,
+    };
+    v1::PlannedStep { path, action: action.into(), kept, rerun, reasons, ..Default::default() }
+}
+
+/// Refuses to keep results whose blobs are missing, as after an import without files.
+pub fn check_results_exist(backend: &impl Backend, run: &RunId, plan: &Plan) -> Result<(), Error> {
+    let blobs = plan.blobs().map(|(blob, ..)| blob).take(CHECKED_BLOBS_MAX);
+    let missing = missing_blobs(backend, blobs.collect())?;
+    let results = plan.blobs().filter(|(blob, ..)| missing.contains(blob));
+    let results: BTreeSet<_> = results.map(|(_, step, name)| (step, name)).collect();
+    if results.is_empty() {
+        return Ok(());
+    }
+    let described =
+        |(step, name): &(&str, &str)| format!("{} of {step}", Output::from_key(name).name);
+    let mut named: Vec<String> = results.iter().take(NAMED_MAX).map(described).collect();
+    if results.len() > NAMED_MAX {
+        named.push(format!("{} more", results.len() - NAMED_MAX));
+    }
+    let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
+    let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_word(step))).collect();
+    let flags: String = flags.into_iter().collect();
+    let message = format!("{run} has results that are not here: {}", named.join(", "));
+    Err(Error::new(Code::FilesMissing, message)
+        .with_detail("it was imported without its files, or a damaged one was removed")
+        .with_help(format!("dagmar export {run}    where it ran; then import that file here"))
+        .with_help(format!("dagmar retry {run}{flags}    creates them again")))
+}
+
+pub(crate) fn missing_blobs(
+    backend: &impl Backend,
+    mut blobs: HashSet<Digest>,
+) -> Result<HashSet<Digest>, Error> {
+    for (blob, _) in backend.blob_sizes(&Vec::from_iter(blobs.iter().copied()))? {
+        blobs.remove(&blob);
+    }
+    Ok(blobs)
+}
+
+/// The tasks whose results are lost, by path, each with a sentence that names one. `missing` gets
+/// the blobs of all results, and returns those that are lost.
+pub(crate) fn tasks_with_lost_results(
+    archive: &Archive,
+    missing: impl FnOnce(HashSet<Digest>) -> Result<HashSet<Digest>, Error>,
+) -> Result<BTreeMap<String, String>, Error> {
+    let mut results = Vec::new();
+    each_step(archive.entries(), |step| {
+        for (name, value) in step.outputs.iter().filter(|_| step.status == NodeStatus::Succeeded) {
+            let blobs = large::blobs_of(name, value).into_iter();
+            results.extend(blobs.map(|blob| (blob, step.path.clone(), name.clone())));
+        }
+        Ok(())
+    })?;
+    let missing = missing(results.iter().map(|(blob, ..)| *blob).collect())?;
+    let lost = results.iter().filter(|(blob, ..)| missing.contains(blob));
+    let lost = lost.map(|(_, path, name)| {
+        let name = Output::from_key(name).name;
+        (general(path), format!("its result {name} is not in the catalog"))
+    });
+    Ok(lost.collect())
+}
+
+/// Names the first steps of a run whose results are lost, one line each.
+pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<String> {
+    let missing = |all: HashSet<Digest>| Ok(all.into_iter().filter(|it| is_lost(*it)).collect());
+    // The lines only add detail to another error.
+    let lost = tasks_with_lost_results(archive, missing).unwrap_or_default();
+    lost.iter().take(NAMED_MAX).map(|(step, why)| format!("step {step}: {why}")).collect()
+}
+
+pub(super) fn refusal(record: &RunRecord, why: NoRetry) -> Error {
+    let run = &record.run_id;
+    let select = format!("dagmar retry {run} --step NAME    runs that step and what depends on it");
+    match why {
+        NoRetry::NoSuchStep { path } => no_such_step(run, &path),
+        NoRetry::RunsTwice { path } => {
+            let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
+            let message = format!("{run} would run {path} again, which must not run twice");
+            Error::new(Code::NothingToRetry, message)
+                .with_detail("it has `idempotent: false`, and the step around it starts over")
+                .with_help(format!("add --step {} if it may run again", shell_word(outermost)))
+                .with_help("add --keep-successful to ignore changed inputs of successful steps")
+        }
+        NoRetry::NothingToRun if record.status == RunStatus::Succeeded => {
+            let message = format!("{run} has succeeded, and nothing has changed since");
+            Error::new(Code::NothingToRetry, message)
+                .with_help(select)
+                .with_help(format!("dagmar run --from {run}    starts a new run"))
+        }
+        NoRetry::NothingToRun => {
+            Error::new(Code::NothingToRetry, format!("no step of {run} would run again"))
+                .with_detail(
+                    "a step led to `fail` without a failure, or may have run and is not idempotent",
+                )
+                .with_help(select)
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! One step of a pipeline as a run of its own, for `run --step` and `shell`.
+
+mod failures;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dagmar_api::RunLog;
+use dagmar_api::{bracketed, dotted, no_such_attempt, no_such_step};
+use dagmar_common::context::PrecedingSteps;
+use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::graph::{
+    Composite, CompositeMode, Given, Graph, NodeKind, SectionBuilder, Task,
+};
+use dagmar_common::ids::{Digest, NodeNo, SectionNo, TaskNo};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::{RunLogEntry, spread, words};
+use dagmar_common::value::Value;
+
+use crate::snapshots;
+use failures::Failures;
+
+/// How many steps an error lists.
+const NAMED_MAX: usize = 20;
+
+type Values = Vec<(Arc<str>, Value)>;
+
+/// What a step got in an earlier run. The default is a step that gets nothing.
+#[derive(Debug, Default)]
+pub struct StepInputs {
+    /// Parameters of the run and outputs of earlier steps, the later of two equal names last.
+    pub values: Values,
+    /// The names of values that take precedence over those which composites provide.
+    pub overrides: Vec<Arc<str>>,
+    /// The code snapshot in which the step ran.
+    pub snapshot: Option<Digest>,
+    artifacts: Values,
+    failures: Failures,
+}
+
+impl StepInputs {
+    /// Reads the inputs of one attempt of a step, by default of its last.
+    pub fn recorded(run_log: RunLog, path: &str, attempt: Option<u32>) -> Result<Self, Error> {
+        let RunLog { record, entries, .. } = run_log;
+        let (mut found, mut failures) = (None, Failures::around(path, record.status));
+        for entry in entries {
+            spread(entry?, &mut |entry| {
+                failures.push(&entry);
+                if let RunLogEntry::Node(step) = entry
+                    && *step.path == *path
+                {
+                    found = Some(step);
+                }
+                Ok::<(), Error>(())
+            })?;
+        }
+        let run = &record.run_id;
+        let step = found.ok_or_else(|| no_such_step(run, path))?;
+        let chosen = match attempt {
+            Some(number) => {
+                step.attempt(number).ok_or_else(|| no_such_attempt(run, path, number))?
+            }
+            None => step.attempts.last().ok_or_else(|| {
+                Error::new(Code::NotFound, format!("{} did not run in {run}", bracketed(path)))
+                    .with_help(format!("dagmar show {run}"))
+                    .with_help("dagmar run FILE --step NAME -p NAME=VALUE    gives it other values")
+            })?,
+        };
+        let context = &record.context;
+        let snapshot = snapshots::of_step(context, &step, attempt).or(context.code_snapshot);
+        let overrides = chosen.parameters.iter().map(|(name, _)| name.clone()).collect();
+        let all = record.parameters_at_start.iter().chain(&chosen.parameters).cloned();
+        let (artifacts, values) = all.partition(|(name, _)| OutputKind::File.matches(name));
+        Ok(StepInputs { values, overrides, snapshot, artifacts, failures })
+    }
+}
+
+/// A pipeline with exactly one task.
+pub struct SingleStep {
+    pub graph: Graph,
+    pub parameters: Values,
+    pub preceding_steps: Option<PrecedingSteps>,
+}
+
+impl SingleStep {
+    /// Extracts the task at a path such as `each[3].ask`, or without one the only step.
+    pub fn extract(
+        whole: &Graph,
+        step: Option<&str>,
+        parameters: Values,
+        inputs: StepInputs,
+    ) -> Result<Self, Error> {
+        let location = step.map_or_else(|| only_task(whole), |step| locate(whole, step))?;
+        let mut parameters: BTreeMap<_, _> = parameters.into_iter().collect();
+        for (composite, frame) in &location.frames {
+            let provided = frame_values(composite, *frame, &parameters)?.into_iter();
+            parameters.extend(provided.filter(|(name, _)| !inputs.overrides.contains(name)));
+        }
+        parameters.extend(inputs.artifacts);
+        let (section, node) = location.node;
+        let mut root = SectionBuilder::default();
+        root.node(whole.section(section).name(node), NodeKind::Task(TaskNo(0)), true);
+        let graph = Graph {
+            name: whole.name.clone(),
+            description: whole.description.clone(),
+            parameters: whole.parameters.clone(),
+            tasks: vec![location.task.clone()],
+            sections: vec![root.finish()],
+            ..Graph::default()
+        };
+        Ok(SingleStep {
+            graph: graph.finish(),
+            parameters: parameters.into_iter().collect(),
+            preceding_steps: inputs.failures.preceding(whole, location.node),
+        })
+    }
+
+    pub fn task(&mut self) -> &mut Task {
+        &mut self.graph.tasks[0]
+    }
+
+    /// For a step that a person operates: it always runs, once, and without a time limit.
+    pub fn make_interactive(&mut self) {
+        let task = self.task();
+        (task.time_limit, task.max_attempts, task.cache) = (None, 1, false);
+    }
+}
+
+/// The values that a composite gives to the steps of one frame, such as the item of a map.
+fn frame_values(
+    composite: &Composite,
+    frame: u32,
+    outer: &BTreeMap<Arc<str>, Value>,
+) -> Result<Values, Error> {
+    let index = |name: &Option<String>| -> Values {
+        name.iter().map(|name| (name.as_str().into(), Value::from_json(&frame.into()))).collect()
+    };
+    Ok(match &composite.mode {
+        CompositeMode::Map { iterate_on, iterate_as, index_as, .. } => {
+            let mut values = index(index_as);
+            let list = outer.get(iterate_on.as_str()).map(Value::to_json);
+            if let Some(items) = list.as_ref().and_then(|list| list.as_array()) {
+                let item = items.get(frame as usize).ok_or_else(|| {
+                    let count = words::format_count(items.len() as u64, "item");
+                    let message = format!("there is no item {frame}: `{iterate_on}` has {count}");
+                    Error::new(Code::NotFound, message).with_help("items are counted from 0")
+                })?;
+                values.push((iterate_as.as_str().into(), Value::from_json(item)));
+            }
+            values
+        }
+        CompositeMode::Loop { index_as, .. } => index(index_as),
+        CompositeMode::Nested { with, .. } | CompositeMode::Written { with, .. } => {
+            let value = |given: &Given| match given {
+                Given::Value { value, .. } => Some(value.clone()),
+                Given::Parameter { from, .. } => outer.get(from.as_str()).cloned(),
+            };
+            with.iter().filter_map(|one| Some((one.name().into(), value(one)?))).collect()
+        }
+        CompositeMode::Parallel { .. } | CompositeMode::Conditional { .. } => Values::new(),
+    })
+}
+
+struct TaskLocation<'g> {
+    node: (SectionNo, NodeNo),
+    task: &'g Task,
+    /// The frames around the task, outermost first.
+    frames: Vec<(&'g Composite, u32)>,
+}
+
+fn locate<'g>(graph: &'g Graph, step: &str) -> Result<TaskLocation<'g>, Error> {
+    let path = dotted(step).unwrap_or_else(|| step.to_owned());
+    let (mut section, mut parts) = (SectionNo(0), path.split('.'));
+    let mut frames = Vec::new();
+    while let Some(name) = parts.next() {
+        let steps = graph.section(section);
+        let Some(node) = steps.find(name) else { break };
+        match (steps.kind(node), parts.next()) {
+            (NodeKind::Task(task), None) => {
+                return Ok(TaskLocation { node: (section, node), task: graph.task(task), frames });
+            }
+            (NodeKind::Composite(composite), Some(key)) => {
+                let composite = graph.composite(composite);
+                let Some((frame, body)) = composite.frames(key).first().copied() else { break };
+                section = body;
+                // A reducer has no item.
+                frames.extend((composite.reducer() != Some(body)).then_some((composite, frame)));
+            }
+            (NodeKind::Composite(composite), None) => {
+                let composite = graph.composite(composite);
+                let Some(number) = composite.sections().first().copied() else { break };
+                let body = graph.section(number);
+                let inner = body.nodes().next().map_or("STEP", |node| body.name(node));
+                let inner = bracketed(&format!("{path}.{}.{inner}", composite.key(0, number)));
+                return Err(Error::new(Code::Usage, format!("{} holds other steps", shown(step)))
+                    .with_help(format!("--step '{inner}'    runs one of them")));
+            }
+            _ => break,
+        }
+    }
+    let root = graph.root();
+    let names: Vec<&str> = root.nodes().map(|node| root.name(node)).take(NAMED_MAX).collect();
+    Err(Error::new(Code::NotFound, format!("the pipeline has no task {}", shown(step)))
+        .with_detail(format!("its steps are: {}", names.join(", "))))
+}
+
+fn only_task(graph: &Graph) -> Result<TaskLocation<'_>, Error> {
+    let root = graph.root();
+    let mut nodes = root.nodes();
+    match (nodes.next().map(|node| (node, root.kind(node))), nodes.next()) {
+        (Some((node, NodeKind::Task(task))), None) => Ok(TaskLocation {
+            node: (SectionNo(0), node),
+            task: graph.task(task),
+            frames: Vec::new(),
+        }),
+        _ => Err(Error::new(Code::Usage, "--debug is for a single step")
+            .with_help("--step NAME --debug")),
+    }
+}

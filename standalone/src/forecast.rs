@@ -1,0 +1,85 @@
+//! Predicts the cache hits of a run in this directory before it starts.
+
+use std::sync::Arc;
+
+use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Task};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo};
+use dagmar_common::lease::{Start, TrialName};
+use dagmar_common::output::OutputKind;
+use dagmar_common::record::Submission;
+use dagmar_common::view::{Scope, View};
+use dagmar_runs::dry_run::{CacheForecast, initial_scope};
+use dagmar_worker::stages::{Foreseen, foresee};
+
+use crate::Project;
+
+/// Follows cache hits from the first steps on, up to steps that run, have a condition or are
+/// composites.
+pub(crate) fn cache_hits(
+    project: &Project,
+    submission: &Submission,
+    graph: &Graph,
+) -> CacheForecast {
+    let (root, mut forecast) = (graph.root(), CacheForecast::new());
+    let base = Some(Arc::new(initial_scope(submission)));
+    // For each step: the edges that were taken to the step, and the values that came along.
+    let mut arrived = vec![(0, View::default()); root.len() as usize];
+    let is_first = |node: &NodeNo| root.is_head(*node) && root.incoming(*node) == 0;
+    let mut ready: Vec<NodeNo> = root.nodes().filter(is_first).collect();
+    while let Some(node) = ready.pop() {
+        let mut view = std::mem::take(&mut arrived[node.0 as usize].1);
+        let outputs = match root.kind(node) {
+            NodeKind::Stub => Vec::new(),
+            NodeKind::Task(task) if graph.task(task).cache => {
+                let scope = Scope { overlay: view.clone(), base: base.clone() };
+                let start = trial(submission, (root.name(node), node), graph.task(task), scope);
+                let (reasons, outputs) = match foresee(&start, project.root(), &project.catalog()) {
+                    Ok(Foreseen::Taken(outputs)) => (Vec::new(), Some(outputs)),
+                    Ok(Foreseen::Runs(changed)) if !changed.is_empty() => (changed, None),
+                    Ok(_) => (vec!["no earlier run has a result of this step".to_owned()], None),
+                    Err(_) => continue,
+                };
+                forecast.insert(root.name(node).to_owned(), reasons);
+                let Some(outputs) = outputs else { continue };
+                outputs
+            }
+            _ => continue,
+        };
+        if graph.condition(SectionNo(0), node).is_some() {
+            continue;
+        }
+        for output in
+            outputs.into_iter().filter(|output| !OutputKind::of(&output.name).is_log_only())
+        {
+            view = view.with(&output.name, root.rank(node), output.value);
+        }
+        for (_, target) in root.edges(node).iter().filter(|edge| edge.0 != EdgeKind::OnFailure) {
+            let (edges, seen) = &mut arrived[target.0 as usize];
+            (*edges, *seen) = (*edges + 1, seen.join(&view));
+            ready.extend((*edges == root.incoming(target)).then_some(target));
+        }
+    }
+    forecast
+}
+
+fn trial(
+    submission: &Submission,
+    (path, node): (&str, NodeNo),
+    task: &Task,
+    scope: Scope,
+) -> Start {
+    let name = TrialName {
+        run: RunNo::default(),
+        run_id: submission.run.clone(),
+        origin: Default::default(),
+        tag: submission.tag.as_str().into(),
+        path: path.into(),
+        node,
+        attempt: 1,
+        indices: Arc::default(),
+        maps: Arc::default(),
+        granted: LogIndex(0),
+    };
+    let task = Arc::new(task.clone());
+    Start { fence: Fence(0), name, task, scope, kinds: Arc::default(), code: None, before: None }
+}

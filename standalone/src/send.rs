@@ -1,0 +1,155 @@
+//! Moves a stopped run of a directory to a cluster, where it continues as its next generation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dagmar_api::{Reuse, RunAccess, RunService, Started, SubmitRequest, new_request_id};
+use dagmar_client::Client;
+use dagmar_common::context::{Checkpoint, RunTransfer};
+use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, RunId};
+use dagmar_common::large;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_common::record::{NodeStatus, RunRecord, RunStatus, Submission};
+use dagmar_coordinator_core::retry::{Plan, Planner};
+use dagmar_daemon::clock;
+use dagmar_proto::v1;
+use dagmar_runs::Backend as _;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::inputs::task_at;
+use dagmar_runs::retry::{end_paused, plan};
+use dagmar_runs::snapshots::SourceHistory;
+use dagmar_runs::steps::each_step;
+use dagmar_storage::{BlobStore, InputFingerprints};
+use dagmar_worker::stages::{key_of_sent, store_kept};
+
+use crate::{Directory, Project, code, git, live, pipeline_files, sent};
+
+/// The way from a directory to a cluster.
+pub struct Transfer<'a> {
+    pub directory: &'a Directory,
+    pub cluster: &'a Client,
+    /// The context or the address by which the user knows the cluster.
+    pub cluster_name: &'a str,
+}
+
+impl Transfer<'_> {
+    pub fn send(&self, run: &RunId) -> Result<Started, Error> {
+        let Directory { project, notices, .. } = self.directory;
+        let archive = match self.directory.ended(run)? {
+            Some(archive) => archive,
+            // The run stays paused until the cluster has its files. None is uploaded twice.
+            None => {
+                let purpose = format!("to continue on {}", self.cluster_name);
+                end_paused(self.directory, run, &purpose, |draft| self.upload(draft).map(drop))?
+            }
+        };
+        let (submission, plan) = self.upload(&archive)?;
+        if let Some(changed) = pipeline_files::changed(project.root(), &submission.context) {
+            notices.info(format!("{changed}; {run} continues with the submitted version"));
+        }
+        let generation = archive.manifest.record.generation + 1;
+        let reuse = Some(Reuse::Transferred(plan::transferred(&plan, generation)?));
+        // Recorded first, because the run may start there although no response arrives.
+        sent::note(project, run, generation, self.cluster_name)?;
+        let started = self.cluster.submit(SubmitRequest { reuse, ..submission.into() });
+        if started.is_err() && self.check_name(&archive).is_ok() {
+            sent::forget(project, run)?;
+        }
+        let plan = v1::RunPlan { generation, kept: plan.kept(), ..Default::default() };
+        Ok(Started { plan: Some(plan), ..started? })
+    }
+
+    /// Plans the next generation, and uploads all files that it needs.
+    fn upload(&self, archive: &Archive) -> Result<(Submission, Plan), Error> {
+        let Directory { project, notices, .. } = self.directory;
+        let record = &archive.manifest.record;
+        self.check_name(archive)?;
+        sent::check_is_here(project, &record.run_id)?;
+        let graph = archive.run_log()?.decode_graph()?;
+        let plan = plan::build(archive, Planner::new(&graph, RetrySelection::Failed))?;
+        plan::check_results_exist(self.directory, &record.run_id, &plan)?;
+
+        let mut submission =
+            Submission::from_record(record.clone(), archive.graph()?, new_request_id()?);
+        let (snapshot, manifest) = code::upload(self.cluster, project, &submission.graph, notices)?;
+        let (history, current) =
+            (SourceHistory::of(archive, self.directory)?, InputFingerprints::of(&manifest));
+        let edited = history.versions().iter().flat_map(|version| version.edited(&current));
+        let edited: BTreeSet<String> = edited.map(str::to_owned).collect();
+        let mut transfer =
+            RunTransfer { edited_files: Vec::from_iter(edited), checkpoints: vec![] };
+
+        let store = BlobStore::open(&project.catalog())?;
+        let parameters = record.parameters_at_start.iter();
+        let parameters = parameters.flat_map(|(name, value)| large::blobs_of(name, value));
+        let mut blobs: Vec<Digest> =
+            plan.blobs().map(|(blob, ..)| blob).chain(parameters).collect();
+        for (key, listing) in checkpoints(project, &store, archive, snapshot)? {
+            let files = DataFile::listed(&store.content(listing)?)?;
+            blobs.extend(files.iter().map(|file| file.blob).chain([listing]));
+            transfer.checkpoints.push(Checkpoint { key: Some(key), listing: Some(listing) });
+        }
+        self.cluster.send_blobs(&store, blobs.into_iter())?;
+
+        let context = &mut submission.context;
+        (context.code_snapshot, context.transfer) = (Some(snapshot), Some(transfer));
+        context.code_identities =
+            git::for_context(&archive.manifest.code, project.root(), clock::wall());
+        Ok((submission, plan))
+    }
+
+    /// Fails if the cluster has another run of this name, or a later generation of this one.
+    fn check_name(&self, archive: &Archive) -> Result<(), Error> {
+        let (record, cluster) = (&archive.manifest.record, self.cluster_name);
+        let run = &record.run_id;
+        let remote = match self.cluster.run_log(run) {
+            Err(error) if error.code == Code::NotFound => return Ok(()),
+            run_log => run_log?.record,
+        };
+        if remote.status == RunStatus::Running {
+            let message = format!("{run} is already running on {cluster}");
+            return Err(Error::new(Code::StillRunning, message)
+                .with_help(format!("dagmar logs -f {run} --on {cluster}")));
+        }
+        let identity = |it: &RunRecord| (it.generation, it.submitted, it.graph);
+        let earlier = archive.earlier()?;
+        let mut generations = earlier.iter().map(|it| &it.manifest.record).chain([record]);
+        if generations.any(|local| identity(local) == identity(&remote)) {
+            return Ok(());
+        }
+        Err(Error::new(Code::RunIdTaken, format!("{cluster} has a run {run} that is not this one"))
+            .with_detail("it is another run, or this one has continued there")
+            .with_help(format!("dagmar show {run} --on {cluster}")))
+    }
+}
+
+/// The listings of the directories that steps `keep` for their next attempts, each with the key by
+/// which a worker looks it up when the run continues in `snapshot`.
+fn checkpoints(
+    project: &Project,
+    store: &BlobStore,
+    archive: &Archive,
+    snapshot: Digest,
+) -> Result<Vec<(Digest, Digest)>, Error> {
+    let run_log = archive.run_log()?;
+    let (graph, run) = (run_log.decode_graph()?, &run_log.record.run_id);
+    if run_log.record.context.code_snapshot.is_some() {
+        let listings = live::kept_lists(project, run).into_iter();
+        return Ok(listings.filter(|(_, listing)| store.has(*listing)).collect());
+    }
+    // In place, all items of a map share their directories.
+    let (mut listings, mut found) = (BTreeMap::new(), Vec::new());
+    each_step(run_log.entries, |step| {
+        if step.status != NodeStatus::Succeeded
+            && !step.attempts.is_empty()
+            && let Some(task) = task_at(&graph, &step.path).filter(|task| !task.keep.is_empty())
+        {
+            let listing =
+                listings.entry(task).or_insert_with(|| store_kept(store, task, project.root()));
+            found.extend(listing.clone()?.map(|it| (key_of_sent(run, &step.path, snapshot), it)));
+        }
+        Ok(())
+    })?;
+    Ok(found)
+}

@@ -1,0 +1,158 @@
+//! An interactive shell in a step of an earlier run, with everything that the step had.
+//!
+//! The step runs alone, with a command that writes down its environment and waits. The shell starts
+//! with that environment on the user's terminal, and the step ends when the shell does.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use dagmar_api::bracketed;
+use dagmar_api::{Notices, RunAccess, Started, new_request_id};
+use dagmar_common::error::{Error, shell_word};
+use dagmar_common::graph;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::Submission;
+use dagmar_common::record::follow::Detail;
+use dagmar_runs::single_step::{SingleStep, StepInputs};
+use dagmar_runs::{Launch, images, snapshots};
+use dagmar_worker::container;
+
+use crate::foreground::{self, FirstCommand};
+use crate::live::Live;
+use crate::{Directory, archiving, code, names};
+
+/// The folder in a live directory through which the step and the shell communicate.
+const FOLDER: &str = "shell";
+/// The program that runs the command of the step.
+const STEP: &str = "step";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A run of one step that only provides its environment.
+pub struct StepShell {
+    /// Still has the id of the earlier run.
+    pub submission: Submission,
+    path: String,
+    is_in_place: bool,
+}
+
+impl StepShell {
+    /// With `is_in_place` the shell starts in the working tree, and gets no artifacts.
+    pub fn prepare(
+        runs: &dyn RunAccess,
+        run: &RunId,
+        path: &str,
+        attempt: Option<u32>,
+        is_in_place: bool,
+    ) -> Result<Self, Error> {
+        let whole = images::pinned_graph(runs.run_log(run)?, Some(path))?;
+        let run_log = runs.run_log(run)?;
+        let record = run_log.record.clone();
+        let mut inputs = StepInputs::recorded(run_log, path, attempt)?;
+        let (values, snapshot) = (std::mem::take(&mut inputs.values), inputs.snapshot);
+        let mut step = SingleStep::extract(&whole, Some(&bracketed(path)), values, inputs)?;
+        step.make_interactive();
+        let task = step.task();
+        task.catalog.put.clear();
+        task.returns.clear();
+        if is_in_place {
+            task.catalog.get.clear();
+            task.catalog.asked.clear();
+        }
+        let graph = graph::encode(&step.graph).into();
+        let recorded = Submission::from_record(record, graph, new_request_id()?);
+        let mut submission = Submission { parameters: step.parameters, ..recorded };
+        let context = &mut submission.context;
+        context.code_snapshot = snapshot.filter(|_| !is_in_place);
+        context.preceding_steps = step.preceding_steps.or(context.preceding_steps.take());
+        Ok(StepShell { submission, path: path.to_owned(), is_in_place })
+    }
+
+    /// Starts the run and the shell. The directory must have the blobs that the submission names.
+    pub fn start(mut self, directory: &Directory) -> Result<Started, Error> {
+        archiving::clean_up(&directory.project)?;
+        if !self.is_in_place {
+            self.choose_snapshot(directory)?;
+        }
+        let live = foreground::claim(&directory.project, &names::generate(), true)?;
+        directory
+            .notices
+            .info(format!("type `{STEP}` to run the command of the step, and `exit` to leave"));
+        live.note_terminal(Some(&spawn_shell(&live, directory.notices.clone())?))?;
+        let submission = Submission { run: live.run().clone(), ..self.submission };
+        let command = FirstCommand::Launch(Box::new(Launch { submission, import: None }));
+        foreground::start(directory, live, command, Detail::Steps)
+    }
+
+    fn choose_snapshot(&mut self, directory: &Directory) -> Result<(), Error> {
+        let Directory { project, notices, .. } = directory;
+        let Submission { run, context, graph, .. } = &mut self.submission;
+        snapshots::use_recorded(directory, run, context)?;
+        if context.code_snapshot.is_some() {
+            notices.info(format!("a copy of the project as {run} had it; it goes when you leave"));
+            return Ok(());
+        }
+        let step = shell_word(&format!("{run}/{}", bracketed(&self.path)));
+        let help = format!("dagmar shell --in-place {step}    starts it in this directory");
+        let uploaded = code::upload(&*directory.service(), project, graph, notices);
+        context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
+        notices.info(format!(
+            "a copy of today's files, as {run} kept none; it goes when you leave (--in-place: no copy)"
+        ));
+        Ok(())
+    }
+}
+
+/// Creates the folder to which the step writes its environment, and starts the shell once it has.
+fn spawn_shell(live: &Live, notices: Notices) -> Result<PathBuf, Error> {
+    let folder = live.dir().join(FOLDER);
+    let failed = |error| Error::storage("make", &folder, &error);
+    fs::create_dir(&folder).map_err(failed)?;
+    let shared = folder.clone();
+    let wait = move || {
+        // The folder is removed with the run, if that ends before the step starts.
+        while shared.exists() && !shared.join("environment").exists() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        if let Err(error) = run_shell(&shared) {
+            notices.warn(format!("no shell for this step: {error}"));
+        }
+        // If the folder is gone, nobody waits for this.
+        let _ = fs::write(shared.join("end"), "");
+    };
+    std::thread::Builder::new().name("shell".to_owned()).spawn(wait).map_err(failed)?;
+    Ok(folder)
+}
+
+fn run_shell(folder: &Path) -> io::Result<()> {
+    let read = |name: &str| fs::read(folder.join(name));
+    let (words, environment) = (read("words")?, read("environment")?);
+    let words = words.split(|byte| *byte == 0).filter(|word| !word.is_empty());
+    let words: Vec<_> = words.map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+    let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
+    // A step in a container has its shell there, too.
+    let (shell, words) = container::shell(&words, folder).unwrap_or((vec![shell], words));
+    let words: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
+    let step = folder.join(STEP);
+    fs::write(&step, format!("#!/bin/sh\nexec {}\n", words.join(" ")))?;
+    fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;
+
+    let entries = environment.split(|byte| *byte == 0).filter_map(|entry| {
+        let equals = entry.iter().position(|byte| *byte == b'=')?;
+        Some((OsStr::from_bytes(&entry[..equals]), OsStr::from_bytes(&entry[equals + 1..])))
+    });
+    let mut path = folder.as_os_str().to_owned();
+    let known = entries.clone().find(|(name, _)| *name == "PATH").map(|(_, value)| value);
+    path.push(":");
+    path.push(known.unwrap_or(OsStr::new("/usr/local/bin:/usr/bin:/bin")));
+    let directory = read("directory")?;
+    let directory = OsStr::from_bytes(directory.strip_suffix(b"\n").unwrap_or(&directory));
+    let mut command = Command::new(&shell[0]);
+    command.args(&shell[1..]).env_clear().envs(entries).env("PATH", path);
+    command.current_dir(directory).status().map(|_| ())
+}

@@ -1,0 +1,89 @@
+//! The project directory as the place where steps run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use dagmar_api::RunLog;
+use dagmar_common::error::Error;
+use dagmar_common::graph::Graph;
+use dagmar_common::ids::Digest;
+use dagmar_common::record::Submission;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_coordinator_core::retry::Plan;
+use dagmar_runs::WorkingTree;
+use dagmar_runs::archive::Archive;
+use dagmar_runs::dry_run::CacheForecast;
+use dagmar_runs::images::ImagesByName;
+use dagmar_storage::{BlobStore, InputFingerprints};
+use dagmar_worker::container::digests_here;
+use dagmar_worker::path_locks::{Blocker, lock_files};
+use dagmar_worker::stages::place;
+
+use crate::{Directory, artifacts, forecast, sent, sources};
+
+impl WorkingTree for Directory {
+    fn root(&self) -> &Path {
+        self.project.root()
+    }
+
+    fn environment(&self, graph: &Graph) -> Result<BTreeMap<String, Option<Digest>>, Error> {
+        sources::environment([self.project.root(), self.project.dagmar()], graph)
+    }
+
+    fn images(&self, graph: &Graph) -> ImagesByName {
+        local_images(graph)
+    }
+
+    fn sources_of_live_run(&self, run_log: &RunLog) -> Result<InputFingerprints, Error> {
+        let live = self.project.live().join(run_log.record.run_id.as_str());
+        sources::end([self.project.root(), &live], &run_log.decode_graph()?, &run_log.record)
+    }
+
+    fn check_restore(
+        &self,
+        archive: &Archive,
+        submission: &Submission,
+        plan: &Plan,
+    ) -> Result<(), Error> {
+        if submission.run == archive.manifest.record.run_id {
+            sent::check_is_here(&self.project, &submission.run)?;
+        }
+        let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
+        artifacts::check_restore(&self.project, archive, &files)
+    }
+
+    fn restore(
+        &self,
+        archive: &Archive,
+        submission: &Submission,
+        plan: &Plan,
+    ) -> Result<(), Error> {
+        let files = artifacts::to_restore(&self.project, archive, submission, plan)?;
+        if files.is_empty() {
+            return Ok(());
+        }
+        let (store, run) = (BlobStore::open(&self.project.catalog())?, &submission.run);
+        let paths = files.iter().map(|(file, directory)| (&**directory, &*file.path));
+        let directories = self.project.lock_directories();
+        let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
+            self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
+        })?;
+        files.iter().try_for_each(|(file, directory)| place(&store, file, directory))
+    }
+
+    fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {
+        artifacts::check_live_retry(&self.project, run_log, selection)
+    }
+
+    fn forecast_cache(&self, submission: &Submission, graph: &Graph) -> CacheForecast {
+        forecast::cache_hits(&self.project, submission, graph)
+    }
+}
+
+/// The images on this machine that the container names of a graph refer to.
+pub fn local_images(graph: &Graph) -> ImagesByName {
+    let names: BTreeSet<&String> =
+        graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
+    let images = names.into_iter().map(|name| (name.clone(), digests_here(name)));
+    images.filter(|(_, digests)| !digests.is_empty()).collect()
+}

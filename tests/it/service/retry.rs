@@ -1,0 +1,192 @@
+//! Retrying, planning and reproducing runs.
+
+use dagmar_api::{RetryRequest, new_request_id};
+use dagmar_common::error::Code;
+use dagmar_common::ids::RunId;
+use dagmar_common::record::retry::RetrySelection;
+use dagmar_proto::v1::StepAction;
+
+use super::{Target, both};
+use crate::support::cluster::Cluster;
+use crate::support::project::{CommandOutput, TestProject};
+
+const SCRIPTS: &str = "
+parameters: {n: 1}
+steps:
+  a: {command: sh a.sh}
+  b: {needs: [a], command: sh b.sh}
+  other: {command: echo $n}
+";
+
+#[track_caller]
+fn dagmar(target: &Target<'_>, command: &str, code: i32) -> CommandOutput {
+    let output = target.dagmar(&command.split_whitespace().collect::<Vec<_>>());
+    assert_eq!(output.code, Some(code), "{command}: {output:?}");
+    output
+}
+
+#[track_caller]
+fn assert_has(text: &str, parts: &[&str]) {
+    let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    parts.iter().for_each(|part| assert!(text.contains(part), "no {part:?} in {text}"));
+}
+
+/// Runs [`SCRIPTS`] as `r`, in which `b` fails.
+fn fail(target: &Target<'_>, flags: &str) {
+    target.project.write("a.sh", "echo a1");
+    target.project.write("b.sh", "echo b1; exit 1");
+    dagmar(target, &format!("run --run-id r {flags}"), 1);
+}
+
+fn output_of(target: &Target<'_>, step: &str) -> String {
+    dagmar(target, &format!("logs r/{step}"), 0).out
+}
+
+#[test]
+fn a_retry_runs_failed_and_changed_steps_and_says_why() {
+    both(SCRIPTS, |target| {
+        fail(target, "-p n=7");
+        target.project.write("a.sh", "echo a2");
+        target.project.write("b.sh", "echo b2");
+        let plan = dagmar(target, "retry r --dry-run", 0).out;
+        let reasons = ["changed since: file a.sh", "a runs: file a.sh", "b runs: file b.sh"];
+        assert_has(&plan, &[&reasons[..], &["other keeps its result"]].concat());
+        assert_eq!(target.service.summary(&RunId::new("r")).unwrap().generation, 0);
+
+        let retried = dagmar(target, "retry r", 0).err;
+        assert_has(&retried, &[&reasons[..], &["r retry 1: 1 step keeps its result"]].concat());
+        let outputs = ["a", "b", "other"].map(|step| output_of(target, step));
+        assert_eq!(outputs, ["a1\na2\n", "b1\nb2\n", "7\n"]);
+        assert_has(&dagmar(target, "retry r", 1).err, &["nothing has changed since"]);
+
+        target.project.write("pipeline.yaml", &SCRIPTS.replace("echo $n", "echo n is $n"));
+        let retried = dagmar(target, "retry r", 0).err;
+        assert_has(&retried, &["pipeline.yaml has changed", "other runs: command"]);
+        assert_eq!(output_of(target, "other:2"), "n is 7\n");
+    });
+}
+
+#[test]
+fn results_that_were_kept_on_request_are_refreshed_by_the_next_retry() {
+    both(SCRIPTS, |target| {
+        fail(target, "");
+        target.project.write("a.sh", "echo a2");
+        dagmar(target, "retry r --step b", 1);
+        target.project.write("b.sh", "echo b2");
+        dagmar(target, "retry r --keep-successful", 0);
+        assert_eq!(output_of(target, "a"), "a1\n");
+        dagmar(target, "retry r", 0);
+        assert_eq!(output_of(target, "a"), "a1\na2\n");
+    });
+}
+
+#[test]
+fn the_original_code_runs_without_touching_the_working_tree() {
+    both(SCRIPTS, |target| {
+        fail(target, "--isolated");
+        target.project.write("b.sh", "echo b2");
+        target.project.write("pipeline.yaml", "not a pipeline");
+        assert_has(&dagmar(target, "retry r", 2).err, &["dagmar retry r --original"]);
+        dagmar(target, "retry r --original", 1);
+        assert_eq!(output_of(target, "b"), "b1\nb1\n");
+        assert_eq!(target.project.read("b.sh"), "echo b2");
+    });
+}
+
+#[test]
+fn without_a_snapshot_the_original_code_must_still_be_there() {
+    let project = TestProject::with("steps: {a: {command: sh a.sh}}");
+    project.write("a.sh", "exit 1");
+    project.dagmar(&["run", "--run-id", "r"]);
+    assert_has(&project.dagmar(&["retry", "r", "--original"]).err, &["retry 1:"]);
+    project.write("a.sh", "exit 0");
+    let refused = project.dagmar(&["retry", "r", "--original"]).err;
+    assert_has(&refused, &["r has no code snapshot", "changed: file a.sh"]);
+}
+
+#[test]
+fn another_project_with_the_same_file_name_is_not_used() {
+    let cluster = Cluster::with("steps: {a: {command: 'cat f; exit 1'}}");
+    cluster.project.write("f", "first\n");
+    assert_eq!(cluster.dagmar(&["run", "--run-id", "r"]).code, Some(1));
+    let other = TestProject::with("steps: {a: {command: 'cat f'}}");
+    other.write("f", "second\n");
+    let retried = other.dagmar(&["retry", "r", "--on", &cluster.address]);
+    assert_has(&retried.err, &["this is not the project of r"]);
+    let named = other.dagmar(&["retry", "r", "pipeline.yaml", "--on", &cluster.address]);
+    assert_eq!(named.code, Some(0), "{named:?}");
+    assert_eq!(cluster.dagmar(&["logs", "r/a"]).out, "first\nfirst\nsecond\n");
+}
+
+#[test]
+fn a_step_that_is_not_idempotent_repeats_only_if_it_is_named() {
+    let pipeline = "
+steps:
+  order: {command: 'echo 1'}
+  pay: {needs: [order], command: 'echo paid', idempotent: false}
+  notify: {needs: [pay], command: 'false'}
+";
+    both(pipeline, |target| {
+        dagmar(target, "run --run-id r", 1);
+        let fixed = pipeline.replace("echo 1", "echo 2").replace("'false'", "'true'");
+        target.project.write("pipeline.yaml", &fixed);
+        let retried = dagmar(target, "retry r", 0).err;
+        assert_has(&retried, &["pay keeps its result: it is not idempotent"]);
+        assert_eq!(output_of(target, "pay"), "paid\n");
+        dagmar(target, "retry r --step pay", 0);
+        assert_eq!(output_of(target, "pay"), "paid\npaid\n");
+    });
+}
+
+#[test]
+fn a_written_section_keeps_its_results() {
+    let pipeline = r#"
+steps:
+  write: {command: sh write.sh}
+  made: {type: section, from: section, needs: [write]}
+  last: {needs: [made], command: sh last.sh}
+"#;
+    both(pipeline, |target| {
+        let section = r#"{"steps": {"pay": {"command": "echo paid", "idempotent": false}}}"#;
+        target.project.write("write.sh", &format!("echo 'section={section}' >> $DAGMAR_OUTPUT"));
+        target.project.write("last.sh", "exit 1");
+        dagmar(target, "run --run-id r", 1);
+        assert_has(&dagmar(target, "retry r", 1).err, &["2 steps keep their results"]);
+        target.project.write("pipeline.yaml", &pipeline.replace("sh last.sh", "'true'"));
+        assert_has(&dagmar(target, "retry r", 1).err, &["would run made.dag.pay again"]);
+        assert_eq!(output_of(target, "made.dag.pay"), "paid\n");
+    });
+}
+
+#[test]
+fn the_service_plans_a_retry_with_the_recorded_code() {
+    both(SCRIPTS, |target| {
+        fail(target, "");
+        let plan = |run: &str, steps: &[&str]| {
+            let steps = steps.iter().map(|step| step.to_string()).collect();
+            let selection = RetrySelection::new(steps, false);
+            let request = RetryRequest::recorded(RunId::new(run), new_request_id()?, selection);
+            let plan = target.service.plan_retry(request)?;
+            Ok(plan.steps.iter().map(|step| step.action()).collect::<Vec<_>>())
+        };
+        let plan =
+            |run, steps| plan(run, steps).map_err(|error: dagmar_common::error::Error| error.code);
+        let (keep, run) = (StepAction::Keep, StepAction::Run);
+        assert_eq!(plan("r", &[]), Ok(vec![keep, run, keep]));
+        assert_eq!(plan("r", &["a"]), Ok(vec![run, run, keep]));
+        assert_eq!(plan("r", &["none"]), Err(Code::NotFound));
+        assert_eq!(plan("none", &[]), Err(Code::NotFound));
+    });
+}
+
+#[test]
+fn a_run_from_another_has_its_parameters_and_the_current_pipeline() {
+    both("parameters: {n: 1, m: 1, k: 1}\nsteps: {a: {command: echo $n}}", |target| {
+        dagmar(target, "run --run-id first -p n=7", 0);
+        let changed = "parameters: {n: 2, m: 2, k: 2}\nsteps: {a: {command: echo $n $m $k}}";
+        target.project.write("pipeline.yaml", changed);
+        dagmar(target, "run --from first --run-id r -p k=3", 0);
+        assert_eq!(output_of(target, "a"), "7 1 3\n");
+        assert_has(&dagmar(target, "reproduce r", 0).out, &["have the same results"]);
+    });
+}
