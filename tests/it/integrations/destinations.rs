@@ -129,7 +129,7 @@ fn an_invalid_url_is_refused_at_submission() {
     let cluster = Cluster::with(SUCCEEDS);
     for url in ["http://127.0.0.1:80800/hook", "http://1.2.3.999/", "http://a{b/", "/hook", ""] {
         assert_refused(&cluster, &json!({"notifier": {"target": {"url": url}}}), "is invalid");
-        assert_refused(&cluster, &json!({"experiment_tracker": {"server_url": url}}), "is invalid");
+        assert_refused(&cluster, &json!({"tracker": {"target": {"url": url}}}), "is invalid");
     }
     assert_refused(&cluster, &json!([]), "must be a JSON object");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
