@@ -38,6 +38,7 @@ A run that failed never exits 0.
 ";
 
 impl Exit {
+    #[cfg(test)]
     const ALL: [Exit; 9] = [
         Exit::Success,
         Exit::Failed,
@@ -49,11 +50,6 @@ impl Exit {
         Exit::NotFound,
         Exit::Interrupted,
     ];
-
-    /// Maps the exit code of another dagmar process; None if it did not exit by itself.
-    pub fn of_code(code: i32) -> Option<Self> {
-        Exit::ALL.into_iter().find(|exit| i32::from(*exit as u8) == code)
-    }
 
     pub fn of_run(status: RunStatus) -> Self {
         match status {

@@ -18,8 +18,6 @@ pub enum Failure {
     Rejected(Findings),
     /// The reader of our stdout closed it.
     StdoutClosed,
-    /// A child process of ours has already reported the failure on the same stderr.
-    Reported(Exit),
     /// Ctrl-C before anything was submitted, or during a read-only command.
     Interrupted,
 }
@@ -69,7 +67,6 @@ impl Failure {
             }
             Failure::Rejected(findings) => (findings.rendered.clone(), Exit::Usage),
             Failure::StdoutClosed => (String::new(), Exit::Success),
-            Failure::Reported(exit) => (String::new(), *exit),
             Failure::Interrupted => (String::new(), Exit::Interrupted),
         }
     }

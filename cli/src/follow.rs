@@ -16,9 +16,10 @@ use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_standalone::signals;
 
-use crate::arguments::{AmountArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::AmountArguments;
+use crate::options::OutputFormat;
 use crate::render::failure::Failures;
 use crate::render::left::LeftBehind;
 use crate::render::output::{OutputPrinter, OutputStyle};

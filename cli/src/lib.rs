@@ -1,18 +1,20 @@
 //! The command line: parses arguments, calls the run service, and renders the result.
 
-pub mod arguments;
 mod bench;
-pub mod commands;
+mod commands;
 mod compiled;
-pub mod configuration;
+mod completion;
+mod configuration;
 mod dev;
 mod exit;
-pub mod failure;
+mod export_pipeline;
+mod failure;
 mod follow;
+mod options;
 mod panics;
-pub mod pipeline;
-pub mod reference;
-pub mod render;
+mod pipeline;
+mod reference;
+mod render;
 mod scale;
 mod schedules;
 mod session;
@@ -23,8 +25,9 @@ mod usage;
 
 use std::process::ExitCode;
 
-use arguments::{Arguments, ColorChoice, Command};
+use commands::{Arguments, Command};
 use failure::Failure;
+use options::ColorChoice;
 use render::Screen;
 use session::Session;
 
@@ -45,8 +48,8 @@ pub fn main() -> ExitCode {
         log_to_stderr();
     }
     dagmar_client::connection::choose_cryptography();
-    let as_json = commands::speaks_json(arguments.command.as_ref());
-    let is_for_program = commands::answers_with_log(arguments.command.as_ref());
+    let as_json = arguments.command.as_ref().is_some_and(Command::reports_json_errors);
+    let is_for_program = arguments.command.as_ref().is_some_and(Command::prints_run_log);
     panics::tell_in_our_words(as_json);
     let color = arguments.color;
     let done = Session::new(color)

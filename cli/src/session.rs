@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dagmar_api::{NoticeLevel, Notices, RunService, StepFilter};
+use dagmar_client::connection::{PORT, Places};
 use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_proto::v1;
 use dagmar_standalone::{Directory, Project, bundle};
 
-use crate::arguments::ColorChoice;
 use crate::failure::Failure;
+use crate::options::ColorChoice;
 use crate::reference::Reference;
 use crate::render::Screen;
 use crate::render::text::escaped;
@@ -184,4 +185,12 @@ pub fn user_name() -> Option<String> {
 /// The reason that is recorded for a cancellation if the user gives none.
 pub fn default_cancel_reason() -> String {
     user_name().map_or_else(|| "cancelled".to_owned(), |user| format!("cancelled by {user}"))
+}
+
+/// Connects to the coordinator at `on`; without an address, to the one on this machine.
+pub fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Error> {
+    let usual = format!("127.0.0.1:{PORT}");
+    let (places, credentials) = contexts::find(on.unwrap_or(&usual), token_file)?;
+    let client = Client::join(&places, &credentials)?;
+    Ok((places, client))
 }

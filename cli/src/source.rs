@@ -12,7 +12,7 @@ use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
 
-use crate::arguments::{ParameterArguments, RunArguments};
+use crate::options::ParameterArguments;
 use crate::pipeline::PipelineSource;
 
 use crate::configuration;
@@ -20,54 +20,10 @@ use crate::session::Session;
 use crate::single_command::{self, Single};
 
 /// The name that stands for stdin on the command line.
-const STDIN: &str = "-";
+pub const STDIN: &str = "-";
 const USUAL: [&str; 2] = ["pipeline.yaml", "pipeline.yml"];
 
-/// The source of `dagmar run`: a file, or a pipeline of one step.
-pub fn to_run(session: &Session, arguments: &RunArguments) -> Result<PipelineSource, Error> {
-    let file = arguments.file.as_deref();
-    if is_on_stdin(arguments) {
-        let name = arguments.stdin_filename.as_deref().unwrap_or(Path::new(STDIN));
-        return from_program(session, name, arguments);
-    }
-    let single = match &*arguments.command {
-        // A notebook is there, and a file can have any other name.
-        [] => file
-            .filter(|file| is_notebook(file) || !session.project.root().join(file).exists())
-            .and_then(function),
-        command => Some(single_command::command(command)),
-    };
-    let Some(Single { name, text }) = single else {
-        return of(session, "run", file, &arguments.parameters);
-    };
-    Ok(with(session, name.into(), Some(text), &arguments.parameters))
-}
-
-/// Whether the pipeline comes from another program, over stdin.
-pub fn is_on_stdin(arguments: &RunArguments) -> bool {
-    arguments.file.as_deref() == Some(Path::new(STDIN))
-}
-
-/// The pipeline of a program, which may send parameters before it.
-fn from_program(
-    session: &Session,
-    name: &Path,
-    arguments: &RunArguments,
-) -> Result<PipelineSource, Error> {
-    let mut source = on_stdin(session, name, &arguments.parameters)?;
-    if arguments.stdin_parameters {
-        let text = source.text.take().unwrap_or_default();
-        let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
-        source.values = serde_json::from_str(first).map_err(|error| {
-            let message = "the first line of stdin is no JSON object of parameters";
-            Error::new(Code::Usage, message).with_detail(error.to_string())
-        })?;
-        source.text = Some(pipeline.to_owned());
-    }
-    Ok(source)
-}
-
-fn on_stdin(
+pub fn on_stdin(
     session: &Session,
     name: &Path,
     parameters: &ParameterArguments,
@@ -83,11 +39,11 @@ fn read_stdin() -> Result<String, Error> {
     })
 }
 
-fn is_notebook(file: &Path) -> bool {
+pub fn is_notebook(file: &Path) -> bool {
     file.extension().is_some_and(|extension| extension == "ipynb")
 }
 
-fn function(path: &Path) -> Option<Single> {
+pub fn function(path: &Path) -> Option<Single> {
     single_command::function(path.to_str()?)
 }
 
@@ -104,7 +60,7 @@ pub fn of(
     Ok(with(session, choose(session, verb, file)?, None, parameters))
 }
 
-fn with(
+pub fn with(
     session: &Session,
     file: PathBuf,
     text: Option<String>,

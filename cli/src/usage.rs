@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use dagmar_common::error::{Code, Error};
 
-use crate::arguments::ColorChoice;
+use crate::options::ColorChoice;
 use crate::render::Screen;
 
 /// Reports a parse error; help and version texts go to stdout.
@@ -57,7 +57,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::arguments::Arguments;
+    use crate::commands::Arguments;
 
     fn told(line: &str) -> String {
         let words = || std::iter::once("dagmar").chain(line.split_whitespace());

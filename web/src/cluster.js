@@ -75,7 +75,7 @@ function Worker({ of }) {
   </tr>`;
 }
 
-// The words of `dagmar queue`.
+// The words of `dagmar top --once`.
 const LACKS = [
   ["busyWorkers", "busy"],
   ["smallWorkers", "too small"],

@@ -12,8 +12,8 @@ use dagmar_common::record::{RunStatus, Submission};
 use dagmar_proto::v1::WorkerStatus;
 
 use super::report::{Cluster, Report, quantile_ms};
+use super::{BenchArguments, BenchFunction, Shape};
 use super::{beside_it, hops_of, shapes, submission, submission_of_stubs};
-use crate::arguments::{BenchArguments, BenchFunction, Shape};
 use dagmar_api::new_request_id as request;
 use dagmar_client::Client;
 use dagmar_standalone::names;

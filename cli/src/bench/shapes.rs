@@ -9,7 +9,7 @@ use dagmar_common::graph::{
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::value::Value;
 
-use crate::arguments::{BenchFunction, Shape};
+use super::{BenchFunction, Shape};
 
 /// The parameter that a map of the bench iterates on.
 const ITEMS: &str = "items";

@@ -2,11 +2,24 @@
 
 use dagmar_api::Approval;
 
-use crate::arguments::ApproveArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::reference::{Reference, bracketed};
 use crate::session::{Session, print_line, user_name};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct ApproveArguments {
+    /// The step, such as etl-42/deploy; only the run, if no other step of it waits for an approval
+    #[arg(value_name = "RUN/STEP", add = crate::completion::runs())]
+    pub step: String,
+    /// Refuse: the step fails
+    #[arg(long)]
+    pub refuse: bool,
+    /// Kept in the run log, with your name
+    #[arg(short, long, default_value_t, hide_default_value = true)]
+    pub message: String,
+}
 
 pub fn perform(session: &Session, arguments: &ApproveArguments) -> Done {
     let Reference { run, path, .. } = Reference::parse(&arguments.step)?;

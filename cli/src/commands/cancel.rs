@@ -3,11 +3,21 @@
 use dagmar_api::new_request_id;
 use dagmar_common::record::{RunState, RunStatus};
 
-use crate::arguments::CancelArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::progress::end_line;
 use crate::session::{Session, default_cancel_reason, print_line};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct CancelArguments {
+    /// The run: a name, the beginning of one, or @latest
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    /// Kept in the run log
+    #[arg(long)]
+    pub reason: Option<String>,
+}
 
 pub fn perform(session: &Session, arguments: &CancelArguments) -> Done {
     let run = session.resolve_run("cancel", &arguments.run)?;

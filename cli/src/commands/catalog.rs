@@ -13,13 +13,51 @@ use dagmar_proto::v1;
 use dagmar_storage::hash;
 use serde_json::{Value as Json, json};
 
-use crate::arguments::{CatalogAction, CatalogArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
 use crate::session::{Session, print_json, print_line, stdout};
+use clap::Args;
+use clap::Subcommand;
 
 const DAY: Span = Span(24 * 3_600 * 1_000_000);
+
+#[derive(Clone, Debug, Args)]
+pub struct CatalogArguments {
+    #[command(subcommand)]
+    pub action: CatalogAction,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum CatalogAction {
+    /// Show which steps produced a file, from which inputs, and which steps used it
+    Lineage {
+        /// A file in this directory, RUN:FILE, or a prefix of a SHA-256
+        file: String,
+    },
+    /// Print the local paths of artifacts, after downloading those of a cluster
+    Path {
+        /// RUN:FILE, or a whole SHA-256
+        #[arg(required = true)]
+        files: Vec<String>,
+    },
+    /// Delete files that no run references
+    Gc {
+        /// The grace period: newer files are kept
+        #[arg(long, value_name = "TIME", value_parser = grace, default_value = "8d")]
+        older_than: Span,
+        /// Count the files without deleting them
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+fn grace(text: &str) -> Result<Span, &'static str> {
+    Span::parse_with_unit(text).ok_or("a length of time is written 90s, 10m, 2h or 8d")
+}
 
 pub fn perform(session: &Session, arguments: &CatalogArguments) -> Done {
     match &arguments.action {

@@ -11,17 +11,69 @@ use dagmar_common::record::words::format_count;
 use dagmar_proto::v1::Coordinator;
 use serde_json::{Value as Json, json};
 
-use crate::arguments::{ClusterAction, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
 use crate::render::coordinators::{self, id_text, role};
 use dagmar_client::Client;
 
-use super::{Session, nearest, stdout};
+use crate::session::Session;
+use crate::session::nearest;
+use crate::session::stdout;
+use clap::Args;
+use clap::Subcommand;
+use std::path::PathBuf;
 
 /// How long a command waits for the vote of a new coordinator.
 const VOTES_WITHIN: Duration = Duration::from_secs(60);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Debug, Args)]
+pub struct ClusterArguments {
+    #[command(subcommand)]
+    pub action: ClusterAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ClusterAction {
+    /// Say who leads, and how much there is to do
+    Status,
+    /// List the coordinators
+    #[command(visible_alias = "ls")]
+    Members {
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+        output: OutputFormat,
+    },
+    /// Let another coordinator lead, before you stop the one that does
+    Transfer {
+        /// Address of the coordinator, or the beginning of its id
+        to: String,
+    },
+    /// Wait for the vote of a new coordinator; if it has not joined yet, say how to start it
+    Add {
+        /// Address of the new coordinator, HOST:PORT
+        new: String,
+    },
+    /// Remove a coordinator that will not come back
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Address of the coordinator, or the beginning of its id
+        member: String,
+    },
+    /// Replace a coordinator whose host is gone for good by another one
+    Replace {
+        /// Address of the old coordinator, or the beginning of its id
+        old: String,
+        /// Address of the new one; nothing changes until that one has joined
+        #[arg(long, value_name = "ADDRESS")]
+        by: Option<String>,
+    },
+    /// Write all live runs to a file, for `coordinator restore`
+    Backup {
+        /// The new file
+        file: PathBuf,
+    },
+}
 
 /// Asks the coordinator at `on`; without an address, the one on this machine.
 pub fn perform(
@@ -135,7 +187,7 @@ fn newcomer<'a>(
         if known.is_empty() {
             return Error::new(Code::Usage, "this coordinator is alone")
                 .with_detail("it needs --members and --store for others beside it")
-                .with_help("dagmar docs cluster    says how one becomes three");
+                .with_help("dagmar help cluster.md    says how one becomes three");
         }
         let members = left.iter().map(|member| &*member.peer_address).chain([new]);
         let members = members.collect::<Vec<_>>().join(",");

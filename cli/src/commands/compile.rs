@@ -6,16 +6,56 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::record::words;
 use dagmar_storage::files;
 
-use crate::arguments::{CompileArguments, OutputFormat, ParameterArguments, Target};
 use crate::compiled;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::OutputFormat;
+use crate::options::ParameterArguments;
 use crate::pipeline::PipelineSource;
 use crate::render::text::escaped;
 
-use super::{Session, export_pipeline, source, stdout};
+use crate::export_pipeline;
+use crate::session::Session;
+use crate::session::stdout;
+use crate::source;
+use clap::Args;
+use clap::ValueEnum;
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, Args)]
+pub struct CompileArguments {
+    /// The pipeline, or `-` for one on stdin; without it pipeline.yaml or pipeline.yml
+    pub file: Option<PathBuf>,
+    /// The form of the file
+    #[arg(long, value_name = "FORM", value_enum, default_value_t = Target::Graph)]
+    pub to: Target,
+    /// The file to write; for workflows, the configuration can name it
+    #[arg(short, long, value_name = "FILE")]
+    pub output: Option<PathBuf>,
+    /// A file that selects services, such as the stores of files and run logs
+    #[arg(short, long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Print the JSON Schema of pipeline files, for editors
+    #[arg(long, conflicts_with_all = ["file", "to", "output", "config"])]
+    pub schema: bool,
+}
+
+/// The form in which a pipeline is written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Target {
+    /// The checked graph, which `dagmar run` runs
+    Graph,
+    /// A workflow for Argo, with the image and the store that a configuration names
+    Argo,
+    /// A state machine for AWS Step Functions, likewise
+    StepFunctions,
+}
 
 pub fn perform(session: &Session, arguments: &CompileArguments) -> Done {
+    if arguments.schema {
+        crate::session::print_json(&crate::pipeline::schema())?;
+        return Ok(Exit::Success);
+    }
     let parameters =
         ParameterArguments { config: arguments.config.clone(), ..ParameterArguments::default() };
     let source = source::of(session, "compile", arguments.file.as_deref(), &parameters)?;

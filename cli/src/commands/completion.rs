@@ -1,65 +1,61 @@
 //! `dagmar completion` and `dagmar man`: shell completion and manual pages.
 
-use std::ffi::{OsStr, OsString};
 use std::io::Write;
-use std::path::Path;
 
 use clap::CommandFactory;
-use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::env::{CompleteEnv, Shells};
-use clap_complete::{ArgValueCompleter, CompletionCandidate};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::record::timeline::TimelineQuestion;
 
-use crate::arguments::{Arguments, ColorChoice, CompletionArguments, ManArguments};
+use crate::commands::Arguments;
 use crate::exit::Exit;
 use crate::failure::Done;
-use crate::reference::bracketed;
 
 use crate::session::{Session, stdout};
+use clap::Args;
+use clap::ValueEnum;
+use std::path::PathBuf;
 
 /// Tells the program to complete a line instead of running it. Shells set it to their name.
 const VARIABLE: &str = "DAGMAR_COMPLETE";
 const NAME: &str = "dagmar";
-const CANDIDATES_MAX: usize = 200;
-/// The steps of one composite that are searched for candidates.
-const STEPS_MAX: usize = 100_000;
+#[derive(Clone, Debug, Args)]
+pub struct CompletionArguments {
+    #[arg(value_enum)]
+    pub shell: ShellChoice,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ShellChoice {
+    Bash,
+    Zsh,
+    Fish,
+}
+
+impl ShellChoice {
+    pub fn name(self) -> &'static str {
+        match self {
+            ShellChoice::Bash => "bash",
+            ShellChoice::Zsh => "zsh",
+            ShellChoice::Fish => "fish",
+        }
+    }
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ManArguments {
+    /// The directory for the pages, such as ~/.local/share/man/man1
+    pub directory: PathBuf,
+}
 
 /// If a shell is asking for completions, prints them and exits.
 pub fn answer_shell() {
     let completer = CompleteEnv::with_factory(Arguments::command).var(VARIABLE);
-    let answered = completer.try_complete(words(), std::env::current_dir().ok().as_deref());
+    let answered =
+        completer.try_complete(crate::completion::words(), std::env::current_dir().ok().as_deref());
     if answered.unwrap_or_else(|error| error.exit()) {
         std::process::exit(0);
     }
-}
-
-/// The words of the line. Bash splits `--on HOST:PORT` at the colon, and names the current word by
-/// its number; so the four words become `--on HOST --on HOST:PORT`.
-fn words() -> Vec<OsString> {
-    let mut words: Vec<OsString> = std::env::args_os().collect();
-    for place in 0..words.len() {
-        if let [flag, host, colon, port, ..] = &mut words[place..]
-            && *flag == *"--on"
-            && *colon == *":"
-        {
-            *port = [&**host, &**colon, &**port].into_iter().collect();
-            colon.clone_from(flag);
-        }
-    }
-    words
-}
-
-/// The last value of a flag on the line.
-fn flag_value(flag: &str) -> Option<String> {
-    let words: Vec<String> = words().into_iter().flat_map(OsString::into_string).collect();
-    words.windows(2).rev().find_map(|pair| {
-        if pair[0] == flag {
-            return Some(pair[1].clone());
-        }
-        Some(pair[1].strip_prefix(flag)?.strip_prefix('=')?.to_owned())
-    })
 }
 
 /// Prints the script that registers the completer with a shell.
@@ -84,55 +80,4 @@ pub fn man(session: &Session, arguments: &ManArguments) -> Done {
     session
         .hint(&format!("man -M looks in DIR/man1; one page: man {}/dagmar.1", directory.display()));
     Ok(Exit::Success)
-}
-
-/// Completes run ids, and step paths after a slash.
-pub fn runs() -> ArgValueCompleter {
-    ArgValueCompleter::new(candidates)
-}
-
-pub fn runs_and_files() -> ArgValueCompleter {
-    ArgValueCompleter::new(|current: &OsStr| {
-        let mut all = candidates(current);
-        all.extend(PathCompleter::file().complete(current));
-        all
-    })
-}
-
-fn candidates(current: &OsStr) -> Vec<CompletionCandidate> {
-    let text = current.to_string_lossy().replace('\\', "");
-    // Other shells quote what they insert.
-    let is_bash = std::env::var_os("_CLAP_COMPLETE_COMP_TYPE").is_some();
-    let quoted = |letter: char| {
-        let is_plain = letter.is_alphanumeric() || "-_./@%[]".contains(letter);
-        (is_bash && !is_plain).then_some('\\').into_iter().chain([letter])
-    };
-    // A shell shows only candidates, so errors are dropped.
-    let names = names(&text).unwrap_or_default();
-    let names = names.iter().filter(|name| name.starts_with(&text)).take(CANDIDATES_MAX);
-    names
-        .map(|it| CompletionCandidate::new(it.chars().flat_map(quoted).collect::<String>()))
-        .collect()
-}
-
-/// All runs, or all names in the part of a run that the text has reached.
-fn names(text: &str) -> Result<Vec<String>, Error> {
-    let mut session = Session::new(ColorChoice::Never)?;
-    let on = flag_value("--on").or_else(|| std::env::var("DAGMAR_ADDR").ok());
-    if let Some(on) = on.filter(|on| !on.is_empty()) {
-        session = session.on_cluster(&on, flag_value("--token-file").as_deref().map(Path::new))?;
-    } else {
-        session.project.check_state()?;
-    }
-    let Some((run, path)) = text.split_once('/') else {
-        let (runs, _) = dagmar_api::list_runs(&*session.service, Default::default(), usize::MAX)?;
-        let names = runs.iter().map(|run| run.run_id.as_str());
-        return Ok(names.chain(["@latest", "@failed"]).map(str::to_owned).collect());
-    };
-    let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
-    let target = session.resolve(&format!("{run}/{part}"))?;
-    let path = target.path.unwrap_or_default();
-    let query = TimelineQuestion { path, most: STEPS_MAX, ..TimelineQuestion::default() };
-    let rows = session.service.timeline(&target.run, &query)?.rows;
-    Ok(rows.iter().map(|row| format!("{run}/{}", bracketed(&row.path))).collect())
 }

@@ -6,13 +6,24 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::error::{Code, Error, shell_word};
 
-use crate::arguments::ConvertArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::pipeline::{Conversion, Note, convert};
 use crate::render::text::escaped;
 
-use super::{Session, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct ConvertArguments {
+    /// Pipelines, configurations and Python programs
+    #[arg(required = true)]
+    pub files: Vec<PathBuf>,
+    /// A directory for the new files; without it, the command only says what would change
+    #[arg(short, long, value_name = "DIRECTORY")]
+    pub output: Option<PathBuf>,
+}
 
 /// Says what each file would become, and writes it if there is a folder for it.
 pub fn perform(session: &Session, arguments: &ConvertArguments) -> Done {

@@ -14,7 +14,6 @@ use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::words::format_count;
 use rustix::process::Signal;
 
-use crate::arguments::{DevAction, DevArguments};
 use crate::bench;
 use crate::dev::{Cluster, Home};
 use crate::exit::Exit;
@@ -22,7 +21,12 @@ use crate::failure::Done;
 use dagmar_client::Client;
 use dagmar_standalone::names;
 
-use super::{Session, signals, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use clap::Args;
+use clap::Subcommand;
+use dagmar_standalone::signals;
+use std::path::PathBuf;
 
 /// How often ended processes are collected.
 const COLLECT_EVERY: Duration = Duration::from_millis(200);
@@ -30,6 +34,42 @@ const COLLECT_EVERY: Duration = Duration::from_millis(200);
 const READY_WITHIN: Duration = Duration::from_secs(30);
 /// The time between two looks for a leader.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = false)]
+pub struct DevArguments {
+    /// Coordinators; with three, one may die at any time
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
+    pub nodes: u32,
+    /// Worker processes
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub workers: u32,
+    /// Directory of the cluster; .dagmar/dev unless given
+    #[arg(long, global = true, value_name = "DIR")]
+    pub data: Option<PathBuf>,
+    /// Return when the cluster is ready, and leave it running
+    #[arg(long)]
+    pub detach: bool,
+    #[command(subcommand)]
+    pub action: Option<DevAction>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum DevAction {
+    /// Send a signal to one process
+    Kill {
+        /// A name from cluster.json, such as worker-1, or `leader`
+        name: String,
+        #[arg(long, default_value = "KILL", value_parser = signal)]
+        signal: Signal,
+    },
+    /// Start a process again that has ended
+    Start { name: String },
+    /// Stop all processes; their data is kept
+    Stop,
+    /// Print variables with which other commands find this cluster
+    Env,
+}
 
 pub fn perform(session: &Session, arguments: &DevArguments) -> Done {
     if arguments.data.is_none() && arguments.action.is_none() {

@@ -5,15 +5,28 @@ use std::io::{self, Write};
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
-use crate::arguments::{DiffArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
 use crate::render::diff::line;
 use crate::render::text::step_name;
 use crate::session::{Session, print_json, stdout};
+use clap::Args;
 
 /// Steps that are printed as text; the others are counted.
 const STEPS_MAX: u32 = 20;
+
+#[derive(Clone, Debug, Args)]
+pub struct DiffArguments {
+    /// A run: its name, the beginning of one, or @latest
+    #[arg(add = crate::completion::runs())]
+    pub one: String,
+    /// The run to compare it with
+    #[arg(add = crate::completion::runs())]
+    pub other: String,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
 
 /// Exits with 0 if the results of all steps are equal and with 1 otherwise, like diff(1).
 pub fn perform(session: &Session, arguments: &DiffArguments) -> Done {

@@ -16,8 +16,9 @@ use dagmar_client::Client;
 use dagmar_runs::Retention as _;
 use serde_json::json;
 
-use crate::arguments::OutputFormat;
+use crate::options::OutputFormat;
 use crate::session::{Session, print_json, stdout};
+use clap::Args;
 
 /// With less free space, a run may well be interrupted.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -25,6 +26,12 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 const OPEN_FILES_MIN: u64 = 1_024;
 
 type Check = Result<String, Error>;
+
+#[derive(Clone, Debug, Args)]
+pub struct DoctorArguments {
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
 
 /// Also checks a cluster if the command line or the environment names one.
 pub fn perform(session: &Session, cluster: Option<&Client>, output: OutputFormat) -> Done {

@@ -17,7 +17,6 @@ use dagmar_common::record::{
 use dagmar_common::time::{Span, WallTime};
 use dagmar_coordinator::mirror::Mirror;
 
-use crate::arguments::ExecuteStepArguments;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::pipeline::PipelineSource;
@@ -30,8 +29,13 @@ use dagmar_standalone::exported::{
 use dagmar_standalone::git::CodeLookup;
 use dagmar_standalone::logs;
 
-use super::follow::{Verbosity, View};
-use super::{Session, finish, signals, source};
+use crate::follow::{Verbosity, View};
+use crate::session::Session;
+use crate::source;
+use clap::Args;
+use dagmar_standalone::archiving as finish;
+use dagmar_standalone::signals;
+use std::path::PathBuf;
 
 /// How long the last output of a step is waited for.
 const OUTPUT_WITHIN: Duration = Duration::from_secs(5);
@@ -41,6 +45,40 @@ const SIGNAL_WITHIN: Duration = Duration::from_millis(500);
 const STOPPED: &str = "its workflow was stopped, or a pod could not start";
 /// The time limit with which a run is replayed whose own limit is over.
 const REPLAY_LIMIT: Span = Span::from_secs(1);
+
+#[derive(Clone, Debug, Args)]
+pub struct ExecuteStepArguments {
+    /// The dot path of the step; without it, the run ends: closing steps run, and its archive is
+    /// written
+    pub step: Option<String>,
+    /// Run nothing, and write the numbers of the frames that run in this composite to a file
+    #[arg(long, value_name = "FILE", requires = "step")]
+    pub frames: Option<PathBuf>,
+    /// The same, to a new file in the store
+    #[arg(long, value_name = "NAME", requires = "step", conflicts_with = "frames")]
+    pub frames_name: Option<String>,
+    /// Exit with 0 also if the step has failed, for an engine that repeats after any other exit
+    #[arg(long, requires = "step")]
+    pub repeated: bool,
+    /// The name of the run
+    #[arg(long, value_name = "ID")]
+    pub run: String,
+    /// The store of records, files and archives
+    #[arg(long, value_name = "URL")]
+    pub store: String,
+    /// A variable whose value is masked in all that steps write
+    #[arg(long, value_name = "NAME")]
+    pub masked: Vec<String>,
+    /// The time from which the time limit of the pipeline counts, such as 2026-12-24T06:00:00Z
+    #[arg(long, value_name = "TIME")]
+    pub began: Option<jiff::Timestamp>,
+    /// A file that gets one line on how the step or the run has ended
+    #[arg(long, value_name = "FILE")]
+    pub message: Option<PathBuf>,
+    /// The hash of the plan
+    #[arg(long, value_name = "HASH")]
+    pub plan: String,
+}
 
 /// An exported run, as this process sees it.
 struct Exported<'a> {

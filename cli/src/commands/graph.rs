@@ -12,15 +12,17 @@ use dagmar_common::record::timeline::{Row, TimelineQuestion};
 use dagmar_common::record::{NodeStatus, RunSummary};
 use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
 
-use crate::arguments::{GraphArguments, GraphFormat};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::render::output::{OutputPrinter, OutputStyle};
 use crate::render::report::{self, HtmlText};
 use crate::render::tail::Tail;
 
-use super::source;
+use crate::options::ParameterArguments;
 use crate::session::{Session, Target, stdout};
+use crate::source;
+use clap::Args;
+use clap::ValueEnum;
 
 const ROWS_MAX: usize = 2_000;
 /// Limits on the composites that a timeline expands, each of which costs a pass over the run log.
@@ -28,6 +30,37 @@ const PARTS_MAX: u64 = 100;
 const STEPS_READ_MAX: u64 = 500_000;
 /// A composite with more rows shows only the failed ones.
 const INNER_ROWS_MAX: usize = 50;
+
+#[derive(Clone, Debug, Args)]
+pub struct GraphArguments {
+    /// A pipeline file, or a run, whose steps are drawn with their states
+    #[arg(value_name = "FILE|RUN", add = crate::completion::runs_and_files())]
+    pub target: String,
+    /// Draw when the steps of a run waited and ran; RUN/MAP draws the items of a map
+    #[arg(long)]
+    pub timeline: bool,
+    /// By default mermaid, or svg with --timeline
+    #[arg(short, long, value_enum)]
+    pub output: Option<GraphFormat>,
+    #[command(flatten)]
+    pub parameters: ParameterArguments,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum GraphFormat {
+    /// An image
+    Svg,
+    /// A self-contained page; for a run also with its timeline, parameters and output
+    Html,
+    /// Text that GitHub and GitLab render in Markdown
+    Mermaid,
+    /// For Graphviz
+    Dot,
+    /// Nodes and edges
+    Json,
+    /// The whole graph as the message dagmar.v1.Graph, for programs
+    Proto,
+}
 
 pub fn perform(session: &Session, arguments: &GraphArguments) -> Done {
     let (file, mut out) = (Path::new(&arguments.target), stdout());

@@ -1,22 +1,97 @@
 //! `dagmar help`, `dagmar version`, and `dagmar` alone.
 
+mod guides;
+
 use std::io::Write;
 
+use super::Command;
+use crate::session::Session;
 use clap::CommandFactory;
+use clap::{Args, Subcommand as _};
 
-use dagmar_common::error::{Code, Error};
+use dagmar_common::error::Error;
 
-use crate::arguments::Arguments;
+use crate::commands::Arguments;
 use crate::exit::{self, Exit};
 use crate::failure::Done;
 
-use super::stdout;
+use crate::session::stdout;
+
+/// The commands of `dagmar --help`, in groups.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Write", &["init", "lint", "graph", "compile", "convert"]),
+    ("Run", &["run", "wait", "cancel", "pause", "resume", "retry", "approve"]),
+    ("Inspect", &["ls", "show", "logs", "why", "diff", "metrics", "top", "ui"]),
+    ("Data", &["catalog", "reproduce", "shell", "export", "import", "send", "rm"]),
+    ("Automate", &["schedule"]),
+    ("Cluster", &["dev", "coordinator", "worker", "cluster", "token", "context"]),
+    ("Other", &["help", "doctor", "completion", "version"]),
+];
+
+#[derive(Clone, Debug, Args)]
+pub struct HelpArguments {
+    /// A command, a guide, an error code such as E0102, a pipeline key such as `timeout`, or a word
+    /// to search the guides for. `guides` lists the guides, and `exit-codes` the exit codes
+    pub topic: Option<String>,
+}
+
+/// The layout of `dagmar --help`. clap cannot group subcommands by itself.
+pub fn template() -> String {
+    let commands = Command::augment_subcommands(clap::Command::new("dagmar"));
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (group, names) in GROUPS {
+        template += &format!("\n{group}:\n");
+        for name in *names {
+            let about = commands.find_subcommand(name).and_then(clap::Command::get_about);
+            template += &format!("  {name:<13}{}\n", about.cloned().unwrap_or_default());
+        }
+    }
+    template + "\nOptions:\n{options}\n\nStart with `dagmar init`. Guides: `dagmar help guides`.\n"
+}
+
+pub fn perform(session: &Session, arguments: &HelpArguments) -> Done {
+    let text = match arguments.topic.as_deref() {
+        None => Arguments::command().render_long_help().to_string(),
+        Some("exit-codes") => exit::TEXT.to_owned(),
+        Some("guides") => {
+            session.hint("dagmar help NAME    shows one of these");
+            guides::index(&guides::load()?)
+        }
+        Some(topic) => about(topic)?,
+    };
+    guides::show(&text)?;
+    Ok(Exit::Success)
+}
+
+/// Everything that has this name, or else the sections of the guides that mention it.
+fn about(topic: &str) -> Result<String, Error> {
+    let guides = guides::load()?;
+    let mut dagmar = Arguments::command();
+    dagmar.build();
+    let command = dagmar.find_subcommand_mut(topic).map(|it| it.render_long_help().to_string());
+    let mut parts: Vec<String> = command.into_iter().collect();
+    for row in crate::pipeline::explain(topic) {
+        let cells = row.cells.iter().filter_map(|(head, text)| match *head {
+            // The name of an error code for programs.
+            "reason" => None,
+            "meaning" => Some(format!("  {text}\n")),
+            head => Some(format!("  {head}: {text}\n")),
+        });
+        parts.push(format!("{topic} ({})\n{}", row.heading, cells.collect::<String>()));
+    }
+    match guides.get(topic.trim_end_matches(".md")) {
+        Some(guide) if parts.is_empty() => Ok(guide.clone()),
+        Some(_) => Ok(format!("{}\nThe guide: dagmar help {topic}.md\n", parts.join("\n"))),
+        None if parts.is_empty() => guides::sections_about(&guides, topic),
+        None => Ok(parts.join("\n")),
+    }
+}
 
 /// Prints what `dagmar` without arguments says.
 pub fn first_steps() -> Done {
     let version = env!("CARGO_PKG_VERSION");
     let mut out = stdout();
-    writeln!(out, "dagmar {version}: runs graphs of work, and remembers exactly what it ran")?;
+    writeln!(out, "dagmar {version}: runs pipelines, and records exactly what it ran")?;
     writeln!(out, "  run a pipeline here, without a server    dagmar run pipeline.yaml")?;
     writeln!(out, "  see what ran here                        dagmar ls")?;
     writeln!(out, "everything else: dagmar --help")?;
@@ -31,23 +106,18 @@ pub fn version() -> Done {
     Ok(Exit::Success)
 }
 
-pub fn perform(topic: Option<&str>) -> Done {
-    let mut command = Arguments::command();
-    let text = match topic {
-        None => command.render_long_help().to_string(),
-        Some("exit-codes") => exit::TEXT.to_owned(),
-        Some(topic) => {
-            command.build();
-            let found = command.find_subcommand_mut(topic);
-            let Some(found) = found.filter(|command| !command.is_hide_set()) else {
-                let error = Error::new(Code::Usage, format!("no help about {topic:?}"));
-                return Err(error.with_help("dagmar --help").into());
-            };
-            found.render_long_help().to_string()
-        }
-    };
-    let mut out = stdout();
-    out.write_all(text.as_bytes())?;
-    out.flush()?;
-    Ok(Exit::Success)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_visible_command_is_in_one_group() {
+        let dagmar = Arguments::command();
+        let visible = dagmar.get_subcommands().filter(|command| !command.is_hide_set());
+        let grouped = GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
+        assert_eq!(
+            grouped.collect::<Vec<_>>(),
+            visible.map(clap::Command::get_name).collect::<Vec<_>>()
+        );
+    }
 }

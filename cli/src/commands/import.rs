@@ -6,11 +6,23 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_standalone::{bundle, download};
 
-use crate::arguments::ImportArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::pipeline;
 use crate::session::{Session, print_line};
+use clap::Args;
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, Args)]
+pub struct ImportArguments {
+    /// A file from `dagmar export`, a store such as s3://BUCKET/PREFIX, or with --on a run of that
+    /// cluster. By default, the store that the configuration names
+    #[arg(value_name = "FILE|URL|RUN")]
+    pub source: Option<String>,
+    /// The configuration with which the runs were started
+    #[arg(short, long, value_name = "FILE", conflicts_with = "source")]
+    pub config: Option<PathBuf>,
+}
 
 /// `cluster` is the address that `--on` or the environment gives.
 pub fn perform(session: &Session, arguments: &ImportArguments, cluster: Option<&str>) -> Done {

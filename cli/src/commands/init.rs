@@ -1,4 +1,4 @@
-//! `dagmar init` and `dagmar schema`: a first pipeline, and the schema with which editors check it.
+//! `dagmar init`: writes an example pipeline, and the schema with which editors check it.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -6,18 +6,27 @@ use std::io::{ErrorKind, Write};
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_storage::files;
 
-use crate::arguments::InitArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::pipeline;
 
-use super::{Session, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use clap::Args;
+use std::path::PathBuf;
 
 /// The first pipeline. Its first comment is replaced by [`HEAD`].
 const EXAMPLE: &str = include_str!("../../../examples/hello.yaml");
 
 /// The schema in the state directory, which no one has to commit.
 const SCHEMA: &str = "schema.json";
+
+#[derive(Clone, Debug, Args)]
+pub struct InitArguments {
+    /// The new file
+    #[arg(default_value = "pipeline.yaml")]
+    pub file: PathBuf,
+}
 
 pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     let path = session.project.root().join(&arguments.file);
@@ -55,13 +64,6 @@ pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     let mut out = stdout();
     writeln!(out, "wrote {file}, a pipeline to run and to change")?;
     writeln!(out, "  next   {command}")?;
-    out.flush()?;
-    Ok(Exit::Success)
-}
-
-pub fn schema() -> Done {
-    let mut out = stdout();
-    out.write_all(text_of_schema().as_bytes())?;
     out.flush()?;
     Ok(Exit::Success)
 }

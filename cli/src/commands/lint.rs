@@ -2,18 +2,45 @@
 
 use std::io::Write;
 
+use dagmar_common::error::Code;
 use dagmar_common::record::words;
 
-use crate::arguments::{LintArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::OutputFormat;
 use crate::render::error::json_of_findings;
 use crate::render::text::escaped;
 
-use super::{Session, source, stdout};
+use crate::options::ParameterArguments;
+use crate::session::Session;
+use crate::session::stdout;
+use crate::source;
+use clap::Args;
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, Args)]
+pub struct LintArguments {
+    /// The pipeline; without it pipeline.yaml or pipeline.yml
+    pub file: Option<PathBuf>,
+    #[command(flatten)]
+    pub parameters: ParameterArguments,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
 
 pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
-    let mut source = source::of(session, "lint", arguments.file.as_deref(), &arguments.parameters)?;
+    let config = arguments.parameters.config.as_deref();
+    let source = source::of(session, "lint", arguments.file.as_deref(), &arguments.parameters);
+    if let Some(config) = config.filter(|_| arguments.output == OutputFormat::Table) {
+        print_services(session, config)?;
+        // Without a pipeline, only the configuration is checked.
+        if arguments.file.is_none()
+            && source.as_ref().is_err_and(|it| it.code == Code::NoPipelineFile)
+        {
+            return Ok(Exit::Success);
+        }
+    }
+    let mut source = source?;
     source.with_color = session.out.has_color;
     source.is_for_later = true;
     let file = source.file.display().to_string();
@@ -43,4 +70,17 @@ pub fn perform(session: &Session, arguments: &LintArguments) -> Done {
     }
     out.flush()?;
     Ok(if steps.is_some() { Exit::Success } else { Exit::Usage })
+}
+
+/// Prints the services that a configuration selects.
+fn print_services(session: &Session, file: &std::path::Path) -> Result<(), Failure> {
+    let source = crate::configuration::choose(session, Some(file));
+    let services =
+        crate::pipeline::services(&source, session.err.has_color).map_err(Failure::Rejected)?;
+    let files: Vec<String> = source.files.iter().map(|file| file.display().to_string()).collect();
+    let mut out = stdout();
+    for (name, text) in [("files", files.join(", then "))].into_iter().chain(services) {
+        writeln!(out, "{name:<10}{text}")?;
+    }
+    Ok(out.flush()?)
 }

@@ -8,12 +8,25 @@ use dagmar_common::error::Error;
 use dagmar_common::record::follow::LogQuestion;
 use dagmar_standalone::signals;
 
-use crate::arguments::LogsArguments;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::render::output::{OutputPrinter, OutputStyle};
 
 use crate::session::{Session, Target, stdout};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct LogsArguments {
+    /// A run, RUN/STEP, RUN/MAP[ITEM] or RUN/STEP:ATTEMPT
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    /// Keep printing until the run ends, or the step that is named
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Begin each line with the time at which it was written
+    #[arg(short, long)]
+    pub timestamps: bool,
+}
 
 pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
     let target = session.resolve(&arguments.run)?;

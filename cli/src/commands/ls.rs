@@ -9,14 +9,30 @@ use dagmar_common::record::json::{JsonWriter, write_summary};
 use dagmar_common::record::list::ListQuestion;
 use dagmar_daemon::clock;
 
-use crate::arguments::{LsArguments, OutputFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
+use crate::options::RunFilter;
 use crate::render::table::{self, RunRow};
 use crate::session::{Session, stdout};
+use clap::Args;
 
 /// How many runs are listed without `--all`. Live runs are always listed, and count first.
 const DEFAULT_LIMIT: usize = 20;
+
+#[derive(Clone, Debug, Args)]
+pub struct LsArguments {
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+    /// Show all runs, not only the newest
+    #[arg(long)]
+    pub all: bool,
+    /// Print run ids and nothing else
+    #[arg(short, long)]
+    pub quiet: bool,
+    #[command(flatten)]
+    pub filter: RunFilter,
+}
 
 pub fn perform(session: &Session, arguments: &LsArguments) -> Done {
     let (rows, has_more) = rows(session, arguments)?;

@@ -9,14 +9,16 @@ use dagmar_common::value::Value;
 use dagmar_diagram::{MetricPanel, metrics_svg};
 use serde_json::{Value as Json, json};
 
-use crate::arguments::{MetricsArguments, MetricsFormat};
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::text::{cut, escaped, padded, width};
 
+use crate::options::RunFilter;
 use crate::reference::bracketed;
 use crate::render::table::RunRow;
 use crate::session::{Session, stdout};
+use clap::Args;
+use clap::ValueEnum;
 
 /// Runs that are compared unless more are named.
 const RUNS_MAX: usize = 20;
@@ -25,6 +27,25 @@ const VALUE_WIDTH_MAX: usize = 24;
 
 /// The values of one metric in the order of their positions.
 type Series = Vec<(i64, Json)>;
+
+#[derive(Clone, Debug, Args)]
+pub struct MetricsArguments {
+    /// The runs: names, the beginnings of names, or @latest; without any, the newest ones
+    #[arg(add = crate::completion::runs())]
+    pub runs: Vec<String>,
+    #[arg(short, long, value_enum, default_value_t = MetricsFormat::Table)]
+    pub output: MetricsFormat,
+    #[command(flatten)]
+    pub filter: RunFilter,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum MetricsFormat {
+    Table,
+    Json,
+    /// A chart with a curve for each run
+    Svg,
+}
 
 /// One run with its metrics, by the path of the step and the name.
 struct RunMetrics {
@@ -39,7 +60,7 @@ pub fn perform(session: &Session, arguments: &MetricsArguments) -> Done {
     if all.iter().all(|one| one.metrics.is_empty()) {
         return Err(Error::new(Code::NotFound, "these runs have no metrics")
             .with_help("export DAGMAR_TRACK_loss=0.25    in the command of a step")
-            .with_help("dagmar docs metrics")
+            .with_help("dagmar help python")
             .into());
     }
     let mut out = stdout();

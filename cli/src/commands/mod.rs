@@ -1,4 +1,4 @@
-//! The commands, one file for each verb, and the session they share.
+//! The commands: one module for each, with its arguments.
 
 mod access;
 mod approve;
@@ -7,17 +7,13 @@ mod catalog;
 mod cluster;
 mod compile;
 mod completion;
-mod config;
 mod convert;
 mod detached;
 mod dev;
 mod diff;
-mod docs;
 mod doctor;
 mod execute_step;
-mod explain;
 mod export;
-mod export_pipeline;
 mod graph;
 mod help;
 mod import;
@@ -27,140 +23,248 @@ mod logs;
 mod ls;
 mod metrics;
 mod pause;
-mod queue;
-mod recurring;
+#[cfg(test)]
+mod reference_page;
 mod reproduce;
 mod resume;
-pub mod retry;
+mod retry;
 mod rm;
 mod run;
-mod scale;
 mod schedule;
 mod send;
-pub mod shell;
+mod shell;
 mod show;
 mod top;
 mod ui;
 mod wait;
 mod why;
-mod workers;
+mod worker;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use dagmar_client::connection::{PORT, Places};
+use clap::{Parser, Subcommand};
+
 use dagmar_common::error::{Code, Error};
-
-use crate::arguments::{
-    Arguments, Command, HistoryCommand, OperatorCommand, OutputFormat, WorkerCommand,
-};
-use crate::exit::Exit;
-use crate::failure::Done;
-use dagmar_client::Client;
-use dagmar_client::contexts;
+use dagmar_coordinator::daemon::CoordinatorArguments;
 use dagmar_standalone::bundle::is_bundle;
 
-use crate::session::{Session, stdout};
-use crate::{follow, source};
-pub use completion::{answer_shell, runs, runs_and_files};
-use dagmar_standalone::{archiving as finish, signals};
-pub use dev::signal;
+use crate::bench::{self, BenchArguments};
+use crate::exit::Exit;
+use crate::failure::Done;
+use crate::options::{ColorChoice, OutputFormat};
+use crate::session::{Session, nearest};
+
+pub use completion::answer_shell;
+
+/// Dagmar runs pipelines on a laptop or a cluster, and records exactly what it ran
+#[derive(Clone, Debug, Parser)]
+#[command(name = "dagmar", version, max_term_width = 100)]
+#[command(disable_help_subcommand = true, help_template = help::template())]
+pub struct Arguments {
+    /// Colours: `auto` means on a terminal, unless NO_COLOR is set
+    #[arg(long, global = true, value_name = "WHEN")]
+    #[arg(value_enum, default_value_t = ColorChoice::Auto)]
+    pub color: ColorChoice,
+
+    /// Work with the runs of a coordinator (HOST, HOST:PORT, or a name from `dagmar context`)
+    /// instead of those in this directory; DAGMAR_ADDR does the same
+    #[arg(long, global = true, value_name = "ADDRESS")]
+    pub on: Option<String>,
+    /// Work with the runs of this directory, even if DAGMAR_ADDR is set or inside a cluster step
+    #[arg(long, global = true)]
+    pub local: bool,
+    /// File with the coordinator's token; not needed on the coordinator's own machine
+    #[arg(long, global = true, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+
+    #[command(subcommand)]
+    pub command: Option<Command>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum Command {
+    /// Create an example pipeline
+    Init(init::InitArguments),
+    /// Check a pipeline or a configuration without running it
+    Lint(lint::LintArguments),
+    /// Draw the graph of a pipeline or a run, or the timeline of a run
+    Graph(graph::GraphArguments),
+    /// Compile a pipeline to a graph file, or export it to Argo or Step Functions
+    Compile(compile::CompileArguments),
+    /// Convert files from Magnus or runnable
+    Convert(convert::ConvertArguments),
+
+    /// Run a pipeline
+    Run(run::RunArguments),
+    /// Follow runs until they end; the exit code says how they ended
+    Wait(wait::WaitArguments),
+    /// Cancel a run: its steps get SIGTERM, then SIGKILL
+    Cancel(cancel::CancelArguments),
+    /// Stop a run from starting new steps
+    Pause(pause::PauseArguments),
+    /// Continue a paused or interrupted run
+    Resume(resume::ResumeArguments),
+    /// Continue a failed run with your fixes, and keep the results that are still valid
+    Retry(retry::RetryArguments),
+    /// Approve or refuse a step that waits for an approval
+    Approve(approve::ApproveArguments),
+
+    /// List runs, newest first
+    #[command(visible_alias = "list", alias = "ps")]
+    Ls(ls::LsArguments),
+    /// Show a run or a step
+    #[command(alias = "get", alias = "describe")]
+    Show(show::ShowArguments),
+    /// Print the output of steps
+    Logs(logs::LogsArguments),
+    /// Explain the state of a run or a step
+    Why(why::WhyArguments),
+    /// Show where two runs first differ, and why
+    Diff(diff::DiffArguments),
+    /// Compare the metrics of runs
+    Metrics(metrics::MetricsArguments),
+    /// Monitor live runs, workers and queued steps
+    Top(top::TopArguments),
+    /// Open the web UI
+    Ui(ui::UiArguments),
+
+    /// Find artifacts, trace their lineage, and delete unused ones
+    Catalog(catalog::CatalogArguments),
+    /// Run an old run again with its recorded code, and compare the results
+    Reproduce(reproduce::ReproduceArguments),
+    /// Open a shell with the parameters, files and environment of a step
+    Shell(shell::ShellArguments),
+    /// Write a run with its output and artifacts to one file
+    Export(export::ExportArguments),
+    /// Copy runs into this directory from a file, a cluster or a store
+    Import(import::ImportArguments),
+    /// Continue a stopped local run on a cluster
+    Send(send::SendArguments),
+    /// Delete ended runs, with their output and artifacts
+    Rm(rm::RemoveArguments),
+
+    /// Run pipelines on a schedule
+    Schedule(schedule::ScheduleArguments),
+
+    /// Start a development cluster on this machine
+    Dev(dev::DevArguments),
+    /// Run a coordinator
+    Coordinator(CoordinatorArguments),
+    /// Run a worker, or list, drain and scale workers
+    Worker(worker::WorkerCommand),
+    /// Inspect and change the coordinators of a cluster
+    Cluster(cluster::ClusterArguments),
+    /// Create and revoke access to a cluster
+    Token(access::TokenArguments),
+    /// Join clusters, and give them names for --on
+    Context(access::ContextArguments),
+
+    /// Show help on a command, a guide, an error code or a pipeline key
+    Help(help::HelpArguments),
+    /// Check what runs need on this machine, and suggest fixes
+    Doctor(doctor::DoctorArguments),
+    /// Print the script that enables shell completion
+    Completion(completion::CompletionArguments),
+    /// Print the version
+    Version,
+
+    /// Write manual pages into a directory
+    #[command(hide = true)]
+    Man(completion::ManArguments),
+    /// Benchmark the engine with a graph of many small tasks
+    #[command(hide = true)]
+    Bench(BenchArguments),
+    /// Run one step of a workflow that `dagmar compile` has exported to another engine
+    #[command(hide = true)]
+    ExecuteStep(execute_step::ExecuteStepArguments),
+    /// The process that executes a detached run
+    #[command(name = dagmar_standalone::detached::SUBCOMMAND, hide = true)]
+    Detached,
+    /// The process that starts task processes
+    #[command(name = "__supervisor", hide = true)]
+    Supervisor,
+}
+
+/// Which runs a command works with.
+enum Scope {
+    None,
+    /// Those of the directory, whatever `--on` says.
+    Directory,
+    /// Those of the cluster that is named, or else of the directory.
+    Either,
+    /// Those of the cluster that is named, or else none.
+    Cluster,
+}
 
 pub fn perform(session: &Session, mut arguments: Arguments) -> Done {
     if arguments.local && arguments.on.is_some() {
         let error = Error::new(Code::Usage, "--local and --on contradict each other");
         return Err(error.with_help("the same with only one of them").into());
     }
-    let bundle = arguments.command.as_mut().and_then(take_bundle);
+    let address = address(&arguments);
+    let (on, token_file) = (address.as_deref(), arguments.token_file.as_deref());
+    let Some(command) = &mut arguments.command else { return help::first_steps() };
     // The one place that chooses between a bundle, a cluster and the directory.
-    let session = &match (bundle, cluster_address(&arguments)) {
-        (Some(file), _) => session.on_bundle(&file)?,
-        (None, Some(address)) => session.on_cluster(&address, arguments.token_file.as_deref())?,
-        (None, None) if uses_runs(arguments.command.as_ref()) => {
+    let session = &match (take_bundle(command), command.scope(), on) {
+        (Some(file), ..) => session.on_bundle(&file)?,
+        (None, Scope::Either | Scope::Cluster, Some(on)) => session.on_cluster(on, token_file)?,
+        (None, Scope::Either | Scope::Directory, _) => {
             session.project.check_state()?;
             session.project.make_files_for_caller();
             session.clone()
         }
-        (None, None) => session.clone(),
+        (None, Scope::None | Scope::Cluster, _) => session.clone(),
     };
-    let (on, token_file) = (address(&arguments), arguments.token_file.as_deref());
-    match arguments.command {
-        None => help::first_steps(),
-        Some(Command::Run(run)) => run::perform(session, &run, arguments.local),
-        Some(Command::Ls(arguments)) => ls::perform(session, &arguments),
-        Some(Command::Show(arguments)) => show::perform(session, &arguments),
-        Some(Command::Logs(arguments)) => logs::perform(session, &arguments),
-        Some(Command::Wait(arguments)) => wait::perform(session, &arguments),
-        Some(Command::Diff(arguments)) => diff::perform(session, &arguments),
-        Some(Command::History(command)) => of_history(session, &command, on.as_deref()),
-        Some(Command::Rm(arguments)) => rm::perform(session, &arguments),
-        Some(Command::Graph(arguments)) => graph::perform(session, &arguments),
-        Some(Command::Cancel(arguments)) => cancel::perform(session, &arguments),
-        Some(Command::Pause(arguments)) => pause::perform(session, &arguments),
-        Some(Command::Approve(arguments)) => approve::perform(session, &arguments),
-        Some(Command::Resume(arguments)) => resume::perform(session, &arguments),
-        Some(Command::Retry(arguments)) => retry::perform(session, &arguments),
-        Some(Command::Shell(arguments)) => shell::perform(session, &arguments),
-        Some(Command::Lint(arguments)) => lint::perform(session, &arguments),
-        Some(Command::Compile(arguments)) => compile::perform(session, &arguments),
-        Some(Command::Convert(arguments)) => convert::perform(session, &arguments),
-        Some(Command::Docs(arguments)) => docs::perform(session, arguments.page.as_deref()),
-        Some(Command::Init(arguments)) => init::perform(session, &arguments),
-        Some(Command::Schema) => init::schema(),
-        Some(Command::Explain(arguments)) => explain::perform(&arguments.topic),
-        Some(Command::Config(arguments)) => config::perform(session, &arguments.action),
-        Some(Command::Schedule(arguments)) => schedule::perform(session, &arguments.action),
-        Some(Command::Why(arguments)) => why::perform(session, &arguments),
-        Some(Command::Ui(arguments)) => ui::perform(session, &arguments),
-        Some(Command::Top(arguments)) => top::perform(session, &arguments),
-        Some(Command::Doctor(arguments)) => {
-            let cluster = on.map(|on| nearest(Some(&on), token_file)).transpose()?;
+    match &*command {
+        Command::Init(arguments) => init::perform(session, arguments),
+        Command::Lint(arguments) => lint::perform(session, arguments),
+        Command::Graph(arguments) => graph::perform(session, arguments),
+        Command::Compile(arguments) => compile::perform(session, arguments),
+        Command::Convert(arguments) => convert::perform(session, arguments),
+        Command::Wait(arguments) => wait::perform(session, arguments),
+        Command::Cancel(arguments) => cancel::perform(session, arguments),
+        Command::Pause(arguments) => pause::perform(session, arguments),
+        Command::Resume(arguments) => resume::perform(session, arguments),
+        Command::Retry(arguments) => retry::perform(session, arguments),
+        Command::Approve(arguments) => approve::perform(session, arguments),
+        Command::Ls(arguments) => ls::perform(session, arguments),
+        Command::Show(arguments) => show::perform(session, arguments),
+        Command::Logs(arguments) => logs::perform(session, arguments),
+        Command::Why(arguments) => why::perform(session, arguments),
+        Command::Diff(arguments) => diff::perform(session, arguments),
+        Command::Metrics(arguments) => metrics::perform(session, arguments),
+        Command::Top(arguments) => top::perform(session, arguments),
+        Command::Ui(arguments) => ui::perform(session, arguments),
+        Command::Catalog(arguments) => catalog::perform(session, arguments),
+        Command::Reproduce(arguments) => reproduce::perform(session, arguments),
+        Command::Shell(arguments) => shell::perform(session, arguments),
+        Command::Export(arguments) => export::perform(session, arguments),
+        Command::Send(arguments) => send::perform(session, arguments),
+        Command::Rm(arguments) => rm::perform(session, arguments),
+        Command::Dev(arguments) => dev::perform(session, arguments),
+        Command::ExecuteStep(arguments) => execute_step::perform(session, arguments),
+        Command::Run(run) => run::perform(session, run, arguments.local),
+        Command::Import(arguments) => import::perform(session, arguments, on),
+        Command::Schedule(arguments) => schedule::perform(session, &arguments.action),
+        Command::Coordinator(arguments) => done(dagmar_coordinator::daemon::run(arguments)),
+        Command::Worker(arguments) => match &arguments.action {
+            Some(action) => worker::perform(session, on, token_file, action),
+            None => done(dagmar_worker::daemon::run(arguments.daemon.clone())),
+        },
+        Command::Cluster(arguments) => cluster::perform(session, on, token_file, &arguments.action),
+        Command::Token(arguments) => access::token(session, on, token_file, &arguments.action),
+        Command::Context(arguments) => access::context(session, token_file, &arguments.action),
+        Command::Help(arguments) => help::perform(session, arguments),
+        Command::Doctor(arguments) => {
+            let cluster = on.map(|on| nearest(Some(on), token_file)).transpose()?;
             doctor::perform(session, cluster.as_ref().map(|(_, client)| client), arguments.output)
         }
-        Some(Command::Completion(arguments)) => completion::perform(&arguments),
-        Some(Command::Man(arguments)) => completion::man(session, &arguments),
-        Some(Command::Bench(arguments)) => {
-            done(crate::bench::perform(&arguments, session.cluster.as_deref()))
-        }
-        Some(Command::Dev(arguments)) => dev::perform(session, &arguments),
-        Some(Command::Coordinator(arguments)) => done(dagmar_coordinator::daemon::run(&arguments)),
-        Some(Command::Worker(WorkerCommand { action: Some(action), .. })) => {
-            workers::perform(session, on.as_deref(), token_file, &action)
-        }
-        Some(Command::Worker(WorkerCommand { daemon, action: None })) => {
-            done(dagmar_worker::daemon::run(daemon))
-        }
-        Some(Command::Operator(command)) => operate(session, on.as_deref(), token_file, &command),
-        Some(Command::Version) => help::version(),
-        Some(Command::Help(arguments)) => help::perform(arguments.topic.as_deref()),
-        Some(Command::Detached) => detached::perform(session),
-        Some(Command::ExecuteStep(arguments)) => execute_step::perform(session, &arguments),
-        Some(Command::Supervisor) => Ok(Exit::Usage),
-    }
-}
-
-fn operate(
-    session: &Session,
-    on: Option<&str>,
-    token_file: Option<&Path>,
-    command: &OperatorCommand,
-) -> Done {
-    match command {
-        OperatorCommand::Cluster(it) => cluster::perform(session, on, token_file, &it.action),
-        OperatorCommand::Queue(it) => queue::perform(session, on, token_file, it.output),
-        OperatorCommand::Scale(it) => scale::perform(session, on, token_file, it),
-        OperatorCommand::Token(it) => access::token(session, on, token_file, &it.action),
-        OperatorCommand::Context(it) => access::context(session, token_file, &it.action),
-    }
-}
-
-fn of_history(session: &Session, command: &HistoryCommand, on: Option<&str>) -> Done {
-    match command {
-        HistoryCommand::Reproduce(arguments) => reproduce::perform(session, arguments),
-        HistoryCommand::Catalog(arguments) => catalog::perform(session, arguments),
-        HistoryCommand::Export(arguments) => export::perform(session, arguments),
-        HistoryCommand::Import(arguments) => import::perform(session, arguments, on),
-        HistoryCommand::Metrics(arguments) => metrics::perform(session, arguments),
-        HistoryCommand::Send(arguments) => send::perform(session, arguments),
+        Command::Completion(arguments) => completion::perform(arguments),
+        Command::Version => help::version(),
+        Command::Man(arguments) => completion::man(session, arguments),
+        Command::Bench(arguments) => done(bench::perform(arguments, session.cluster.as_deref())),
+        Command::Detached => detached::perform(session),
+        Command::Supervisor => Ok(Exit::Usage),
     }
 }
 
@@ -168,49 +272,56 @@ fn done(result: Result<(), Error>) -> Done {
     Ok(result.map(|()| Exit::Success)?)
 }
 
-/// Whether a command reads or writes the state directory.
-fn uses_runs(command: Option<&Command>) -> bool {
-    !matches!(
-        command,
-        None | Some(
-            Command::Lint(_)
-                | Command::Compile(_)
-                | Command::Config(_)
-                | Command::Convert(_)
-                | Command::Docs(_)
-                | Command::Explain(_)
-                | Command::Schema
-                | Command::Doctor(_)
-                | Command::Completion(_)
-                | Command::Man(_)
-                | Command::Schedule(_)
-                | Command::Coordinator(_)
-                | Command::Worker(_)
-                | Command::Operator(_)
-                | Command::Version
-                | Command::Help(_)
-                | Command::Supervisor
-        )
-    )
-}
+impl Command {
+    fn scope(&self) -> Scope {
+        use Command::*;
+        match self {
+            Graph(graph) if !graph.timeline && Path::new(&graph.target).is_file() => {
+                Scope::Directory
+            }
+            Import(import) if !import::names_run(import) => Scope::Directory,
+            Run(_) | Wait(_) | Cancel(_) | Pause(_) | Resume(_) | Retry(_) | Approve(_) | Ls(_)
+            | Show(_) | Logs(_) | Why(_) | Diff(_) | Metrics(_) | Top(_) | Ui(_) | Graph(_)
+            | Catalog(_) | Reproduce(_) | Shell(_) | Export(_) | Import(_) | Send(_) | Rm(_)
+            | Bench(_) => Scope::Either,
+            Init(_) | Dev(_) | ExecuteStep(_) | Detached => Scope::Directory,
+            Schedule(_) => Scope::Cluster,
+            Lint(_) | Compile(_) | Convert(_) | Coordinator(_) | Worker(_) | Cluster(_)
+            | Token(_) | Context(_) | Help(_) | Doctor(_) | Completion(_) | Version | Man(_)
+            | Supervisor => Scope::None,
+        }
+    }
 
-/// The cluster that the command is about, if any.
-fn cluster_address(arguments: &Arguments) -> Option<String> {
-    use Command::{
-        Approve, Cancel, Diff, Graph, Logs, Ls, Resume, Retry, Rm, Run, Show, Top, Ui, Wait, Why,
-    };
-    let is_about_runs = match &arguments.command {
-        Some(Run(_) | Ls(_) | Show(_) | Logs(_) | Wait(_) | Ui(_) | Why(_)) => true,
-        Some(Cancel(_) | Resume(_) | Retry(_) | Rm(_) | Top(_)) => true,
-        Some(Diff(_) | Approve(_)) => true,
-        Some(Command::Pause(_) | Command::Schedule(_) | Command::Shell(_)) => true,
-        Some(Command::History(HistoryCommand::Import(import))) => import::names_run(import),
-        Some(Command::History(_) | Command::Bench(_)) => true,
-        // The argument can be a file, which no coordinator has to know.
-        Some(Graph(graph)) => graph.timeline || !Path::new(&graph.target).is_file(),
-        _ => false,
-    };
-    address(arguments).filter(|_| is_about_runs)
+    /// Whether the command follows a run, and prints its run log or its error as JSON on stdout.
+    pub fn prints_run_log(&self) -> bool {
+        let output = match self {
+            Command::Run(arguments) => arguments.output,
+            Command::Retry(arguments) => arguments.output,
+            Command::Wait(arguments) => arguments.output,
+            _ => OutputFormat::Table,
+        };
+        output == OutputFormat::Json
+    }
+
+    /// Whether errors are reported as JSON.
+    pub fn reports_json_errors(&self) -> bool {
+        let output = match self {
+            Command::Ls(arguments) => arguments.output,
+            Command::Show(arguments) => arguments.output,
+            Command::Lint(arguments) => arguments.output,
+            Command::Run(arguments) if arguments.dry_run => arguments.output,
+            Command::Retry(arguments) if arguments.dry_run => arguments.output,
+            Command::Why(arguments) => arguments.output,
+            Command::Diff(arguments) => arguments.output,
+            Command::Rm(arguments) => arguments.output,
+            Command::Doctor(arguments) => arguments.output,
+            Command::Catalog(arguments) => arguments.output,
+            Command::Top(arguments) => arguments.output,
+            Command::Bench(arguments) => arguments.output,
+            _ => OutputFormat::Table,
+        };
+        output == OutputFormat::Json
+    }
 }
 
 /// If a read-only command refers to `FILE` or `FILE/STEP` of a bundle, returns the file and makes
@@ -231,50 +342,63 @@ fn take_bundle(command: &mut Command) -> Option<String> {
     Some(file)
 }
 
-/// Connects to the coordinator at `on`; without an address, to the one on this machine.
-fn nearest(on: Option<&str>, token_file: Option<&Path>) -> Result<(Places, Client), Error> {
-    let usual = format!("127.0.0.1:{PORT}");
-    let (places, credentials) = contexts::find(on.unwrap_or(&usual), token_file)?;
-    let client = Client::join(&places, &credentials)?;
-    Ok((places, client))
-}
-
-/// The coordinator that the command line or the environment names.
+/// The cluster that the command line or the environment names.
 fn address(arguments: &Arguments) -> Option<String> {
-    if let Some(Command::History(HistoryCommand::Send(send))) = &arguments.command {
+    if let Some(Command::Send(send)) = &arguments.command {
         return Some(send.context.clone());
     }
     let variable = || std::env::var("DAGMAR_ADDR").ok().filter(|address| !address.is_empty());
     arguments.on.clone().or_else(variable).filter(|_| !arguments.local)
 }
 
-/// Whether the command follows a run for people, and answers with its run log for a program.
-pub fn answers_with_log(command: Option<&Command>) -> bool {
-    let output = match command {
-        Some(Command::Run(arguments)) => arguments.output,
-        Some(Command::Retry(arguments)) => arguments.output,
-        Some(Command::Wait(arguments)) => arguments.output,
-        _ => OutputFormat::Table,
-    };
-    output == OutputFormat::Json
-}
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
 
-/// Whether problems are reported as JSON.
-pub fn speaks_json(command: Option<&Command>) -> bool {
-    let output = match command {
-        Some(Command::Ls(arguments)) => arguments.output,
-        Some(Command::Show(arguments)) => arguments.output,
-        Some(Command::Lint(arguments)) => arguments.output,
-        Some(Command::Run(arguments)) if arguments.dry_run => arguments.output,
-        Some(Command::Retry(arguments)) if arguments.dry_run => arguments.output,
-        Some(Command::Why(arguments)) => arguments.output,
-        Some(Command::Diff(arguments)) => arguments.output,
-        Some(Command::Rm(arguments)) => arguments.output,
-        Some(Command::Doctor(arguments)) => arguments.output,
-        Some(Command::History(HistoryCommand::Catalog(arguments))) => arguments.output,
-        Some(Command::Operator(OperatorCommand::Queue(arguments))) => arguments.output,
-        Some(Command::Bench(arguments)) => arguments.output,
-        _ => OutputFormat::Table,
-    };
-    output == OutputFormat::Json
+    use super::*;
+
+    fn parse(line: &str) -> Result<Arguments, clap::Error> {
+        Arguments::try_parse_from(std::iter::once("dagmar").chain(line.split_whitespace()))
+    }
+
+    fn refusal(line: &str) -> String {
+        parse(line).map(|_| ()).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn clap_accepts_the_declaration() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn flags_of_run_are_parsed() {
+        let line = "run a.yaml -p n=1 -p m=x --params p.yaml --run-id r --tag t --detach -v";
+        let Some(Command::Run(run)) = parse(line).unwrap().command else { panic!() };
+        assert_eq!(run.file.as_deref(), Some(std::path::Path::new("a.yaml")));
+        assert_eq!(run.parameters.param, ["n=1", "m=x"]);
+        assert_eq!((run.run_id.as_deref(), &*run.tag), (Some("r"), "t"));
+        assert!(run.detach && run.amount.verbose && !run.amount.quiet);
+        assert!(parse("").unwrap().command.is_none());
+        assert!(matches!(parse("list --all").unwrap().command, Some(Command::Ls(_))));
+        assert_eq!(parse("ls --color never").unwrap().color, ColorChoice::Never);
+    }
+
+    #[test]
+    fn typos_get_a_suggestion() {
+        assert!(refusal("run a.yaml --detsch").contains("--detach"));
+        assert!(refusal("shwo r").contains("show"));
+        assert!(refusal("ls -o yaml").contains("json"));
+        assert!(refusal("bench --shape wdie").contains("wide"));
+        assert!(refusal("bench --tasks 0").contains("1..=4000000"));
+        for line in ["run --det", "frobnicate", "show"] {
+            assert_eq!(parse(line).unwrap_err().exit_code(), 2, "{line}");
+        }
+    }
+
+    #[test]
+    fn internal_commands_are_hidden() {
+        let help = Arguments::command().render_long_help().to_string();
+        assert!(!help.contains("__"), "{help}");
+        assert!(matches!(parse("__supervisor").unwrap().command, Some(Command::Supervisor)));
+    }
 }

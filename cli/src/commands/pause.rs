@@ -2,10 +2,17 @@
 
 use dagmar_api::new_request_id;
 
-use crate::arguments::PauseArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::session::{Session, print_line, user_name};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct PauseArguments {
+    /// The run: a name, the beginning of one, or @latest
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+}
 
 pub fn perform(session: &Session, arguments: &PauseArguments) -> Done {
     let run = session.resolve_run("pause", &arguments.run)?;

@@ -10,7 +10,6 @@ use dagmar_common::record::words;
 use dagmar_runs::diff;
 use dagmar_standalone::names;
 
-use crate::arguments::ReproduceArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::follow::{self, Verbosity, View};
@@ -18,6 +17,20 @@ use crate::render::diff::{line, values};
 use crate::render::plan::task_path;
 use crate::render::text::escaped;
 use crate::session::{Session, stdout};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct ReproduceArguments {
+    /// The ended run: a name, the beginning of one, @latest or @failed
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    /// The name of the new run; by default one is generated
+    #[arg(long, value_name = "ID")]
+    pub run_id: Option<String>,
+    /// Print every output, not only those that differ
+    #[arg(short, long)]
+    pub verbose: bool,
+}
 
 /// Exits with 0 if all results are the same, and with 1 otherwise.
 pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {

@@ -2,11 +2,21 @@
 
 use dagmar_api::new_request_id;
 
-use crate::arguments::ResumeArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::follow::{self, Verbosity, View};
+use crate::options::AmountArguments;
 use crate::session::{Session, print_line};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct ResumeArguments {
+    /// The run: a name, the beginning of one, or @latest
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    #[command(flatten)]
+    pub amount: AmountArguments,
+}
 
 pub fn perform(session: &Session, arguments: &ResumeArguments) -> Done {
     session.set_quiet(arguments.amount.quiet);

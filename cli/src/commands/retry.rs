@@ -15,11 +15,13 @@ use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::record::{RunRecord, RunStatus, Submission};
 use dagmar_standalone::{embedded, git, pipeline_files};
 
-use crate::arguments::{AmountArguments, OutputFormat, ParameterArguments};
-use crate::commands::runs;
+use crate::completion::runs;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
 use crate::follow::{self, Verbosity, View};
+use crate::options::AmountArguments;
+use crate::options::OutputFormat;
+use crate::options::ParameterArguments;
 use crate::session::{Session, print_line};
 use crate::{pipeline, render, source, submission};
 

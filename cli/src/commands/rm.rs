@@ -5,10 +5,40 @@ use dagmar_proto::convert::{run_status, timestamp};
 use dagmar_proto::v1;
 use serde_json::json;
 
-use crate::arguments::{OutputFormat, RemoveArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
+use crate::options::RunFilter;
 use crate::session::{Session, print_json, print_line};
+use clap::Args;
+use dagmar_common::time::WallTime;
+
+#[derive(Clone, Debug, Args)]
+pub struct RemoveArguments {
+    /// The runs: names, the beginnings of names, or @latest
+    #[arg(conflicts_with_all = ["before", "keep", "keep_size", "state", "pipeline"])]
+    #[arg(conflicts_with_all = ["tag", "since"])]
+    pub runs: Vec<String>,
+    /// Runs that ended before this time (30d), or before a day (2026-12-24)
+    #[arg(long, value_name = "TIME", value_parser = crate::options::since)]
+    pub before: Option<WallTime>,
+    /// Keep the newest of the runs that fit all other conditions
+    #[arg(long, value_name = "N")]
+    pub keep: Option<u64>,
+    /// Keep the newest of these runs that fit in SIZE (20GB) with their files
+    #[arg(long, value_name = "SIZE", value_parser = crate::options::size)]
+    pub keep_size: Option<u64>,
+    #[command(flatten)]
+    pub filter: RunFilter,
+    /// Print the selected runs without removing them
+    #[arg(long)]
+    pub dry_run: bool,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+    /// Print run ids and nothing else
+    #[arg(short, long)]
+    pub quiet: bool,
+}
 
 pub fn perform(session: &Session, arguments: &RemoveArguments) -> Done {
     let run_ids = arguments.runs.iter().map(|run| Ok(session.resolve_run("rm", run)?.to_string()));

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::single_command::{self, Single};
 use dagmar_api::{Reuse, StartMode, SubmitRequest, list_runs};
 use dagmar_common::context::RunContext;
 use dagmar_common::error::{Code, Error};
@@ -14,18 +15,81 @@ use dagmar_common::record::{Submission, words};
 use dagmar_runs::single_step::{SingleStep, StepInputs};
 use dagmar_standalone::{artifacts, code, embedded, names, nested};
 
-use super::export_pipeline;
-use crate::arguments::RunArguments;
+use crate::export_pipeline;
 use crate::failure::{Done, Failure};
 use crate::follow::{self, Verbosity, View};
+use crate::options::AmountArguments;
+use crate::options::OutputFormat;
+use crate::options::ParameterArguments;
 use crate::pipeline::{self, Compiled, PipelineSource};
 use crate::reference::Reference;
 use crate::render::text::escaped;
 use crate::session::Session;
 use crate::{source, submission};
+use clap::Args;
 
 /// How many runs `--step --from @latest` looks through.
 const SEARCHED_RUNS_MAX: usize = 1_000;
+
+#[derive(Clone, Debug, Default, Args)]
+pub struct RunArguments {
+    /// The pipeline, `-` for one on stdin, or a Python function such as `report:load`; without it
+    /// pipeline.yaml or pipeline.yml
+    pub file: Option<PathBuf>,
+    /// The file that a pipeline on stdin stands for, in messages and in lists of runs
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub stdin_filename: Option<PathBuf>,
+    /// The first line of stdin is a JSON object of parameters, which count like those of -p
+    #[arg(long, hide = true)]
+    pub stdin_parameters: bool,
+    /// Print the run log as JSON on stdout when the run has ended
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: OutputFormat,
+    /// A command to run as the only step, without a pipeline
+    #[arg(last = true, value_name = "COMMAND", conflicts_with = "file")]
+    pub command: Vec<String>,
+    #[command(flatten)]
+    pub parameters: ParameterArguments,
+    /// Run this step alone: NAME, or MAP[ITEM].NAME
+    #[arg(long, value_name = "NAME", conflicts_with = "command")]
+    pub step: Option<String>,
+    /// Take the parameters of this run; with --step, the values and files that the step got in it
+    #[arg(long, value_name = "RUN", add = crate::completion::runs())]
+    pub from: Option<String>,
+    /// Connect the step to this terminal, so that `breakpoint()` and other debuggers work
+    #[arg(long, conflicts_with_all = ["detach", "quiet", "logs"])]
+    pub debug: bool,
+    /// Print which steps would run and why, and run nothing
+    #[arg(long, conflicts_with_all = ["detach", "debug", "logs"])]
+    pub dry_run: bool,
+    /// The name of the run; by default one is generated
+    #[arg(long, value_name = "ID")]
+    pub run_id: Option<String>,
+    /// A label that is kept in the run log
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub tag: String,
+    /// Reuse the results of this ended run where nothing has changed since
+    #[arg(long, value_name = "RUN", conflicts_with_all = ["step", "command"])]
+    #[arg(add = crate::completion::runs())]
+    pub use_cached: Option<String>,
+    /// The cpus that steps may use at once, one each by default: `-j 1` runs one step after
+    /// another. All cpus if not given; a run that is resumed keeps it
+    #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub jobs: Option<u32>,
+    /// Run each step in a copy of the project, as a cluster does, and name the files that it did
+    /// not hand on
+    #[arg(long)]
+    pub isolated: bool,
+    /// Return once the submission is durable; the run continues in the background
+    #[arg(long)]
+    pub detach: bool,
+    /// Print what the steps write, while they run
+    #[arg(long, conflicts_with_all = ["detach", "quiet"])]
+    pub logs: bool,
+    #[command(flatten)]
+    pub amount: AmountArguments,
+}
 
 /// `is_local` is the flag `--local`.
 pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> Done {
@@ -39,7 +103,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
 
     let mut source = match (&arguments.from, step) {
         (Some(from), None) => source_from_run(session, arguments, from)?,
-        _ => source::to_run(session, arguments)?,
+        _ => pipeline_source(session, arguments)?,
     };
     source.room = can_run_in_place.then(|| embedded::room(arguments.jobs));
     let recorded = arguments.from.as_deref().zip(step);
@@ -63,7 +127,7 @@ pub fn perform(session: &Session, arguments: &RunArguments, is_local: bool) -> D
         compiled = single_step(session, arguments, &source, compiled, recorded, is_in_place)?;
     }
     // A single step declares no parameters, and its output is all that there is to see.
-    let is_single = source.text.is_some() && !source::is_on_stdin(arguments) || step.is_some();
+    let is_single = source.text.is_some() && !is_on_stdin(arguments) || step.is_some();
     if !arguments.amount.quiet && !is_single && !compiled.warnings.rendered.is_empty() {
         session.hint(compiled.warnings.rendered.trim_end());
     }
@@ -187,7 +251,7 @@ fn source_from_run(
         arguments.file = Some(file.into());
         arguments.parameters = source::with_recorded_config(&arguments.parameters, context);
     }
-    let mut source = source::to_run(session, &arguments)?;
+    let mut source = pipeline_source(session, &arguments)?;
     source::inherit_parameters(&mut source, &record, |_, _| true);
     Ok(source)
 }
@@ -290,4 +354,48 @@ fn describe(source: &PipelineSource, compiled: &Compiled) -> String {
     let file = escaped(&source.file.display().to_string());
     let steps = words::format_count(compiled.step_count as u64, "step");
     format!("{file}@{:.6}  {steps}", Graph::hash(&compiled.graph))
+}
+
+/// The source of `dagmar run`: a file, or a pipeline of one step.
+fn pipeline_source(session: &Session, arguments: &RunArguments) -> Result<PipelineSource, Error> {
+    let file = arguments.file.as_deref();
+    if is_on_stdin(arguments) {
+        let name = arguments.stdin_filename.as_deref().unwrap_or(Path::new(source::STDIN));
+        return from_program(session, name, arguments);
+    }
+    let single = match &*arguments.command {
+        // A notebook is there, and a file can have any other name.
+        [] => file
+            .filter(|file| source::is_notebook(file) || !session.project.root().join(file).exists())
+            .and_then(source::function),
+        command => Some(single_command::command(command)),
+    };
+    let Some(Single { name, text }) = single else {
+        return source::of(session, "run", file, &arguments.parameters);
+    };
+    Ok(source::with(session, name.into(), Some(text), &arguments.parameters))
+}
+
+/// Whether the pipeline comes from another program, over stdin.
+fn is_on_stdin(arguments: &RunArguments) -> bool {
+    arguments.file.as_deref() == Some(Path::new(source::STDIN))
+}
+
+/// The pipeline of a program, which may send parameters before it.
+fn from_program(
+    session: &Session,
+    name: &Path,
+    arguments: &RunArguments,
+) -> Result<PipelineSource, Error> {
+    let mut source = source::on_stdin(session, name, &arguments.parameters)?;
+    if arguments.stdin_parameters {
+        let text = source.text.take().unwrap_or_default();
+        let (first, pipeline) = text.split_once('\n').unwrap_or((&text, ""));
+        source.values = serde_json::from_str(first).map_err(|error| {
+            let message = "the first line of stdin is no JSON object of parameters";
+            Error::new(Code::Usage, message).with_detail(error.to_string())
+        })?;
+        source.text = Some(pipeline.to_owned());
+    }
+    Ok(source)
 }

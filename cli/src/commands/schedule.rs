@@ -1,5 +1,7 @@
 //! `dagmar schedule`: pipelines that run by themselves, every night for example.
 
+mod cluster;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -11,14 +13,19 @@ use dagmar_common::record::RunSummary;
 use dagmar_runs::index;
 use jiff::Zoned;
 
-use crate::arguments::{ParameterArguments, ScheduleAction};
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::ParameterArguments;
 use crate::render::schedules::{self as render, Row};
 use crate::schedules::{self, Keeper, Note, name_of};
 use dagmar_standalone::Project;
 
-use super::{Session, recurring, source, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use crate::source;
+use clap::Args;
+use clap::Subcommand;
+use std::path::PathBuf;
 
 /// The tag of runs that began by themselves.
 const TAG: &str = "scheduled";
@@ -26,9 +33,59 @@ const TAG: &str = "scheduled";
 /// Variables that a run at night needs from the shell of the day.
 const KEPT: [&str; 4] = ["PATH", "VIRTUAL_ENV", "PYTHONPATH", "DAGMAR_DIR"];
 
+#[derive(Clone, Debug, Args)]
+pub struct ScheduleArguments {
+    #[command(subcommand)]
+    pub action: ScheduleAction,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum ScheduleAction {
+    /// Let systemd or cron run a pipeline at the times of its `schedule`
+    Install {
+        /// The pipeline; without it pipeline.yaml or pipeline.yml
+        file: Option<PathBuf>,
+        #[command(flatten)]
+        parameters: ParameterArguments,
+    },
+    /// Let a cluster run a pipeline at the times of its `schedule`: with --on
+    Add {
+        /// The pipeline; without it pipeline.yaml or pipeline.yml
+        file: Option<PathBuf>,
+        /// The beginning of the names of its runs; by default that of the file
+        #[arg(long)]
+        name: Option<String>,
+        /// Begin also while the run before still goes on; otherwise that time is left out
+        #[arg(long)]
+        overlap: bool,
+        /// Leave out times at which no coordinator was there, instead of a late run
+        #[arg(long)]
+        skip_missed: bool,
+        #[command(flatten)]
+        parameters: ParameterArguments,
+    },
+    /// List your schedules, with the next run of each and how the last one ended
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Run a pipeline by itself no more
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// The pipeline file, or the name of the schedule
+        schedule: PathBuf,
+    },
+    /// Run a scheduled pipeline at once, with the same surroundings as at its times
+    Start {
+        /// The name of the schedule
+        name: String,
+        /// Do nothing unless this is one of its times
+        #[arg(long, hide = true)]
+        if_due: bool,
+    },
+}
+
 pub fn perform(session: &Session, action: &ScheduleAction) -> Done {
     if let Some(cluster) = &session.cluster
-        && let Some(done) = recurring::perform(session, cluster, action)
+        && let Some(done) = cluster::perform(session, cluster, action)
     {
         return done;
     }

@@ -3,11 +3,31 @@
 use dagmar_common::error::{Code, Error};
 use dagmar_standalone::send::Transfer;
 
-use crate::arguments::SendArguments;
 use crate::failure::Done;
 use crate::follow::{self, Verbosity, View};
+use crate::options::AmountArguments;
+use crate::options::OutputFormat;
 use crate::render::plan::kept_steps;
 use crate::session::Session;
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct SendArguments {
+    /// The run, which has stopped: a name, the beginning of one, or @latest
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    /// The cluster: a name from `dagmar context`, HOST or HOST:PORT
+    pub context: String,
+    /// Return once the cluster has the run
+    #[arg(long)]
+    pub detach: bool,
+    /// Print the run log as JSON on stdout when the run has ended
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: OutputFormat,
+    #[command(flatten)]
+    pub amount: AmountArguments,
+}
 
 pub fn perform(session: &Session, arguments: &SendArguments) -> Done {
     let Some(cluster) = &session.cluster else {

@@ -7,7 +7,7 @@ use dagmar_proto::v1::RemoveRunsRequest;
 use dagmar_standalone::download;
 use dagmar_standalone::shell::StepShell;
 
-use crate::commands::runs;
+use crate::completion::runs;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::follow::{self, Verbosity, View};

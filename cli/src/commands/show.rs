@@ -9,17 +9,27 @@ use dagmar_common::record::json::Names;
 use dagmar_common::record::{RunLogEntry, RunState, RunSummary, words};
 use dagmar_daemon::clock;
 
-use crate::arguments::{OutputFormat, ShowArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::follow::retry_hint;
+use crate::options::OutputFormat;
 use crate::render::failure::Failures;
 use crate::render::metrics::Metrics;
 use crate::render::table::{self, Origin, Steps};
 use crate::session::{Session, Target, stdout};
+use clap::Args;
 
 /// The process of a local run may hold its lock for a moment after it was killed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug, Args)]
+pub struct ShowArguments {
+    /// RUN or RUN/STEP, where RUN is an id, a unique prefix, @latest, @failed or an exported file
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
 
 pub fn perform(session: &Session, arguments: &ShowArguments) -> Done {
     let target = session.resolve(&arguments.run)?;

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, Read, Write, stdin};
 use std::time::{Duration, Instant};
 
+use crate::options::OutputFormat;
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
@@ -13,13 +14,15 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::record::list::ListQuestion;
 use dagmar_common::record::words::format_count;
 
-use crate::arguments::TopArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::render::table::{self, RunRow};
 use crate::render::{queue, workers};
 
-use super::{Session, signals, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use clap::Args;
+use dagmar_standalone::signals;
 
 const EVERY: Duration = Duration::from_secs(1);
 /// How soon a key is heard.
@@ -32,7 +35,21 @@ const LIVE_MAX: usize = 200;
 /// Moves to the upper left corner and clears the screen below.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
+#[derive(Clone, Debug, Args)]
+pub struct TopArguments {
+    /// Print the screen once
+    #[arg(long)]
+    pub once: bool,
+    /// `json` prints the live runs, the workers and the queued steps once
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
+
 pub fn perform(session: &Session, arguments: &TopArguments) -> Done {
+    if arguments.output == OutputFormat::Json {
+        crate::session::print_json(&json(session)?)?;
+        return Ok(Exit::Success);
+    }
     let interrupts = signals::listen();
     let is_live = session.out.is_live && !arguments.once;
     let keys = if is_live { Keys::take() } else { None };
@@ -117,4 +134,18 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
         }
     }
     Ok(lines)
+}
+
+fn json(session: &Session) -> Result<serde_json::Value, Error> {
+    let live = ListQuestion { statuses: vec![RunStatus::Running], ..ListQuestion::default() };
+    let (runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
+    let (workers, queue) = match &session.cluster {
+        Some(cluster) => (cluster.workers()?, cluster.queue()?),
+        None => Default::default(),
+    };
+    Ok(serde_json::json!({
+        "live_runs": runs.iter().map(|run| run.run_id.as_str()).collect::<Vec<_>>(),
+        "workers": workers.iter().map(workers::json).collect::<Vec<_>>(),
+        "queue": queue.iter().map(queue::json).collect::<Vec<_>>(),
+    }))
 }

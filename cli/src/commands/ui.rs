@@ -24,11 +24,26 @@ use dagmar_coordinator::web;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;
 
-use crate::arguments::UiArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 
-use super::{Session, signals, stdout};
+use crate::session::Session;
+use crate::session::stdout;
+use clap::Args;
+use dagmar_standalone::signals;
+
+#[derive(Clone, Debug, Default, Args)]
+pub struct UiArguments {
+    /// A run, or a file from `dagmar export`; by default the list of runs
+    #[arg(value_name = "RUN|FILE", add = crate::completion::runs_and_files())]
+    pub run: Option<String>,
+    /// The port of the page; a free one unless given
+    #[arg(long, default_value_t = 0, hide_default_value = true)]
+    pub port: u16,
+    /// Print the address, and open no browser
+    #[arg(long)]
+    pub no_browser: bool,
+}
 
 pub fn perform(session: &Session, arguments: &UiArguments) -> Done {
     let target = arguments.run.as_deref().map(|run| session.resolve(run)).transpose()?;

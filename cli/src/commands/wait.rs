@@ -2,11 +2,33 @@
 
 use std::time::Instant;
 
-use crate::arguments::WaitArguments;
 use crate::exit::Exit;
 use crate::failure::Done;
 use crate::follow::{self, Verbosity, View};
+use crate::options::AmountArguments;
+use crate::options::OutputFormat;
 use crate::session::Session;
+use clap::Args;
+use dagmar_common::time::Span;
+
+#[derive(Clone, Debug, Args)]
+pub struct WaitArguments {
+    /// The runs: names, the beginnings of names, or @latest
+    #[arg(required = true, add = crate::completion::runs())]
+    pub runs: Vec<String>,
+    /// Give up after this time, such as 90s, 10m or 2h; the runs continue
+    #[arg(long, value_name = "TIME", value_parser = crate::options::length)]
+    pub timeout: Option<Span>,
+    /// Print the output of steps while they run
+    #[arg(long, conflicts_with = "quiet")]
+    pub logs: bool,
+    /// Print the run log of each run as JSON when it has ended
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(hide_default_value = true)]
+    pub output: OutputFormat,
+    #[command(flatten)]
+    pub amount: AmountArguments,
+}
 
 pub fn perform(session: &Session, arguments: &WaitArguments) -> Done {
     let deadline = arguments.timeout.map(|timeout| Instant::now() + timeout.as_std());

@@ -7,12 +7,25 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{RunLogEntry, RunState, spread};
 
-use crate::arguments::{OutputFormat, WhyArguments};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
 use crate::render::text::{escaped, step_name};
 
 use crate::session::{Session, Target, stdout};
+use clap::Args;
+
+#[derive(Clone, Debug, Args)]
+pub struct WhyArguments {
+    /// A run, or RUN/STEP
+    #[arg(add = crate::completion::runs())]
+    pub run: String,
+    /// Explain the cache hit or miss of a step with `cache: true`
+    #[arg(long)]
+    pub cache: bool,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+}
 
 pub fn perform(session: &Session, arguments: &WhyArguments) -> Done {
     let target = session.resolve(&arguments.run)?;

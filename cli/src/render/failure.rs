@@ -8,8 +8,6 @@ use super::items::Items;
 use super::text::{self, cut, cut_inside, escaped, wrapped};
 use crate::reference::bracketed;
 
-/// Lines of the report; the caller adds one for `dagmar show`.
-pub const LINES_MAX: usize = 14;
 /// Failed steps that are named.
 const STEPS_MAX: usize = 5;
 /// Columns that a name has at least.
@@ -223,7 +221,7 @@ mod tests {
         let mut entries = vec![RunLogEntry::Alike(alike)];
         entries.extend((0..9).map(|_| RunLogEntry::Node(node.clone())));
         let lines = rendered(&entries, Screen { width: 40, ..Screen::plain() });
-        assert_eq!(lines.len(), LINES_MAX);
+        assert_eq!(lines.len(), 14);
         assert!(lines.iter().all(|line| super::super::text::width(line) <= 48), "{lines:#?}");
         assert_eq!(lines[1], "  m[0].work  time limit  attempt 2, aft…");
         assert_eq!(lines[4], "  | line 39");

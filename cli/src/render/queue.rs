@@ -3,6 +3,7 @@
 use dagmar_common::graph::Placement;
 use dagmar_common::record::words::{format_count, format_needs};
 use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
 
 use super::Screen;
 use super::table::{Cell, Table};
@@ -40,6 +41,30 @@ fn workers(kind: &v1::WaitingSteps) -> String {
     let there = all.iter().filter(|(count, _)| *count > 0);
     let told: Vec<_> = there.map(|(count, how)| format!("{count} {how}")).collect();
     if told.is_empty() { format_count(0, "worker") } else { told.join(", ") }
+}
+
+pub fn json(kind: &v1::WaitingSteps) -> Json {
+    let limit = kind
+        .time_limit
+        .as_ref()
+        .map(|time| dagmar_proto::convert::span(time).0 as f64 / 1_000_000.0);
+    let resources = kind.resources.iter().map(|one| (one.name.clone(), Json::from(one.amount)));
+    let labels = kind.labels.iter().map(|one| (one.key.clone(), Json::from(&*one.value)));
+    json!({
+        "steps": kind.steps,
+        "cpus": f64::from(kind.cpu_millis) / 1_000.0,
+        "resources": resources.collect::<Json>(),
+        "labels": labels.collect::<Json>(),
+        "time_limit": limit,
+        "workers": {
+            "busy": kind.busy_workers,
+            "too_small": kind.small_workers,
+            "without_labels": kind.unlabelled_workers,
+            "draining": kind.draining_workers,
+            "away": kind.away_workers,
+            "unhealthy": kind.unhealthy_workers,
+        },
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use anstyle::{AnsiColor, Style};
 
 use dagmar_common::record::{NodeStatus, RunStatus};
 
-use crate::arguments::ColorChoice;
+use crate::options::ColorChoice;
 
 /// Narrower terminals are treated as this wide, and wrap.
 const WIDTH_MIN: usize = 20;

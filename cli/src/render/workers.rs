@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use dagmar_common::graph::SecretPlace;
 use dagmar_common::record::words::format_bytes;
 use dagmar_proto::v1;
+use serde_json::{Value as Json, json};
 
 use super::Screen;
 use super::screen::{AWAY, DRAINING, LOST, Mark, READY, UNHEALTHY};
@@ -80,4 +81,27 @@ pub fn id_text(worker: &v1::WorkerSummary) -> String {
         let _ = write!(text, "{byte:02x}");
     }
     text
+}
+
+pub fn json(worker: &v1::WorkerSummary) -> Json {
+    let amounts = |all: &[v1::NamedAmount]| -> Json {
+        all.iter().map(|one| (one.name.clone(), Json::from(one.amount))).collect()
+    };
+    let labels: Json =
+        worker.labels.iter().map(|one| (one.key.clone(), Json::from(one.value.clone()))).collect();
+    json!({
+        "name": worker.name,
+        "id": id_text(worker),
+        "status": status_word(worker),
+        "unhealthy_reason": worker.unhealthy_reason,
+        "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
+        "drains": worker.drains,
+        "steps": worker.leases,
+        "cpus": f64::from(worker.cpu_millis) / 1_000.0,
+        "cpus_used": worker.cpu_millis_used as f64 / 1_000.0,
+        "resources": amounts(&worker.resources),
+        "resources_used": amounts(&worker.resources_used),
+        "labels": labels,
+        "version": worker.program_version,
+    })
 }

@@ -316,7 +316,7 @@ impl From<DestinationRefusal> for Error {
         let mut error = match refusal.reason {
             Reason::Invalid(_) | Reason::Unset(_) => {
                 return Error::new(Code::Usage, message)
-                    .with_help(format!("dagmar config check    shows the {kind} of a run"));
+                    .with_help(format!("dagmar lint -c FILE    shows the {kind} of a run"));
             }
             Reason::Unknown(_) => Error::new(Code::Usage, message)
                 .with_detail("the operator of a cluster defines names; a local run has none"),

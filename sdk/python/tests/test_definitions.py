@@ -188,6 +188,6 @@ def test_sdk_covers_the_schema(project: Project, definition: str, class_name: st
             *inspect.signature(cls).parameters,
             *option_names(getattr(cls, "options", cls)),
         }
-    schema = json.loads(project.dagmar("schema").stdout)
+    schema = json.loads(project.dagmar("compile", "--schema").stdout)
     keys = set(schema["definitions"][definition]["properties"])
     assert keys - supported - expressed_differently == set()

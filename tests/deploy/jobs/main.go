@@ -1,4 +1,4 @@
-// Command jobs checks the documents of `dagmar scale` against the types of Nomad and Kubernetes:
+// Command jobs checks the documents of `dagmar worker scale` against the types of Nomad and Kubernetes:
 // unknown keys and values of a wrong type. Neither of the two is needed.
 package main
 

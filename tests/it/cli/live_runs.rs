@@ -275,17 +275,17 @@ fn a_step_cannot_change_the_parameters_of_others() {
 fn the_program_carries_its_documentation() {
     let project = TestProject::new();
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let listed = project.dagmar(&["docs"]).out;
+    let listed = project.dagmar(&["help", "guides"]).out;
     for page in std::fs::read_dir(folder).expect("there are pages") {
         let path = page.expect("it can be read").path();
         if path.extension().is_some_and(|ending| ending == "md") {
             let name = path.file_stem().expect("it has a name").to_string_lossy().into_owned();
             assert!(listed.contains(&format!("{name} ")), "no {name} in {listed}");
             let text = std::fs::read_to_string(&path).expect("it is text");
-            assert_eq!(project.dagmar(&["docs", &name]).out, text);
+            assert_eq!(project.dagmar(&["help", &format!("{name}.md")]).out, text);
         }
     }
-    let about = project.dagmar(&["docs", "sbatch"]);
+    let about = project.dagmar(&["help", "sbatch"]);
     assert!(about.out.contains("scale             Slurm\n"), "{about:?}");
-    assert!(project.dagmar(&["docs", "no such word"]).err.contains("dagmar docs"));
+    assert!(project.dagmar(&["help", "no such word"]).err.contains("dagmar help guides"));
 }

@@ -26,7 +26,7 @@ fn pipelines_and_configurations_on_pages_are_correct() {
             }
             let project = TestProject::new();
             project.write("config.yaml", &block);
-            let said = project.dagmar(&["config", "check", "config.yaml"]);
+            let said = project.dagmar(&["lint", "-c", "config.yaml"]);
             assert!(said.code == Some(0) && !said.err.contains("warning"), "{place}: {said:?}");
         }
     }

@@ -46,7 +46,7 @@ fn logs_and_files_of_a_run_lie_where_scripts_look_for_them() {
     assert_eq!((&log["run_id"], &log["status"]), (&"r".into(), &"SUCCESS".into()));
     assert_eq!(log["run_config"]["catalog_handler"]["catalog_location"], "kept/files");
 
-    let check = with_variables(&project, &place, &["config", "check", "prod.yaml"]);
+    let check = with_variables(&project, &place, &["lint", "-c", "prod.yaml"]);
     let lines =
         ["files     prod.yaml", "and a copy in kept/files/RUN/PATH", ".run_log_store/RUN.json"];
     for line in lines {
@@ -127,7 +127,7 @@ fn a_newcomer_gets_a_pipeline_that_runs_and_a_schema_for_the_editor() {
     let first = text.lines().next().unwrap_or_default();
     let schema = first.strip_prefix("# yaml-language-server: $schema=").expect("editors read it");
     let schema: Json = serde_json::from_str(&project.read(schema)).expect("it is JSON");
-    let printed = project.dagmar(&["schema"]);
+    let printed = project.dagmar(&["compile", "--schema"]);
     assert_eq!(serde_json::from_str::<Json>(&printed.out).ok(), Some(schema));
     let run = project.dagmar(&["run", "--run-id", "r"]);
     assert_eq!(run.code, Some(0), "{}", run.err);
@@ -140,10 +140,10 @@ fn a_newcomer_gets_a_pipeline_that_runs_and_a_schema_for_the_editor() {
 #[test]
 fn codes_and_keys_are_explained() {
     let project = TestProject::new();
-    let said = project.dagmar(&["explain", "E0102"]);
+    let said = project.dagmar(&["help", "E0102"]);
     assert!(said.out.starts_with("E0102 (") && said.out.contains("key"), "{}", said.out);
-    let said = project.dagmar(&["explain", "retry"]);
+    let said = project.dagmar(&["help", "retry"]);
     assert!(said.out.contains("max_attempts"), "{}", said.out);
-    let said = project.dagmar(&["explain", "nonsense"]);
+    let said = project.dagmar(&["help", "nonsense"]);
     assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{}", said.err);
 }

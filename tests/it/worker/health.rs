@@ -33,7 +33,7 @@ fn a_worker_below_its_floor_takes_no_steps_and_says_why() {
     assert_eq!(cluster.dagmar(&["run", "--detach", "--run-id", "r"]).code, Some(0));
     let why = cluster.dagmar(&["why", "r"]).out;
     assert!(why.contains(&format!("full: unhealthy: {reason}")), "{why}");
-    assert!(cluster.dagmar(&["queue"]).out.contains("1 unhealthy"));
+    assert!(cluster.dagmar(&["top"]).out.contains("1 unhealthy"));
     let _healthy = ready_worker(&cluster, "healthy");
     assert_eq!(cluster.dagmar(&["wait", "r"]).code, Some(0));
     assert_eq!(workers_of(&cluster, "r"), ["healthy"]);

@@ -93,7 +93,7 @@ fn each_step_finds_the_worker_that_has_what_it_needs() {
     assert!(devices == ["0", "1"] || devices == ["1", "0"], "{seen:?}");
     let why = cluster.dagmar(&["why", "r/three"]);
     assert!(why.out.contains("big: has 0 gpus free"), "{why:?}");
-    let queue = cluster.dagmar(&["queue"]);
+    let queue = cluster.dagmar(&["top"]);
     let row = "1      0.1 cpus and 1 gpu";
     assert!(queue.out.contains(row) && queue.out.contains("1 busy, 1 too small"), "{queue:?}");
     cluster.project.write("go", "");

@@ -1,4 +1,4 @@
-//! `dagmar scale`: workers as jobs of a scheduler, here a program that runs them as processes.
+//! `dagmar worker scale`: workers as jobs of a scheduler, here a program that runs them as processes.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -43,7 +43,7 @@ pub fn program(project: &TestProject, name: &str, text: &str) {
 /// Starts a scaler that finds the programs of the room.
 fn scale(cluster: &Cluster, more: &[&str]) -> RunningCommand {
     let mut command =
-        cluster.project.command(&[&["scale", "--on", &cluster.address], more].concat());
+        cluster.project.command(&[&["worker", "scale", "--on", &cluster.address], more].concat());
     let path = std::env::var("PATH").unwrap_or_default();
     command.env("PATH", format!("{}:{path}", cluster.project.path("").display()));
     command.env("EXAMPLE", example("plugins/dagmar-background"));
@@ -154,7 +154,7 @@ fn names_of_secrets_reach_the_jobs(cluster: &Cluster) {
         ("slurm", "KEY=hush", "without a value"),
     ] {
         let mut command =
-            cluster.project.command(&["scale", "--on", &cluster.address, "--dry-run"]);
+            cluster.project.command(&["worker", "scale", "--on", &cluster.address, "--dry-run"]);
         command.args(["--with", with, "--secret", secret, "--image", "i", "--worker-token", "t"]);
         command.env("KEY", "hush");
         let said = RunningCommand::start(command).end();

@@ -37,7 +37,7 @@ impl RunSink for Notifier {
             _ => failed_steps((run.entries)())?,
         };
         self.notify(&ended(&summary, &failed))
-            .map_err(|error| error.with_help("dagmar config check    shows the notifier"))
+            .map_err(|error| error.with_help("dagmar lint -c FILE    shows the notifier"))
     }
 
     fn notify(&self, event: &Json) -> Result<(), Error> {

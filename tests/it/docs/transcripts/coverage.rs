@@ -10,7 +10,7 @@ use super::scenes::SCENES;
 const WHOLE_PAGES: [(&str, &str, &str); 6] = [
     ("docs/argo-tutorial.md", "console", "tests/system/argo.rs"),
     ("docs/argo-tutorial.md", "python", "tests/system/argo.rs"),
-    ("docs/commands.md", "", "cli/src/arguments/page.rs"),
+    ("docs/commands.md", "", "cli/src/commands/reference_page.rs"),
     ("docs/python-reference.md", "python", "sdk/python/tests/test_docs.py"),
     ("docs/rust.md", "rust,no_run", "sdk/rust/src/lib.rs"),
     ("docs/sdk.md", "python", "sdk/python/tests/test_docs.py"),

@@ -1,4 +1,4 @@
-//! `dagmar docs`: the pages of the documentation, which the program carries.
+//! The guides in `docs/`, which are compiled into the program.
 
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -7,36 +7,25 @@ use std::process::{Command, Stdio};
 use dagmar_common::error::{Code, Error, shown};
 use flate2::read::ZlibDecoder;
 
-use crate::exit::Exit;
-use crate::failure::Done;
-
-use super::{Session, stdout};
+use crate::session::stdout;
 
 /// Packed by `build.rs`.
 const PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/docs"));
 
-/// The texts of the pages by their names.
-type Pages = BTreeMap<String, String>;
+/// The text of each guide, by name.
+pub type Pages = BTreeMap<String, String>;
 
-pub fn perform(session: &Session, wanted: Option<&str>) -> Done {
-    let pages: Pages = serde_json::from_reader(ZlibDecoder::new(PACKED))
-        .map_err(|error| Error::new(Code::Internal, format!("the pages are damaged: {error}")))?;
-    let text = match wanted {
-        None => {
-            session.hint("dagmar docs PAGE    shows one of these");
-            list(pages.iter().map(|(name, text)| (&**name, title(text))))
-        }
-        Some(wanted) => match pages.get(wanted.trim_end_matches(".md")) {
-            Some(text) => text.clone(),
-            None => sections_about(&pages, wanted)?,
-        },
-    };
-    show(&text)?;
-    Ok(Exit::Success)
+pub fn load() -> Result<Pages, Error> {
+    serde_json::from_reader(ZlibDecoder::new(PACKED))
+        .map_err(|error| Error::new(Code::Internal, format!("the guides are damaged: {error}")))
+}
+
+pub fn index(pages: &Pages) -> String {
+    list(pages.iter().map(|(name, text)| (&**name, title(text))))
 }
 
 /// The sections with a word, each with its page.
-fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
+pub fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
     let folded = word.to_lowercase();
     let mut found = Vec::new();
     for (name, text) in pages {
@@ -49,8 +38,10 @@ fn sections_about(pages: &Pages, word: &str) -> Result<String, Error> {
         }
     }
     if found.is_empty() {
-        let message = format!("no page is about {}", shown(word));
-        return Err(Error::new(Code::NotFound, message).with_help("dagmar docs    lists all pages"));
+        let message = format!("there is no help about {}", shown(word));
+        return Err(
+            Error::new(Code::NotFound, message).with_help("dagmar help guides    lists all guides")
+        );
     }
     Ok(list(found.into_iter()))
 }
@@ -64,7 +55,7 @@ fn list<'t>(rows: impl Iterator<Item = (&'t str, &'t str)>) -> String {
 }
 
 /// Shows a text with the user's pager, if somebody reads it on a terminal.
-fn show(text: &str) -> Result<(), std::io::Error> {
+pub fn show(text: &str) -> Result<(), std::io::Error> {
     if !std::io::stdout().is_terminal() {
         let mut out = stdout();
         out.write_all(text.as_bytes())?;

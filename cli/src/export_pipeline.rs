@@ -10,10 +10,10 @@ use dagmar_common::value::Value;
 use dagmar_storage::files;
 use serde_json::json;
 
-use crate::arguments::OutputFormat;
 use crate::compiled;
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
 use crate::pipeline::{self, ExportTarget};
 use crate::pipeline::{Compiled, PipelineSource};
 use crate::render::text::escaped;
@@ -22,7 +22,8 @@ use dagmar_standalone::code::{self, CodeSnapshot};
 use dagmar_standalone::exported::{Depot, Plan};
 use dagmar_standalone::git;
 
-use super::{Session, stdout};
+use crate::session::Session;
+use crate::session::stdout;
 
 /// Writes a pipeline for the engine that the configuration selects, to a file or to the one that is
 /// named there. `wanted` is the name of the engine, if the command line has one. `answer` is the

@@ -12,12 +12,15 @@ use dagmar_proto::v1;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use super::{Session, source, stdout};
-use crate::arguments::{ParameterArguments, ScheduleAction};
+use super::ScheduleAction;
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};
+use crate::options::ParameterArguments;
 use crate::render::schedules::{Last, Recurring, moment, recurring};
 use crate::render::text::escaped;
+use crate::session::Session;
+use crate::session::stdout;
+use crate::source;
 use crate::submission;
 use dagmar_client::Client;
 use dagmar_standalone::git;

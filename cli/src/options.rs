@@ -1,26 +1,54 @@
-//! Arguments of `dagmar ls`, `dagmar wait`, `dagmar rm`, and of the owner of a detached run.
+//! Options and value parsers that several commands share.
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::ValueEnum;
 use dagmar_common::graph::parse_bytes;
+use dagmar_common::record::RunStatus;
+use dagmar_common::record::RunSummary;
 use dagmar_common::record::list::ListQuestion;
-use dagmar_common::record::{RunStatus, RunSummary};
-use dagmar_common::time::{Span, WallTime};
+use dagmar_common::time::Span;
+use dagmar_common::time::WallTime;
+use std::path::PathBuf;
 
-use super::{AmountArguments, OutputFormat};
-use crate::commands::runs;
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum ColorChoice {
+    #[default]
+    Auto,
+    Always,
+    Never,
+}
 
-#[derive(Clone, Debug, Args)]
-pub struct LsArguments {
-    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
-    /// Show all runs, not only the newest
-    #[arg(long)]
-    pub all: bool,
-    /// Print run ids and nothing else
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub enum OutputFormat {
+    /// For people
+    #[default]
+    Table,
+    /// For programs: nothing but JSON on stdout
+    Json,
+}
+
+/// How much a command prints of a run that it follows.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct AmountArguments {
+    /// Print the run id and nothing else
     #[arg(short, long)]
     pub quiet: bool,
-    #[command(flatten)]
-    pub filter: RunFilter,
+    /// Print every change of every step
+    #[arg(short, long)]
+    pub verbose: bool,
+}
+
+#[derive(Clone, Debug, Default, Args)]
+pub struct ParameterArguments {
+    /// A parameter; a declared type decides how the value is read. Repeat the flag for more
+    #[arg(short = 'p', long = "param", value_name = "NAME=VALUE")]
+    pub param: Vec<String>,
+    /// A YAML or JSON file of parameters; -p wins over it
+    #[arg(long, value_name = "FILE")]
+    pub params: Option<PathBuf>,
+    /// A file that selects services, such as the stores of files and run logs
+    #[arg(short, long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
 }
 
 /// Conditions that all have to hold.
@@ -38,94 +66,6 @@ pub struct RunFilter {
     /// Runs that began within this time (12h, 7d), or since a day (2026-12-24)
     #[arg(long, value_name = "TIME", value_parser = since)]
     pub since: Option<WallTime>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum StateChoice {
-    Running,
-    /// The word of the API fits, too.
-    #[value(alias = "succeeded")]
-    Done,
-    Failed,
-    Cancelled,
-    Interrupted,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct MetricsArguments {
-    /// The runs: names, the beginnings of names, or @latest; without any, the newest ones
-    #[arg(add = runs())]
-    pub runs: Vec<String>,
-    #[arg(short, long, value_enum, default_value_t = MetricsFormat::Table)]
-    pub output: MetricsFormat,
-    #[command(flatten)]
-    pub filter: RunFilter,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum MetricsFormat {
-    Table,
-    Json,
-    /// A chart with a curve for each run
-    Svg,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct WaitArguments {
-    /// The runs: names, the beginnings of names, or @latest
-    #[arg(required = true, add = runs())]
-    pub runs: Vec<String>,
-    /// Give up after this time, such as 90s, 10m or 2h; the runs continue
-    #[arg(long, value_name = "TIME", value_parser = length)]
-    pub timeout: Option<Span>,
-    /// Print the output of steps while they run
-    #[arg(long, conflicts_with = "quiet")]
-    pub logs: bool,
-    /// Print the run log of each run as JSON when it has ended
-    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    #[arg(hide_default_value = true)]
-    pub output: OutputFormat,
-    #[command(flatten)]
-    pub amount: AmountArguments,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct RemoveArguments {
-    /// The runs: names, the beginnings of names, or @latest
-    #[arg(conflicts_with_all = ["before", "keep", "keep_size", "state", "pipeline"])]
-    #[arg(conflicts_with_all = ["tag", "since"])]
-    pub runs: Vec<String>,
-    /// Runs that ended before this time (30d), or before a day (2026-12-24)
-    #[arg(long, value_name = "TIME", value_parser = since)]
-    pub before: Option<WallTime>,
-    /// Keep the newest of the runs that fit all other conditions
-    #[arg(long, value_name = "N")]
-    pub keep: Option<u64>,
-    /// Keep the newest of these runs that fit in SIZE (20GB) with their files
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    pub keep_size: Option<u64>,
-    #[command(flatten)]
-    pub filter: RunFilter,
-    /// Print the selected runs without removing them
-    #[arg(long)]
-    pub dry_run: bool,
-    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
-    /// Print run ids and nothing else
-    #[arg(short, long)]
-    pub quiet: bool,
-}
-
-#[derive(Clone, Debug, Args)]
-pub struct DiffArguments {
-    /// A run: its name, the beginning of one, or @latest
-    #[arg(add = runs())]
-    pub one: String,
-    /// The run to compare it with
-    #[arg(add = runs())]
-    pub other: String,
-    #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
-    pub output: OutputFormat,
 }
 
 impl RunFilter {
@@ -166,7 +106,18 @@ impl RunFilter {
     }
 }
 
-fn since(text: &str) -> Result<WallTime, String> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum StateChoice {
+    Running,
+    /// The word of the API fits, too.
+    #[value(alias = "succeeded")]
+    Done,
+    Failed,
+    Cancelled,
+    Interrupted,
+}
+
+pub fn since(text: &str) -> Result<WallTime, String> {
     let now = jiff::Zoned::now();
     let length = text.parse::<jiff::Span>().ok().and_then(|span| now.checked_sub(span).ok());
     let day = || text.parse::<jiff::civil::Date>().ok()?.to_zoned(now.time_zone().clone()).ok();
@@ -176,13 +127,13 @@ fn since(text: &str) -> Result<WallTime, String> {
     Ok(WallTime(since.as_microsecond()))
 }
 
-fn length(text: &str) -> Result<Span, String> {
+pub fn length(text: &str) -> Result<Span, String> {
     let length = text.parse::<jiff::SignedDuration>().ok();
     let length = length.and_then(|length| std::time::Duration::try_from(length).ok());
     length.map(Span::from).ok_or_else(|| "a length of time is written 90s, 10m or 2h".to_owned())
 }
 
-fn size(text: &str) -> Result<u64, &'static str> {
+pub fn size(text: &str) -> Result<u64, &'static str> {
     parse_bytes(text).ok_or("a size is written 500MB, 20GB or 1.5TB")
 }
 

@@ -1,18 +1,59 @@
 //! `dagmar worker ls|drain|remove`: the workers of a cluster.
 
+mod scale;
+
 use std::io::Write;
 use std::path::Path;
 
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_proto::v1;
-use serde_json::{Value as Json, json};
 
-use crate::arguments::{OutputFormat, WorkerAction};
 use crate::exit::Exit;
 use crate::failure::Done;
+use crate::options::OutputFormat;
 use crate::render::workers::{self, id_text};
 
-use super::{Session, nearest, stdout};
+use crate::session::Session;
+use crate::session::nearest;
+use crate::session::stdout;
+use clap::Args;
+use clap::Subcommand;
+use dagmar_worker::daemon::WorkerArguments;
+
+#[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub struct WorkerCommand {
+    #[command(flatten)]
+    pub daemon: WorkerArguments,
+    #[command(subcommand)]
+    pub action: Option<WorkerAction>,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub enum WorkerAction {
+    /// List the workers of a cluster, with what they have and what is in use
+    #[command(visible_alias = "list")]
+    Ls {
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Table)]
+        output: OutputFormat,
+    },
+    /// Give a worker no more steps; those that run go on to their end
+    Drain {
+        /// Name of the worker, or the beginning of its id
+        worker: String,
+        /// Give it steps again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Forget a worker that will not come back; its steps run again elsewhere
+    #[command(visible_alias = "rm")]
+    Remove {
+        /// Name of the worker, or the beginning of its id
+        worker: String,
+    },
+    /// Start workers as jobs of Slurm, Nomad or Kubernetes, as many as queued steps need
+    Scale(Box<scale::ScaleArguments>),
+}
 
 /// Asks the coordinator at `on`; without an address, the one on this machine.
 pub fn perform(
@@ -21,29 +62,35 @@ pub fn perform(
     token_file: Option<&Path>,
     action: &WorkerAction,
 ) -> Done {
-    let (_, client) = nearest(on, token_file)?;
-    let known = client.workers()?;
+    let connect = || {
+        let (_, client) = nearest(on, token_file)?;
+        client.workers().map(|workers| (client, workers))
+    };
     let mut out = stdout();
     match action {
-        WorkerAction::Ls { output: OutputFormat::Json } => {
-            let all: Vec<Json> = known.iter().map(as_json).collect();
-            serde_json::to_writer_pretty(&mut out, &all).map_err(std::io::Error::from)?;
-            writeln!(out)?;
+        WorkerAction::Scale(arguments) => {
+            return scale::perform(session, on, token_file, arguments);
         }
-        WorkerAction::Ls { output: OutputFormat::Table } if known.is_empty() => {
-            session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
-        }
-        WorkerAction::Ls { output: OutputFormat::Table } => {
-            for line in workers::table(&known, &session.out) {
-                writeln!(out, "{line}")?;
+        WorkerAction::Ls { output } => {
+            let (_, known) = connect()?;
+            if *output == OutputFormat::Json {
+                crate::session::print_json(&known.iter().map(workers::json).collect())?;
+            } else if known.is_empty() {
+                session.hint("no worker has joined yet: dagmar worker --join ADDRESS");
+            } else {
+                workers::table(&known, &session.out)
+                    .iter()
+                    .try_for_each(|line| writeln!(out, "{line}"))?;
             }
         }
         WorkerAction::Drain { worker, undo } => {
+            let (client, known) = connect()?;
             let found = choose(&known, worker)?;
             client.drain_worker(&found.worker_id, *undo)?;
             writeln!(out, "{}", drained(found, *undo))?;
         }
         WorkerAction::Remove { worker } => {
+            let (client, known) = connect()?;
             let found = choose(&known, worker)?;
             client.remove_worker(&found.worker_id)?;
             writeln!(out, "{} is removed; its steps run again elsewhere", found.name)?;
@@ -84,29 +131,6 @@ pub fn choose<'a>(
                 .with_detail(format!("name one by its id: {}", ids.collect::<Vec<_>>().join(", "))))
         }
     }
-}
-
-fn as_json(worker: &v1::WorkerSummary) -> Json {
-    let amounts = |all: &[v1::NamedAmount]| -> Json {
-        all.iter().map(|one| (one.name.clone(), Json::from(one.amount))).collect()
-    };
-    let labels: Json =
-        worker.labels.iter().map(|one| (one.key.clone(), Json::from(one.value.clone()))).collect();
-    json!({
-        "name": worker.name,
-        "id": id_text(worker),
-        "status": workers::status_word(worker),
-        "unhealthy_reason": worker.unhealthy_reason,
-        "lost_after_seconds": worker.lost_after.as_ref().map(|time| time.seconds),
-        "drains": worker.drains,
-        "steps": worker.leases,
-        "cpus": f64::from(worker.cpu_millis) / 1_000.0,
-        "cpus_used": worker.cpu_millis_used as f64 / 1_000.0,
-        "resources": amounts(&worker.resources),
-        "resources_used": amounts(&worker.resources_used),
-        "labels": labels,
-        "version": worker.program_version,
-    })
 }
 
 #[cfg(test)]
