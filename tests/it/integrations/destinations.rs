@@ -131,7 +131,7 @@ fn an_invalid_url_is_refused_at_submission() {
         assert_refused(&cluster, &json!({"notifier": {"target": {"url": url}}}), "is invalid");
         assert_refused(&cluster, &json!({"tracker": {"target": {"url": url}}}), "is invalid");
     }
-    assert_refused(&cluster, &json!([]), "must be a JSON object");
+    assert_refused(&cluster, &json!([]), "invalid type: sequence");
     assert_eq!(cluster.dagmar(&["run"]).code, Some(0));
 }
 
