@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::envelope::{MAGIC, PRERELEASE_MAGIC};
+use dagmar_common::envelope::{Kind, MAGIC, PRERELEASE_MAGIC};
 use dagmar_proto::convert::from_status;
 use dagmar_proto::v1::ListRunsRequest;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -21,12 +21,15 @@ fn contents(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     fs::read(path).into_iter().map(|bytes| (path.to_owned(), bytes)).collect()
 }
 
-/// Gives all envelopes below `path` the old magic, and checks that each command refuses them.
+/// Gives the envelopes below `path` the old magic, and checks that each command refuses them.
 #[track_caller]
 fn check(project: &TestProject, path: &str, commands: &[&[&str]]) {
     let path = project.path(path);
     for (file, mut bytes) in contents(&path) {
-        let starts = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&MAGIC));
+        // A code snapshot is named by its hash, so a changed one would count as damaged.
+        let snapshot = [&MAGIC[..], &(Kind::CodeSnapshot as u16).to_le_bytes()].concat();
+        let is_envelope = |rest: &[u8]| rest.starts_with(&MAGIC) && !rest.starts_with(&snapshot);
+        let starts = (0..bytes.len()).filter(|at| is_envelope(&bytes[*at..]));
         for at in starts.collect::<Vec<_>>() {
             bytes[at..at + MAGIC.len()].copy_from_slice(&PRERELEASE_MAGIC);
         }
