@@ -56,7 +56,7 @@ fn a_run_that_failed_here_goes_on_on_a_cluster() {
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\n");
     assert_eq!(project.dagmar(&["logs", "r/each[0].ask"]).out, "Oslo\n", "from before it was sent");
     project.write("done", "");
-    let ended = project.dagmar(&["retry", "r"]);
+    let ended = project.dagmar(&["retry", "r", "--keep-successful"]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.err.contains("3 steps keep their results"), "{ended:?}");
     assert_eq!(project.dagmar(&["logs", "r/tell"]).out, "raw 7 20000\nraw 7 20000\n");

@@ -54,8 +54,8 @@ pub const SCENES: &[Scene] = &[
         page: "README.md",
         section: "Try again after a failure",
         before: "
-            echo 'steps: {a: {command: echo}, b: {needs: [a], command: test -e fixed}}' > etl.yaml
-            dagmar run etl.yaml --run-id etl-7 -q || touch fixed",
+            echo 'steps: {a: {command: echo}, load: {needs: [a], command: cat input.csv}}' > etl.yaml
+            dagmar run etl.yaml --run-id etl-7 -q || touch input.csv",
         words: &[("998 steps keep their results", "1 step keeps its result")],
     },
     Scene {
@@ -86,18 +86,19 @@ pub const SCENES: &[Scene] = &[
     },
     Scene {
         page: "docs/cli.md",
-        section: "A changed pipeline for a run",
+        section: "Retry a run",
         before: "
             echo 'steps:
               load: {command: echo}
-              report: {needs: [load], command: exit 1}
+              report: {needs: [load], command: sh report.sh}
               send: {needs: [report], command: echo}' > night.yaml
-            dagmar run night.yaml --run-id night-3 -q || sed -i 's/exit 1/exit 0/' night.yaml",
+            printf '#\\n#\\nexit 1\\n' > report.sh
+            dagmar run night.yaml --isolated --run-id night-3 -q || sed -i s/1/0/ report.sh",
         words: &[("41 steps keep their results", "1 step keeps its result")],
     },
     Scene {
         page: "docs/cli.md",
-        section: "The results of an earlier run",
+        section: "Reuse the results of another run",
         before: "dagmar run pipeline.yaml -q; sed -i 's/echo clean/echo cleaner/' pipeline.yaml",
         words: &[("700 results", "2 results")],
     },
