@@ -11,7 +11,8 @@ use dagmar_client::{Client, contexts};
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
 use dagmar_proto::v1;
-use dagmar_standalone::{Directory, Project, bundle};
+use dagmar_standalone::bundle::{self, OpenBundle};
+use dagmar_standalone::{Directory, Project};
 
 use crate::failure::Failure;
 use crate::options::ColorChoice;
@@ -27,8 +28,8 @@ pub struct Session {
     pub directory: Directory,
     /// The coordinator whose runs are meant; None means the runs of this directory.
     pub cluster: Option<Arc<Client>>,
-    /// The bundle that the service reads, as the user named it.
-    pub bundle: Option<String>,
+    /// The bundle that the service reads, if any.
+    pub bundle: Option<Arc<OpenBundle>>,
     pub color: ColorChoice,
     pub out: Screen,
     pub err: Screen,
@@ -86,8 +87,9 @@ impl Session {
 
     /// The same session for the run in a bundle.
     pub fn on_bundle(&self, file: &str) -> Result<Self, Error> {
-        let service = bundle::open(Path::new(file), self.notices())?.service();
-        Ok(Session { service, bundle: Some(file.to_owned()), cluster: None, ..self.clone() })
+        let bundle = Arc::new(bundle::open(file, self.notices())?);
+        let service = bundle.service.clone();
+        Ok(Session { service, bundle: Some(bundle), cluster: None, ..self.clone() })
     }
 
     /// The same session for the runs of its project's directory.

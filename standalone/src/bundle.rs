@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 use std::sync::Arc;
 
 use dagmar_api::{Notices, RunService, interrupted};
@@ -182,30 +182,29 @@ pub fn import(directory: &Directory, file: &Path) -> Result<Vec<RunId>, Error> {
     install(&directory.project, file, Some(catalog))
 }
 
-/// Opens a bundle as a read-only directory, without its blobs. Dropping the directory and all its
-/// clones deletes the unpacked files.
-pub fn open(file: &Path, notices: Notices) -> Result<Directory, Error> {
-    let temp = files::private_temp_dir()?;
-    let project = Project::at(temp.path());
-    project.prepare()?;
-    install(&project, file, None)?;
-    let mut directory = Directory::new(project, notices);
-    directory.bundle = Some(Arc::new(Unpacked { file: file.to_owned(), _temp: temp }));
-    Ok(directory)
-}
-
-/// The temporary copy of an opened bundle.
-pub(crate) struct Unpacked {
-    file: PathBuf,
+/// A bundle that is unpacked, without its blobs, into a temporary read-only directory.
+pub struct OpenBundle {
+    pub service: Arc<dyn RunService>,
+    /// The path as the caller gave it.
+    pub file: String,
+    // Not owned by the service, whose clones may outlive the caller on a server's threads.
     _temp: TempDir,
 }
 
-impl Unpacked {
-    pub(crate) fn read_only(&self) -> Error {
-        let file = shell_word(&self.file.to_string_lossy());
-        Error::new(Code::Usage, format!("the runs in {file} are read-only"))
-            .with_help(format!("dagmar import {file}    and then try again"))
-    }
+pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
+    let temp = files::private_temp_dir()?;
+    let project = Project::at(temp.path());
+    project.prepare()?;
+    install(&project, Path::new(file), None)?;
+    let mut directory = Directory::new(project, notices);
+    directory.bundle = Some(file.into());
+    Ok(OpenBundle { service: directory.service(), file: file.to_owned(), _temp: temp })
+}
+
+pub(crate) fn read_only(file: &str) -> Error {
+    let file = shell_word(file);
+    Error::new(Code::Usage, format!("the runs in {file} are read-only"))
+        .with_help(format!("dagmar import {file}    and then try again"))
 }
 
 fn install(

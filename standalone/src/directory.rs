@@ -23,7 +23,6 @@ use dagmar_runs::{ArchivedRuns, Backend, History, Launch, Recovery, Runs, Workin
 use dagmar_storage::{BlobStore, CodeManifest};
 use dagmar_worker::virtual_environment;
 
-use crate::bundle::Unpacked;
 use crate::foreground::{self, FirstCommand};
 use crate::interrupted::{self, StoredLogs};
 use crate::live::{self, Live, Owner, Standing};
@@ -42,8 +41,8 @@ pub struct Directory {
     /// The runs that this process owns.
     owned: Arc<Mutex<HashMap<RunId, Arc<dyn RunAccess>>>>,
     catalog: Arc<OnceLock<BlobStore>>,
-    /// Set if this is a temporary, read-only view of a bundle.
-    pub(crate) bundle: Option<Arc<Unpacked>>,
+    /// The bundle of which this is a read-only copy, if any.
+    pub(crate) bundle: Option<Arc<str>>,
 }
 
 /// Where the current generation of a run is.
@@ -271,7 +270,7 @@ impl Backend for Directory {
 
     fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error> {
         if let Some(bundle) = &self.bundle {
-            return Err(bundle.read_only());
+            return Err(crate::bundle::read_only(bundle));
         }
         archiving::clean_up(&self.project)?;
         nested::check_mutexes(&self.project, &launch.submission.graph)?;

@@ -92,8 +92,9 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
     lines.extend(attempts);
     lines.extend(metrics.lines());
     let retry = retry_hint(run, summary.status, failures.unsure());
-    lines.extend(failures.lines(session.bundle.as_deref().unwrap_or(run.as_str()), screen));
-    let next = match (&session.bundle, retry) {
+    let bundle = session.bundle.as_ref().map(|bundle| bundle.file.as_str());
+    lines.extend(failures.lines(bundle.unwrap_or(run.as_str()), screen));
+    let next = match (bundle, retry) {
         _ if is_interrupted => vec![format!("  next   dagmar resume {run}")],
         (Some(file), Some(retry)) => {
             vec![format!("  first  dagmar import {}", shell_word(file)), retry]

@@ -49,6 +49,12 @@ impl BlobSource for Directory {
 
 impl Retention for Directory {
     fn prepare_deletion(&self) -> Result<(), Error> {
+        // A run that has just ended is listed as live until its process has archived it.
+        for (run, standing) in live::list(&self.project)? {
+            if matches!(standing, Ok(Standing::Owned(_))) {
+                self.settled(&run)?;
+            }
+        }
         archiving::clean_up(&self.project)
     }
 

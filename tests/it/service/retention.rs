@@ -83,7 +83,6 @@ fn garbage_collection_deletes_only_unreferenced_blobs() {
         let manifest = dagmar_storage::CodeManifest::new(Vec::new()).unwrap();
         target.service.upload_snapshot(&target.project.path(""), &manifest).unwrap();
         assert_eq!(collect(Some(Span::from_secs(3600)), false), Ok(0));
-        // A local run counts as live until it is archived.
         crate::support::project::until("the blob is old enough", || {
             (collect(Some(Span(0)), true) == Ok(1)).then_some(())
         });
