@@ -232,7 +232,7 @@ impl Mirror {
             Ok::<(), Error>(())
         })?;
         files::sync_all(&written)?;
-        let summary = Archive::fetched(&aside)?.summary();
+        let summary = Archive::open_verified(&aside)?.summary();
         let place = home.join(mark.generation.to_string());
         fs::rename(&aside, &place).map_err(|error| Error::storage("name", &place, &error))?;
         files::sync_all(&[home, self.history.runs()])?;

@@ -18,7 +18,7 @@ use dagmar_storage::segments::{LogError, segment_path, segments_in, whole_chunks
 
 use crate::notices::{Notice, Notices};
 use dagmar_daemon::clock;
-use dagmar_runs::logs::{Live, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_storage::files;
 
 /// The file that names a worker's removed segments.
@@ -248,8 +248,8 @@ impl Logs for WorkerLogs {
     }
 
     /// Running attempts that have written nothing are there too: their output may come any moment.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
-        let mut live = Live { pieces: Vec::new(), next: from };
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
+        let mut live = LiveOutput { pieces: Vec::new(), next: from };
         let (worker, segment, ranges) = match self.lock().attempts.get(&fence) {
             Some(chunks) => (chunks.worker, chunks.segment, chunks.ranges.clone()),
             None => return Ok(Some(live)),

@@ -291,7 +291,7 @@ fn install_run(project: &Project, run: &RunId, unpacked: &Path) -> Result<(), Er
     let mut has_new = false;
     for generation in file_names(unpacked)? {
         let (from, to) = (unpacked.join(&generation), run_directory.join(&generation));
-        let record = Archive::fetched(&from)?.manifest.record;
+        let record = Archive::open_verified(&from)?.manifest.record;
         if record.run_id != *run {
             return Err(not_a_bundle(&from, &format!("it is the record of {}", record.run_id)));
         }

@@ -7,7 +7,7 @@ use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_coordinator::opening::OpenError;
 use dagmar_coordinator::store::StoreError;
-use dagmar_runs::forget;
+use dagmar_runs::deletion_hint;
 use dagmar_worker::records::{FILE, NoteDamaged, note_beside};
 
 use super::live::LOG;
@@ -23,7 +23,7 @@ pub fn of_log(live_dir: &Path, place: &Path, why: impl Into<String>) -> Error {
             "restore {} from a backup, then dagmar resume {run}",
             live_dir.display()
         ))
-        .with_help(forget(live_dir))
+        .with_help(deletion_hint(live_dir))
 }
 
 /// Error for a log that cannot be opened.

@@ -22,7 +22,7 @@ use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
-use dagmar_runs::logs::{Live, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_worker::executor::process::Config;
 use dagmar_worker::logs::segments::Segments;
 use dagmar_worker::mutexes;
@@ -426,11 +426,11 @@ impl Logs for WorkerLogs {
         crate::logs::read(&self.segments.directory(), place, take)
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         let live = self.segments.read_live(fence, from, crate::logs::PIECE_BYTES);
         let live =
             live.map_err(|error| crate::logs::unreadable(&self.segments.directory(), &error))?;
-        Ok(live.map(|live| Live { pieces: live.pieces, next: live.next }))
+        Ok(live.map(|live| LiveOutput { pieces: live.pieces, next: live.next }))
     }
 
     fn holder(&self, mutex: &str) -> Option<String> {

@@ -9,7 +9,7 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::record::follow::LogText;
 use dagmar_coordinator::opening;
 use dagmar_coordinator::services::InterruptedRuns;
-use dagmar_runs::logs::{Live as LivePiece, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_worker::records::{self, Leftovers, OpenTrial};
 
 use super::live::{LOG, LOGS};
@@ -68,7 +68,7 @@ impl Logs for StoredLogs {
         logs::read(&self.0, place, take)
     }
 
-    fn live(&self, _: Fence, _: u64) -> Result<Option<LivePiece>, Error> {
+    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
         Ok(None)
     }
 }

@@ -1,4 +1,4 @@
-//! The table of coordinators: who leads, and who can be reached.
+//! The table of coordinators, with their roles and reachability.
 
 use dagmar_proto::v1::Coordinator;
 
@@ -35,7 +35,7 @@ pub fn role(member: &Coordinator) -> &'static str {
     }
 }
 
-/// The id as 16 digits. That of a coordinator that began alone has 8, or tables would show zeros.
+/// The id as 16 digits. A coordinator that started alone has an id of 8, which is not padded.
 pub fn id_text(member: &Coordinator) -> String {
     let digits = if member.replica_id >> 32 == 0 { 8 } else { 16 };
     format!("{:0digits$x}", member.replica_id)

@@ -1,4 +1,4 @@
-//! Problems on stderr: sentence, reason and next command for people, JSON for programs.
+//! Errors on stderr: message, details and help for people, or JSON for programs.
 
 use dagmar_common::error::{Code, Error};
 
@@ -6,7 +6,7 @@ use super::Screen;
 use super::text::escaped;
 use crate::pipeline::{Finding, Findings};
 
-/// Renders `error[E0702]: no run "etl-20" here`, then the reasons, then the next command.
+/// Renders `error[E0702]: no run "etl-20" here`, then the details and the help.
 pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
     let head = screen.red(&format!("error[{}]", error.code));
     let mut lines = vec![format!("{head}: {}", escaped(&error.message))];
@@ -18,7 +18,7 @@ pub fn lines(error: &Error, screen: &Screen) -> Vec<String> {
     lines
 }
 
-/// Renders a rejected pipeline as one problem with all findings.
+/// Renders a rejected pipeline as one error with all diagnostics.
 pub fn json_of_rejected(findings: &Findings) -> serde_json::Value {
     let code = Code::BadPipeline;
     serde_json::json!({
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_is_message_reasons_and_help() {
+    fn an_error_has_a_message_details_and_help() {
         assert_eq!(
             lines(&error(), &Screen::plain()).join("\n"),
             "error[E0702]: no run \"etl\\u{1b}[2J\" here\n  --> here\n  did you mean etl-2042?\n  \

@@ -8,14 +8,13 @@ use super::items::Items;
 use super::text::{self, cut, cut_inside, escaped, wrapped};
 use crate::reference::bracketed;
 
-/// Failed steps that are named.
+/// Failed steps that are listed.
 const STEPS_MAX: usize = 5;
-/// Columns that a name has at least.
 const NAME_WIDTH_MIN: usize = 30;
-/// Lines for the named steps and their output.
+/// Lines for the listed steps and their output.
 const STEP_LINES: usize = 10;
 
-/// Collects the first failed steps from a run's story and counts the rest.
+/// Collects the first failed steps of a run log, and counts the rest.
 #[derive(Debug, Default)]
 pub struct Failures {
     shown: Vec<Failure>,
@@ -64,13 +63,14 @@ impl Failures {
         self.count += times;
         if self.shown.len() < STEPS_MAX {
             self.shown.push(failure());
-        } else if let Some(place) = self.place_for(&node.path) {
+        } else if let Some(place) = self.slot_for(&node.path) {
             self.shown[place] = failure();
         }
     }
 
-    /// The place that another item of a shown step leaves to a step that is not shown yet.
-    fn place_for(&self, path: &str) -> Option<usize> {
+    /// The slot of a repeated step (another item of the same map) that a step not yet shown can
+    /// take.
+    fn slot_for(&self, path: &str) -> Option<usize> {
         let step = step_of(path);
         let shown: Vec<String> = self.shown.iter().map(|one| step_of(&one.node.path)).collect();
         if shown.contains(&step) {
@@ -79,8 +79,8 @@ impl Failures {
         (1..shown.len()).rev().find(|place| shown[..*place].contains(&shown[*place]))
     }
 
-    /// The first failed step, if all of them may have run and must not run twice: only their names
-    /// make them run again.
+    /// The first failed step, if all of them may have run and are not idempotent. Such steps are
+    /// only retried when they are named.
     pub fn unsure(&self) -> Option<String> {
         let is_unsure = |failure: &Failure| {
             let last = failure.node.attempts.last();
@@ -118,8 +118,7 @@ impl Failures {
     }
 }
 
-/// Divides the lines that the steps' names leave fairly: a step that needs less leaves the rest to
-/// the others.
+/// Divides the remaining lines fairly: a step that needs fewer leaves the rest to the others.
 fn shares(outputs: &[Vec<String>]) -> Vec<usize> {
     let mut shares = vec![0; outputs.len()];
     for _ in outputs.len()..STEP_LINES {
@@ -139,8 +138,8 @@ fn step_of(path: &str) -> String {
 /// so that item and reason stay.
 fn head(Failure { name, node }: &Failure, width: usize) -> String {
     let line = |how: &str, facts: &str| {
-        let room = width.saturating_sub(text::width(how) + 5).max(NAME_WIDTH_MIN);
-        cut(&format!("  {}  {how}{facts}", cut_inside(name, room)), width)
+        let available = width.saturating_sub(text::width(how) + 5).max(NAME_WIDTH_MIN);
+        cut(&format!("  {}  {how}{facts}", cut_inside(name, available)), width)
     };
     let Some(last) = node.attempts.last() else {
         let reason = if node.reason.is_empty() { "failed" } else { &*node.reason };

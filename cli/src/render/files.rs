@@ -1,4 +1,4 @@
-//! The files that the steps of a run got, put and left behind, as a table.
+//! The table of the artifacts that steps received and stored, and of the files that they discarded.
 
 use std::sync::Arc;
 

@@ -8,17 +8,16 @@ use dagmar_common::record::{FrameRecord, RunLogEntry};
 use super::text::{cut_inside, escaped};
 use crate::reference::bracketed;
 
-/// Longer texts of items are cut.
 const ITEM_WIDTH_MAX: usize = 30;
 
-/// The frames around the current entry of a story.
+/// The frames around the current entry of a run log.
 #[derive(Debug, Default)]
 pub struct Items {
     frames: Vec<(Arc<str>, Arc<str>)>,
 }
 
 impl Items {
-    /// Takes every entry of a story in its order.
+    /// Must be called with every entry of the run log, in order.
     pub fn take(&mut self, entry: &RunLogEntry) {
         if let RunLogEntry::Frame(FrameRecord { path, label, .. }) = entry {
             self.frames.retain(|(outer, _)| is_below(path, outer));
@@ -30,7 +29,7 @@ impl Items {
     pub fn name(&self, path: &str) -> String {
         let around = self.frames.iter().filter(|(frame, _)| is_below(path, frame));
         let texts = around.filter(|(frame, label)| {
-            // An item that is its own number needs no second one.
+            // A label that equals the item's index adds nothing.
             !label.is_empty() && frame.rsplit('.').next() != Some(label)
         });
         let texts: Vec<String> = texts.map(|(_, label)| item_text(label)).collect();
@@ -73,7 +72,7 @@ pub fn in_any_item(path: &str) -> Option<String> {
     is_in_item.then_some(name)
 }
 
-/// The text of an item for people, without its middle if it is long: paths differ at their ends.
+/// The label of an item, truncated in the middle: paths differ at their ends.
 pub fn item_text(label: &str) -> String {
     cut_inside(&escaped(label), ITEM_WIDTH_MAX)
 }

@@ -1,4 +1,4 @@
-//! Files that steps wrote in their workspaces and did not hand on, named when a run has ended.
+//! Files that steps wrote in their workspaces without storing them, reported when a run ends.
 
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{NodeRecord, RunLogEntry};
@@ -6,7 +6,7 @@ use dagmar_common::record::{NodeRecord, RunLogEntry};
 use super::items::Items;
 use super::text::escaped;
 
-/// Steps that are named; `dagmar show` has the others.
+/// Steps that are listed; `dagmar show` has the others.
 const STEPS_MAX: usize = 3;
 
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl LeftBehind {
     }
 }
 
-/// The files that a step left behind, or nothing.
+/// The files that a step discarded; empty if there are none.
 pub fn of(node: &NodeRecord) -> String {
     let files = node.outputs.iter().find(|(name, _)| OutputKind::UnstoredFiles.matches(name));
     files.map_or_else(String::new, |(_, files)| escaped(&files.bare()))

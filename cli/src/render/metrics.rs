@@ -1,4 +1,4 @@
-//! Metrics of a run for people: one line for each step that tracked any.
+//! The metrics of a run, with one line for each step that tracked any.
 
 use dagmar_common::metrics;
 use dagmar_common::output::OutputKind;
@@ -10,7 +10,7 @@ use super::text::{cut, escaped, padded, width};
 
 /// Steps that are shown; `-o json` has all.
 const STEPS_MAX: usize = 50;
-/// Longer values are cut; `-o json` has them whole.
+/// Longer values are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 30;
 
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Everything people see: progress, events, failures, tables, problems. Values in, text out.
+//! Rendering of progress, events, failures, tables and errors as text. No I/O of its own.
 
 pub mod coordinators;
 pub mod diff;

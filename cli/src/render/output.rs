@@ -1,4 +1,4 @@
-//! Output of steps: raw for the step that was asked for, else line by line with the step's name.
+//! Output of steps: raw for the selected step, otherwise line by line with the step's name.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -12,15 +12,14 @@ use crate::reference::bracketed;
 
 /// Longest line that is buffered; longer ones are printed in parts.
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// Separators after a step's name: a new line, the rest of a long line, a remark of ours.
+/// Separators after a step's name: a new line, the rest of a long line, a warning from Dagmar.
 const LINE: &str = "|";
-const GOES_ON: &str = "+";
-const REMARK: &str = "!";
+const CONTINUATION: &str = "+";
+const WARNING: &str = "!";
 
-/// How output is printed.
 #[derive(Clone, Debug, Default)]
 pub struct OutputStyle {
-    /// Path of the step that was asked for, which is printed without its name.
+    /// The path of the selected step, whose output has no prefix.
     pub asked: Option<String>,
     /// Whether each line begins with the time at which it was written.
     pub has_times: bool,
@@ -41,10 +40,10 @@ pub struct OutputPrinter<W> {
 #[derive(Default)]
 struct PartialLine {
     line: Vec<u8>,
-    /// When the line was begun.
+    /// When the first byte of the line was written.
     at: Option<WallTime>,
-    /// The beginning of this line is already printed.
-    goes_on: bool,
+    /// Whether the start of this line has been printed.
+    is_continued: bool,
 }
 
 impl<W: Write> OutputPrinter<W> {
@@ -52,23 +51,24 @@ impl<W: Write> OutputPrinter<W> {
         OutputPrinter { out, style, partial: BTreeMap::new(), cut: BTreeMap::new() }
     }
 
-    /// Prints one piece. `remark` gets what is missing of raw output, which itself stays as it is.
-    pub fn print(&mut self, piece: &LogPiece, remark: &mut dyn FnMut(&str)) -> io::Result<()> {
+    /// Prints one chunk. Gaps in raw output are reported to `warn`, so that the output stays
+    /// unchanged.
+    pub fn print(&mut self, piece: &LogPiece, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
         let name = self.name(piece);
         if piece.omitted > 0 {
             self.end_line(&name, piece.stream)?;
             let omitted = words::format_bytes(piece.omitted);
-            self.remark(piece, &format!("{omitted} of output left out here"), remark)?;
+            self.warn(piece, &format!("{omitted} of output left out here"), warn)?;
         }
         if let Some(end) = &piece.end {
             self.end_line(&name, Stream::Stdout)?;
             self.end_line(&name, Stream::Stderr)?;
             return match missing(end) {
-                Some(missing) => self.remark(piece, &missing, remark),
+                Some(missing) => self.warn(piece, &missing, warn),
                 None => Ok(()),
             };
         }
-        if self.is_asked(piece) && !self.style.has_times {
+        if self.is_selected(piece) && !self.style.has_times {
             return self.print_raw(piece);
         }
         let mut partial = self.partial.remove(&(name.clone(), piece.stream)).unwrap_or_default();
@@ -111,19 +111,24 @@ impl<W: Write> OutputPrinter<W> {
     }
 
     fn print_line(&mut self, name: &str, partial: &mut PartialLine) -> io::Result<()> {
-        let separator = if partial.goes_on { GOES_ON } else { LINE };
-        self.print_head(name, partial.at, separator)?;
+        let separator = if partial.is_continued { CONTINUATION } else { LINE };
+        self.print_prefix(name, partial.at, separator)?;
         if self.style.is_terminal {
             self.out.write_all(escaped_for_terminal(&partial.line).0.as_bytes())?;
         } else {
             self.out.write_all(&partial.line)?;
         }
-        partial.goes_on = !partial.line.ends_with(b"\n");
+        partial.is_continued = !partial.line.ends_with(b"\n");
         partial.line.clear();
-        if partial.goes_on { self.out.write_all(b"\n") } else { Ok(()) }
+        if partial.is_continued { self.out.write_all(b"\n") } else { Ok(()) }
     }
 
-    fn print_head(&mut self, name: &str, at: Option<WallTime>, separator: &str) -> io::Result<()> {
+    fn print_prefix(
+        &mut self,
+        name: &str,
+        at: Option<WallTime>,
+        separator: &str,
+    ) -> io::Result<()> {
         if self.style.has_times {
             let time = at.map_or_else(|| "-".to_owned(), WallTime::rfc3339);
             write!(self.out, "{time} ")?;
@@ -134,27 +139,22 @@ impl<W: Write> OutputPrinter<W> {
         write!(self.out, "{separator} ")
     }
 
-    fn remark(
-        &mut self,
-        piece: &LogPiece,
-        text: &str,
-        remark: &mut dyn FnMut(&str),
-    ) -> io::Result<()> {
-        if self.is_asked(piece) {
+    fn warn(&mut self, piece: &LogPiece, text: &str, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
+        if self.is_selected(piece) {
             self.out.flush()?;
-            remark(&format!("warning: {}: {text}", step_and_attempt(piece)));
+            warn(&format!("warning: {}: {text}", step_and_attempt(piece)));
             return Ok(());
         }
-        self.print_head(&self.name(piece), piece.at, REMARK)?;
+        self.print_prefix(&self.name(piece), piece.at, WARNING)?;
         writeln!(self.out, "{text}")
     }
 
-    /// The name before each line; empty for the step that was asked for.
+    /// The prefix of each line; empty for the selected step.
     fn name(&self, piece: &LogPiece) -> String {
-        if self.is_asked(piece) { String::new() } else { step_and_attempt(piece) }
+        if self.is_selected(piece) { String::new() } else { step_and_attempt(piece) }
     }
 
-    fn is_asked(&self, piece: &LogPiece) -> bool {
+    fn is_selected(&self, piece: &LogPiece) -> bool {
         self.style.asked.as_deref() == Some(&*piece.path)
     }
 
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_ends_where_it_ends_and_says_what_is_missing() {
+    fn the_end_of_an_attempt_reports_missing_output() {
         let pieces = [
             ("a", 1, Stream::Stdout, "half"),
             ("a", 1, Stream::Stdout, ""),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_told_where_it_is() {
+    fn a_gap_is_reported_in_place() {
         let pieces = [
             ("a", 1, Stream::Stderr, "an err"),
             ("a", 1, Stream::Stdout, "cut he"),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_goes_on() {
+    fn a_long_line_is_continued() {
         let long = "x".repeat(LINE_BYTES_MAX + 1);
         let pieces =
             [("a", 1, Stream::Stdout, long.as_str()), ("a", 1, Stream::Stdout, "end\nnext\n")];

@@ -8,17 +8,17 @@ use super::Screen;
 use super::screen::{Mark, mark_of_node, mark_of_run};
 use super::text::{cut, escaped, padded, width};
 
-/// Screen lines not used for steps: the head, a pause, the sum and the cursor's line.
-const LINES_KEPT: usize = 5;
-/// Widest column for step names; longer names are cut.
+/// Screen lines not used for steps: the header, a pause, the totals and the cursor's line.
+const RESERVED_LINES: usize = 5;
+/// Widest column for step names; longer names are truncated.
 const NAMES_WIDTH_MAX: usize = 32;
 
 /// Number of steps that fit on a screen.
 pub fn steps_that_fit(screen: &Screen) -> usize {
-    screen.height.saturating_sub(LINES_KEPT).max(1)
+    screen.height.saturating_sub(RESERVED_LINES).max(1)
 }
 
-/// Renders the lines below the head, none wider than the screen.
+/// Renders the lines below the header, none wider than the screen.
 pub fn lines(progress: &Progress, now: WallTime, screen: &Screen) -> Vec<String> {
     let names: Vec<String> = progress.steps.iter().map(name).collect();
     // Names take at most half of a narrow screen: the state behind them matters more.
@@ -56,14 +56,14 @@ fn name(step: &StepProgress) -> String {
 fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &Screen) -> String {
     let mark = mark_of(step);
     let took = step.took.or_else(|| {
-        let is_at_work = mark == mark_of_node(NodeStatus::Leased);
-        step.began.filter(|_| is_at_work).map(|began| now.since(began))
+        let is_running = mark == mark_of_node(NodeStatus::Leased);
+        step.began.filter(|_| is_running).map(|began| now.since(began))
     });
     let took = took.map(words::format_span_short).unwrap_or_default();
     let note = note(step);
     let symbol_width = if screen.has_symbols { 1 } else { 4 };
     let head = padded("", 2);
-    let room = screen.width.saturating_sub(head.len() + symbol_width + 1);
+    let available = screen.width.saturating_sub(head.len() + symbol_width + 1);
     let mut body = padded(&cut(name, column), column);
     if !took.is_empty() || !note.is_empty() {
         body += &format!("  {took:>6}");
@@ -71,7 +71,7 @@ fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &
     if !note.is_empty() {
         body += &format!("  {note}");
     }
-    let body = cut(body.trim_end(), room);
+    let body = cut(body.trim_end(), available);
     let symbol = screen.symbol(mark);
     // Measure without colour codes; the ASCII symbols differ in length.
     let plain = Screen { has_color: false, ..*screen }.symbol(mark);
@@ -81,9 +81,9 @@ fn line(step: &StepProgress, name: &str, column: usize, now: WallTime, screen: &
 
 /// A composite counts as running as soon as any of its items has started.
 fn mark_of(step: &StepProgress) -> Mark {
-    let is_begun = step.frames > 0 && step.frames_ended + u32::from(step.counts.active > 0) > 0;
+    let has_started = step.frames > 0 && step.frames_ended + u32::from(step.counts.active > 0) > 0;
     match step.status {
-        NodeStatus::Ready | NodeStatus::Waiting if is_begun => mark_of_node(NodeStatus::Leased),
+        NodeStatus::Ready | NodeStatus::Waiting if has_started => mark_of_node(NodeStatus::Leased),
         status => mark_of_node(status),
     }
 }
@@ -107,14 +107,14 @@ fn note(step: &StepProgress) -> String {
 
 /// `3 done, 1 failed, 2 running, 4 waiting`
 pub fn counted(summary: &RunSummary, is_interrupted: bool) -> String {
-    let at_work = if is_interrupted { "interrupted" } else { "running" };
+    let active = if is_interrupted { "interrupted" } else { "running" };
     let counts = &summary.counts;
     let parts = [
         (counts.succeeded, "done"),
         (counts.failed, "failed"),
         (counts.cancelled, "cancelled"),
         (counts.skipped, "skipped"),
-        (counts.active, at_work),
+        (counts.active, active),
         (counts.waiting, "waiting"),
     ];
     let some = parts.iter().filter(|(count, _)| *count > 0);
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_retries_and_skips_say_so() {
+    fn failures_retries_and_skips_are_labelled() {
         let mut progress = dagmar_fixtures::progress();
         progress.steps[0].status = NodeStatus::Leased;
         progress.steps[0].took = None;

@@ -1,4 +1,4 @@
-//! The table of steps that wait for a worker, and the reasons why no worker takes them.
+//! The table of queued steps, with the reasons why no worker runs them.
 
 use dagmar_common::graph::Placement;
 use dagmar_common::record::words::{format_count, format_needs};
@@ -38,9 +38,9 @@ fn workers(kind: &v1::WaitingSteps) -> String {
         (kind.away_workers, "away"),
         (kind.unhealthy_workers, "unhealthy"),
     ];
-    let there = all.iter().filter(|(count, _)| *count > 0);
-    let told: Vec<_> = there.map(|(count, how)| format!("{count} {how}")).collect();
-    if told.is_empty() { format_count(0, "worker") } else { told.join(", ") }
+    let present = all.iter().filter(|(count, _)| *count > 0);
+    let reasons: Vec<_> = present.map(|(count, how)| format!("{count} {how}")).collect();
+    if reasons.is_empty() { format_count(0, "worker") } else { reasons.join(", ") }
 }
 
 pub fn json(kind: &v1::WaitingSteps) -> Json {

@@ -1,4 +1,4 @@
-//! A run as one HTML file that needs nothing else: pictures, parameters and output.
+//! A self-contained HTML report of a run: diagrams, parameters and output.
 
 use std::io::{self, Write};
 
@@ -9,7 +9,7 @@ use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::time::Span;
 use dagmar_diagram::escape_xml;
 
-/// The output in one page, which should still go into a mail.
+/// Small enough to send the report by email.
 pub const OUTPUT_BYTES_MAX: usize = 2 << 20;
 
 const STYLE: &str = "
@@ -21,7 +21,7 @@ pre, code { font-family: ui-monospace, monospace; white-space: pre-wrap; overflo
 .wide { overflow: auto; }
 ";
 
-/// Begins a page. `title` is text, not HTML.
+/// Starts a report. `title` is text, not HTML.
 pub fn begin(out: &mut impl Write, title: &str) -> io::Result<()> {
     let title = escape_xml(title);
     write!(
@@ -36,12 +36,12 @@ pub fn end(out: &mut impl Write) -> io::Result<()> {
     out.write_all(b"</main></body></html>\n")
 }
 
-/// Adds a picture, which may be wider than the screen.
+/// Adds a diagram, which may be wider than the screen.
 pub fn picture(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
     write!(out, "<h2>{title}</h2>\n<div class=\"wide\" tabindex=\"0\">{svg}</div>\n")
 }
 
-/// Adds the facts about a run, and its parameters.
+/// Adds the summary of a run and its parameters.
 pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::Result<()> {
     let mut rows = vec![
         ("state".to_owned(), format!("{} {}", run_status_spoken(run.status), run.reason)),
@@ -63,7 +63,7 @@ pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::
     out.write_all(b"</table>\n")
 }
 
-/// Adds the reasons for where a run stands.
+/// Adds the explanation of the run's state.
 pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
     out.write_all(b"<h2>Why</h2>\n<ul>\n")?;
     for Reason { path, sentence, details, .. } in reasons {
@@ -75,13 +75,13 @@ pub fn reasons(out: &mut impl Write, reasons: &[Reason]) -> io::Result<()> {
     out.write_all(b"</ul>\n")
 }
 
-/// Says where the output is that a page has no room for.
+/// Refers to `dagmar logs` for the output that did not fit.
 pub fn more_output(out: &mut impl Write, run: &RunId) -> io::Result<()> {
     let run = escape_xml(run.as_str());
     writeln!(out, "<p>There is more: <code>dagmar logs {run}</code></p>")
 }
 
-/// Output without the sequences that set the colours of a terminal and move its cursor.
+/// Removes ANSI escape sequences.
 pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
     let (mut plain, mut rest) = (Vec::with_capacity(bytes.len()), bytes);
     while let [first, others @ ..] = rest {
@@ -95,7 +95,7 @@ pub fn without_colors(bytes: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Writes text into a page.
+/// Escapes what is written as HTML text.
 pub struct HtmlText<W>(pub W);
 
 impl<W: Write> Write for HtmlText<W> {

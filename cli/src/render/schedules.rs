@@ -1,4 +1,4 @@
-//! The table of schedules: what runs when, and how it went the last time.
+//! The table of schedules, with their next time and their last result.
 
 use dagmar_common::record::RunSummary;
 use jiff::Zoned;
@@ -9,7 +9,7 @@ use super::table::{Cell, Table};
 use super::text::escaped;
 use crate::schedules::Note;
 
-/// One schedule.
+/// A schedule on this machine.
 pub struct Row {
     pub name: String,
     pub note: Note,

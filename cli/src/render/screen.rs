@@ -11,8 +11,8 @@ use crate::options::ColorChoice;
 
 /// Narrower terminals are treated as this wide, and wrap.
 const WIDTH_MIN: usize = 20;
-const WIDTH_ELSEWHERE: usize = 80;
-const HEIGHT_ELSEWHERE: usize = 24;
+const DEFAULT_WIDTH: usize = 80;
+const DEFAULT_HEIGHT: usize = 24;
 
 /// Properties of one output stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,10 +50,10 @@ impl Screen {
     ) -> Self {
         let size = rustix::termios::tcgetwinsize(stream).ok().filter(|size| size.ws_col > 0);
         let size = size.map(|size| (usize::from(size.ws_col), usize::from(size.ws_row)));
-        Screen::from_facts(stream.is_terminal(), size, color, variable)
+        Screen::detect(stream.is_terminal(), size, color, variable)
     }
 
-    fn from_facts(
+    fn detect(
         is_terminal: bool,
         size: Option<(usize, usize)>,
         color: ColorChoice,
@@ -67,8 +67,8 @@ impl Screen {
                 .filter(|value| !value.is_empty())
                 .map(|v| v.to_string_lossy().to_lowercase())
         });
-        let (width, height) = size.unwrap_or((WIDTH_ELSEWHERE, HEIGHT_ELSEWHERE));
-        let asked = variable("COLUMNS").and_then(|text| text.to_str()?.parse().ok());
+        let (width, height) = size.unwrap_or((DEFAULT_WIDTH, DEFAULT_HEIGHT));
+        let requested = variable("COLUMNS").and_then(|text| text.to_str()?.parse().ok());
         Screen {
             is_live: is_terminal && !is_dumb,
             has_color: match color {
@@ -83,19 +83,19 @@ impl Screen {
             // Without a locale, output is UTF-8, as other tools do it.
             has_symbols: !is_dumb
                 && locale.is_none_or(|locale| locale.contains("utf-8") || locale.contains("utf8")),
-            width: asked.unwrap_or(width).max(WIDTH_MIN),
+            width: requested.unwrap_or(width).max(WIDTH_MIN),
             height,
         }
     }
 
-    /// A stream that is no terminal: plain text, 80 columns.
+    /// A stream that is not a terminal: plain text, 80 columns.
     pub fn plain() -> Self {
         Screen {
             is_live: false,
             has_color: false,
             has_symbols: true,
-            width: WIDTH_ELSEWHERE,
-            height: HEIGHT_ELSEWHERE,
+            width: DEFAULT_WIDTH,
+            height: DEFAULT_HEIGHT,
         }
     }
 
@@ -137,7 +137,7 @@ const WAITING: Mark = mark("◐", "wait", "waiting", None);
 const SKIPPED: Mark = mark("–", "skip", "skipped", None);
 /// The run's process is gone; `resume` continues it.
 pub const INTERRUPTED: Mark = mark("⏸", "intr", "interrupted", Some(AnsiColor::Yellow));
-/// A schedule was due, and no run of it began.
+/// A schedule was due, but no run started.
 pub const MISSED: Mark = mark("!", "MISS", "missed", Some(AnsiColor::Red));
 
 /// States of workers.
@@ -174,7 +174,7 @@ mod tests {
 
     fn screen(is_terminal: bool, color: ColorChoice, variables: &[(&str, &str)]) -> Screen {
         let size = is_terminal.then_some((120, 40));
-        Screen::from_facts(is_terminal, size, color, &|name| {
+        Screen::detect(is_terminal, size, color, &|name| {
             let found = variables.iter().find(|(known, _)| *known == name);
             found.map(|(_, value)| OsString::from(value))
         })

@@ -22,13 +22,13 @@ use crate::reference::bracketed;
 /// Rows of a step table; `-o json` has all steps.
 const STEPS_MAX: usize = 200;
 
-/// Longer run ids are cut in a list; `ls -q` has them whole.
+/// Longer run ids are truncated in a list; `ls -q` has them whole.
 const RUN_WIDTH_MAX: usize = 40;
 
-/// Longer values of parameters are cut; `-o json` has them whole.
+/// Longer values of parameters are truncated; `-o json` has them whole.
 const VALUE_WIDTH_MAX: usize = 30;
 
-/// Longer paths of pipelines are cut in the middle.
+/// Longer paths of pipelines are truncated in the middle.
 const PIPELINE_WIDTH_MAX: usize = 24;
 
 /// A run as a row of `ls`.
@@ -53,8 +53,8 @@ impl RunRow {
 
 /// Renders the list of runs in the given order.
 pub fn runs(rows: &[RunRow], now: WallTime, screen: &Screen) -> Vec<String> {
-    let heads = ["RUN", "STATE", "STEPS", "AGE", "TOOK", "PIPELINE", "WHY"];
-    let mut table = Table::new(&heads, &["TOOK", "STEPS", "AGE", "WHY", "PIPELINE"]);
+    let headers = ["RUN", "STATE", "STEPS", "AGE", "TOOK", "PIPELINE", "WHY"];
+    let mut table = Table::new(&headers, &["TOOK", "STEPS", "AGE", "WHY", "PIPELINE"]);
     for row in rows {
         let summary = &row.summary;
         let counts = &summary.counts;
@@ -91,7 +91,7 @@ pub fn runs(rows: &[RunRow], now: WallTime, screen: &Screen) -> Vec<String> {
 /// single items of maps are displaced first; the rest is counted.
 #[derive(Default)]
 pub struct Steps {
-    /// Whether a part of the run was asked for. Its items then may fill the table.
+    /// Whether a part of the run is selected. Its items may then fill the table.
     is_part: bool,
     /// The rows of each step inside of maps, by its name and state.
     groups: HashMap<(String, &'static str), Group>,
@@ -201,8 +201,8 @@ impl Steps {
         }
         let in_order = self.kept.into_iter().map(|((_, place), row)| (place, row));
         let in_order: BTreeMap<_, _> = in_order.collect();
-        let heads = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
-        let mut table = Table::new(&heads, &["TOOK", "ATTEMPT", "WHY"]);
+        let headers = ["STEP", "STATE", "ATTEMPT", "TOOK", "WHY"];
+        let mut table = Table::new(&headers, &["TOOK", "ATTEMPT", "WHY"]);
         for StepRow { mut cells, frames, times, is_rest } in in_order.into_values() {
             if is_rest {
                 cells[0].text += &format!(" ({times} more)");
@@ -310,44 +310,44 @@ impl Cell {
 }
 
 pub(super) struct Table {
-    heads: Vec<&'static str>,
-    /// Columns that a narrow screen does without, the first ones first.
-    dispensable: Vec<&'static str>,
+    headers: Vec<&'static str>,
+    /// Columns that are dropped on a narrow screen, in this order.
+    optional: Vec<&'static str>,
     rows: Vec<Vec<Cell>>,
 }
 
 impl Table {
-    pub(super) fn new(heads: &[&'static str], dispensable: &[&'static str]) -> Self {
-        Table { heads: heads.to_vec(), dispensable: dispensable.to_vec(), rows: Vec::new() }
+    pub(super) fn new(headers: &[&'static str], optional: &[&'static str]) -> Self {
+        Table { headers: headers.to_vec(), optional: optional.to_vec(), rows: Vec::new() }
     }
 
     pub(super) fn row(&mut self, cells: Vec<Cell>) {
         self.rows.push(cells);
     }
 
-    /// The first two columns are never cut. The last column takes the remaining width; if that is
+    /// The first two columns are never truncated. The last column takes the remaining width; if that is
     /// too little, dispensable columns are dropped.
     pub(super) fn lines(&self, screen: &Screen) -> Vec<String> {
-        let widths: Vec<usize> = (0..self.heads.len())
+        let widths: Vec<usize> = (0..self.headers.len())
             .map(|column| {
                 let cells = self.rows.iter().map(|row| row[column].width(screen));
-                cells.chain([width(self.heads[column])]).max().unwrap_or(0)
+                cells.chain([width(self.headers[column])]).max().unwrap_or(0)
             })
             .collect();
-        let mut columns: Vec<usize> = (0..self.heads.len()).collect();
+        let mut columns: Vec<usize> = (0..self.headers.len()).collect();
         let is_empty = |column: &usize| self.rows.iter().all(|row| row[*column].text.is_empty());
         columns.retain(|column| *column < 2 || !is_empty(column));
         let needed = |columns: &[usize]| -> usize {
             let all: usize = columns.iter().map(|column| widths[*column] + 2).sum();
             all.saturating_sub(2)
         };
-        for dropped in &self.dispensable {
+        for dropped in &self.optional {
             let last = columns.last().copied().unwrap_or(0);
-            let flexible = widths[last].min(width(self.heads[last]).max(12));
+            let flexible = widths[last].min(width(self.headers[last]).max(12));
             if needed(&columns) - widths[last] + flexible <= screen.width {
                 break;
             }
-            columns.retain(|column| self.heads[*column] != *dropped);
+            columns.retain(|column| self.headers[*column] != *dropped);
         }
         let line = |cell: &dyn Fn(usize) -> (String, usize)| {
             let mut line = String::new();
@@ -365,7 +365,7 @@ impl Table {
             line.trim_end().to_owned()
         };
         let mut lines = vec![line(&|column| {
-            let head = self.heads[column];
+            let head = self.headers[column];
             (head.to_owned(), width(head))
         })];
         for row in &self.rows {
@@ -382,7 +382,7 @@ impl Table {
     }
 }
 
-/// Renders the head of `show` as lines of `name  value`.
+/// Renders the header of `show` as lines of `name  value`.
 pub fn head(
     summary: &RunSummary,
     is_interrupted: bool,

@@ -1,4 +1,4 @@
-//! The end of each attempt's output, where there is no room for all of it.
+//! The tail of each attempt's output, for reports with a size limit.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use dagmar_common::record::follow::LogPiece;
 /// The bytes that are kept of one attempt.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The last pieces of the attempt whose output is being read.
+/// The last chunks of the attempt whose output is being read.
 #[derive(Default)]
 pub struct Tail {
     pieces: VecDeque<LogPiece>,
@@ -16,7 +16,7 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// Takes the next piece, and returns the end of the attempt before if this is another.
+    /// Adds a chunk. If it starts another attempt, returns the tail of the previous one.
     pub fn take(&mut self, piece: LogPiece) -> Vec<LogPiece> {
         let is_next = |last: &LogPiece| (&last.path, last.attempt) != (&piece.path, piece.attempt);
         let ended = if self.pieces.back().is_some_and(is_next) { self.end() } else { Vec::new() };
@@ -30,7 +30,7 @@ impl Tail {
         ended
     }
 
-    /// Returns what is kept. Its first piece tells how many bytes are left out.
+    /// Returns the tail. Its first chunk has the number of omitted bytes.
     pub fn end(&mut self) -> Vec<LogPiece> {
         let Tail { mut pieces, omitted, .. } = std::mem::take(self);
         if let Some(first) = pieces.front_mut() {
@@ -62,11 +62,11 @@ mod tests {
             assert_eq!(tail.take(piece("a", length)), []);
         }
         let ended = tail.take(piece("b", 5));
-        let told = |pieces: &[LogPiece]| {
+        let sizes = |pieces: &[LogPiece]| {
             pieces.iter().map(|one| (one.omitted, one.bytes.len())).collect::<Vec<_>>()
         };
-        assert_eq!(told(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);
-        assert_eq!(told(&tail.end()), [(0, 5)]);
+        assert_eq!(sizes(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);
+        assert_eq!(sizes(&tail.end()), [(0, 5)]);
         assert_eq!(tail.end(), []);
     }
 }

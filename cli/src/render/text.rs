@@ -1,4 +1,4 @@
-//! Untrusted text made safe for terminals, and text cut or padded to a width.
+//! Escaping of untrusted text for terminals, and truncation and padding to a width.
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
@@ -54,16 +54,16 @@ pub fn width(text: &str) -> usize {
     UnicodeWidthStr::width(text)
 }
 
-/// Cuts text at the end to at most `most` columns.
-pub fn cut(text: &str, most: usize) -> String {
-    if width(text) <= most {
+/// Truncates text to at most `max` columns.
+pub fn cut(text: &str, max: usize) -> String {
+    if width(text) <= max {
         return text.to_owned();
     }
     let mut out = String::new();
     let mut used = 1;
     for symbol in text.chars() {
         used += symbol.width().unwrap_or(0);
-        if used > most {
+        if used > max {
             break;
         }
         out.push(symbol);
@@ -72,35 +72,35 @@ pub fn cut(text: &str, most: usize) -> String {
     out
 }
 
-/// Breaks text between words into lines that begin with `start` and have at most `most` columns.
-/// The third line is cut.
-pub fn wrapped(text: &str, start: &str, most: usize) -> Vec<String> {
+/// Wraps text at spaces into lines that start with `prefix` and have at most `max` columns. The
+/// third line is truncated.
+pub fn wrapped(text: &str, prefix: &str, max: usize) -> Vec<String> {
     let (mut lines, mut rest) = (Vec::new(), text);
-    let room = most.saturating_sub(width(start));
-    while lines.len() < 2 && width(rest) > room {
+    let available = max.saturating_sub(width(prefix));
+    while lines.len() < 2 && width(rest) > available {
         let mut used = 0;
         let fits = rest.char_indices().find(|(_, symbol)| {
             used += symbol.width().unwrap_or(0);
-            used > room
+            used > available
         });
         let fits = fits.map_or(rest.len(), |(at, _)| at);
         let indent = rest.len() - rest.trim_start().len();
         let blank = rest[..fits].rfind(' ').filter(|at| *at > indent);
         let at = blank.filter(|_| !rest[fits..].starts_with(' ')).unwrap_or(fits);
-        lines.push(format!("{start}{}", &rest[..at]));
+        lines.push(format!("{prefix}{}", &rest[..at]));
         rest = rest[at..].trim_start();
     }
-    lines.push(cut(&format!("{start}{rest}"), most));
+    lines.push(cut(&format!("{prefix}{rest}"), max));
     lines
 }
 
-/// Cuts text in the middle to at most `most` columns: both ends of a path matter.
-pub fn cut_inside(text: &str, most: usize) -> String {
-    if width(text) <= most {
+/// Truncates text in the middle to at most `max` columns: both ends of a path matter.
+pub fn cut_inside(text: &str, max: usize) -> String {
+    if width(text) <= max {
         return text.to_owned();
     }
-    let front = cut(text, most.div_ceil(2));
-    let mut left = most.saturating_sub(width(&front));
+    let front = cut(text, max.div_ceil(2));
+    let mut left = max.saturating_sub(width(&front));
     let fits = |symbol: &char| {
         let rest = left.checked_sub(symbol.width().unwrap_or(0));
         left = rest.unwrap_or(0);

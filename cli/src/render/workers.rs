@@ -1,4 +1,4 @@
-//! The table of workers: what each has, and how much of it is in use.
+//! The table of workers, with their resources and their usage.
 
 use std::fmt::Write as _;
 
@@ -12,14 +12,13 @@ use super::screen::{AWAY, DRAINING, LOST, Mark, READY, UNHEALTHY};
 use super::table::{Cell, Table};
 use super::text::escaped;
 
-/// Names and labels that are longer are cut at the end of the line.
 pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
     let heads = ["WORKER", "STATE", "STEPS", "CPUS", "RESOURCES", "ID", "LABELS"];
     let mut table = Table::new(&heads, &["ID", "LABELS"]);
     for worker in workers {
         let cpus = |millis: u64| format!("{}", millis as f64 / 1_000.0);
         let (used, all) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
-        // Secrets have labels, too. Those that people have given come first.
+        // Secrets are advertised as labels, too. Labels from the operator come first.
         let (secrets, own): (Vec<_>, Vec<_>) =
             worker.labels.iter().partition(|label| SecretPlace::of_label(&label.key).is_some());
         let labels =

@@ -21,20 +21,20 @@ use dagmar_common::record::{CodeIdentity, Folder, RunLogEntry, RunSummary};
 use dagmar_integrations::sinks::{BlobLocator, EndedRun};
 use dagmar_storage::InputFingerprints;
 
-use super::{History, forget};
+use super::{History, deletion_hint};
 use dagmar_api::{Entries, RunLog};
 use dagmar_storage::files;
 
-/// Where in an archive the log segments lie.
+/// The directory of the log segments in an archive.
 const LOGS: &str = "logs";
-/// The file with what the steps of a local run read.
+/// The file that lists the inputs of a local run's steps.
 const SOURCES: &str = "sources";
 
 const GRAPH_VERSION: u16 = 1;
 /// The name of the manifest in the directory of a generation.
 pub const MANIFEST: &str = "manifest";
 
-/// Data in an archive besides the run's story.
+/// Data in an archive besides the run log.
 #[derive(Debug)]
 pub struct Extras<'a> {
     /// Name of the pipeline, or its file.
@@ -43,7 +43,7 @@ pub struct Extras<'a> {
     /// Directory of the log segments, which are hard-linked into the archive; None if the run's
     /// output is kept elsewhere.
     pub logs: Option<&'a Path>,
-    /// Files and variables that the steps of a local run read, besides copies of the project.
+    /// The files and variables that the steps of a local run read, apart from a code snapshot.
     pub sources: Option<InputFingerprints>,
 }
 
@@ -54,31 +54,31 @@ pub struct Extras<'a> {
 /// directory.
 pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<Manifest, Error> {
     let generation = run_log.record.generation;
-    let home = history.run_directory(&run_log.record.run_id)?;
-    let place = home.join(generation.to_string());
-    if place.exists() {
-        match Archive::open_at(place.clone()).and_then(|it| it.verify().map(|()| it.manifest)) {
+    let run_directory = history.run_directory(&run_log.record.run_id)?;
+    let target = run_directory.join(generation.to_string());
+    if target.exists() {
+        match Archive::open_at(target.clone()).and_then(|it| it.verify().map(|()| it.manifest)) {
             // Damaged since it was written; the live directory still has everything to write it
             // again.
-            Err(error) if error.code == Code::Damaged => set_aside(&place)?,
+            Err(error) if error.code == Code::Damaged => move_damaged(&target)?,
             kept => return kept,
         }
     }
-    let aside = home.join(format!(".{generation}.new"));
-    if aside.exists() {
-        fs::remove_dir_all(&aside).map_err(|e| Error::storage("remove", &aside, &e))?;
+    let staging = run_directory.join(format!(".{generation}.new"));
+    if staging.exists() {
+        fs::remove_dir_all(&staging).map_err(|e| Error::storage("remove", &staging, &e))?;
     }
-    let segments = aside.join("segments");
+    let segments = staging.join("segments");
     fs::create_dir_all(&segments).map_err(|e| Error::storage("make", &segments, &e))?;
 
     let graph = envelope::seal(Kind::Graph, GRAPH_VERSION, &run_log.graph);
-    files::write_new(&aside.join("graph"), &graph)?;
+    files::write_new(&staging.join("graph"), &graph)?;
     let sources = extras.sources.filter(|sources| !sources.is_empty());
     if let Some(sources) = &sources {
-        files::write_new(&aside.join(SOURCES), &sources.encode())?;
+        files::write_new(&staging.join(SOURCES), &sources.encode())?;
     }
     let names = write_segments(&segments, run_log.entries)?;
-    let logs = extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &aside.join(LOGS)))?;
+    let logs = extras.logs.map_or(Ok(Vec::new()), |logs| link_logs(logs, &staging.join(LOGS)))?;
     let manifest = Manifest {
         record: run_log.record,
         pipeline: extras.pipeline.to_owned(),
@@ -88,32 +88,32 @@ pub fn write(history: &History, run_log: RunLog, extras: Extras<'_>) -> Result<M
         program: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let sealed = seal_manifest(&manifest);
-    files::write_new(&aside.join(MANIFEST), &sealed)?;
+    files::write_new(&staging.join(MANIFEST), &sealed)?;
     let names = manifest.segments.iter().map(|name| segments.join(name.digest.to_string()));
     let mut written: Vec<PathBuf> = names.collect();
-    written.extend([aside.join("graph"), aside.join(MANIFEST), segments, aside.clone()]);
-    written.extend(sources.map(|_| aside.join(SOURCES)));
+    written.extend([staging.join("graph"), staging.join(MANIFEST), segments, staging.clone()]);
+    written.extend(sources.map(|_| staging.join(SOURCES)));
     files::sync_all(&written)?;
 
-    Archive::open_at(aside.clone())?.verify()?;
-    fs::rename(&aside, &place).map_err(|error| Error::storage("name", &place, &error))?;
-    files::sync_all(&[home, history.runs()])?;
+    Archive::open_at(staging.clone())?.verify()?;
+    fs::rename(&staging, &target).map_err(|error| Error::storage("name", &target, &error))?;
+    files::sync_all(&[run_directory, history.runs()])?;
     Ok(manifest)
 }
 
 /// Renames a damaged archive instead of deleting it, so that it can be examined.
-fn set_aside(place: &Path) -> Result<(), Error> {
-    let aside = (0..).map(|number| place.with_extension(format!("damaged-{number}")));
-    let free = aside.into_iter().find(|aside| !aside.exists());
-    let renamed = free.map_or(Ok(()), |aside| fs::rename(place, aside));
-    renamed.map_err(|error| Error::storage("set aside", place, &error))
+fn move_damaged(target: &Path) -> Result<(), Error> {
+    let staging = (0..).map(|number| target.with_extension(format!("damaged-{number}")));
+    let free = staging.into_iter().find(|staging| !staging.exists());
+    let renamed = free.map_or(Ok(()), |staging| fs::rename(target, staging));
+    renamed.map_err(|error| Error::storage("set aside", target, &error))
 }
 
 /// Writes entries as segments, equal frames folded into one; holds one segment in memory.
 fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Error> {
     let (mut folder, mut folded) = (Folder::default(), Vec::new());
     let (mut writer, mut names) = (SegmentWriter::default(), Vec::new());
-    let mut put = |full: Option<(SegmentName, Vec<u8>)>| -> Result<(), Error> {
+    let mut write_segment = |full: Option<(SegmentName, Vec<u8>)>| -> Result<(), Error> {
         let Some((name, bytes)) = full else { return Ok(()) };
         let path = dir.join(name.digest.to_string());
         // Segments are named by their hash, so an existing file has the same content.
@@ -133,14 +133,14 @@ fn write_segments(dir: &Path, entries: Entries) -> Result<Vec<SegmentName>, Erro
     for entry in entries {
         folder.push(entry?, &mut folded);
         for entry in folded.drain(..) {
-            put(writer.push(&entry))?;
+            write_segment(writer.push(&entry))?;
         }
     }
     folder.finish(&mut folded);
     for entry in folded {
-        put(writer.push(&entry))?;
+        write_segment(writer.push(&entry))?;
     }
-    put(writer.finish())?;
+    write_segment(writer.finish())?;
     Ok(names)
 }
 
@@ -173,11 +173,11 @@ fn link_logs(from: &Path, to: &Path) -> Result<Vec<String>, Error> {
 }
 
 /// The generations of a run that are archived in its directory, in order.
-fn generations(home: &Path) -> Result<Vec<u32>, Error> {
-    let entries = match fs::read_dir(home) {
+fn generations(run_directory: &Path) -> Result<Vec<u32>, Error> {
+    let entries = match fs::read_dir(run_directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(Error::storage("read", home, &error)),
+        Err(error) => return Err(Error::storage("read", run_directory, &error)),
     };
     let names = entries.flatten().map(|entry| entry.file_name());
     let mut found: Vec<u32> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
@@ -190,7 +190,7 @@ fn generations(home: &Path) -> Result<Vec<u32>, Error> {
 pub struct Archive {
     dir: PathBuf,
     pub manifest: Manifest,
-    /// The contents of an archive that is not written.
+    /// The contents of an archive that exists only in memory.
     draft: Option<Arc<Draft>>,
 }
 
@@ -202,8 +202,7 @@ struct Draft {
 }
 
 impl Archive {
-    /// The archive that a run would have if the run ended now, in memory. Plans take steps that
-    /// have not ended for cancelled.
+    /// An in-memory archive of a run as it is now. Retry plans treat unfinished steps as cancelled.
     pub fn draft(
         history: &History,
         run_log: RunLog,
@@ -224,9 +223,9 @@ impl Archive {
 
     /// Opens the newest generation of a run; None if the run has no archive.
     pub fn newest(history: &History, run: &RunId) -> Result<Option<Archive>, Error> {
-        let home = history.run_directory(run)?;
-        match generations(&home)?.last() {
-            Some(newest) => Archive::open_at(home.join(newest.to_string())).map(Some),
+        let run_directory = history.run_directory(run)?;
+        match generations(&run_directory)?.last() {
+            Some(newest) => Archive::open_at(run_directory.join(newest.to_string())).map(Some),
             None => Ok(None),
         }
     }
@@ -238,16 +237,18 @@ impl Archive {
         Ok([vec![newest], earlier].concat())
     }
 
-    /// Opens the earlier generations of the run that are here, newest first.
+    /// Opens the earlier generations of the run, newest first.
     pub fn earlier(&self) -> Result<Vec<Archive>, Error> {
-        let Some(home) = self.dir.parent() else { return Ok(Vec::new()) };
-        let earlier = generations(home)?.into_iter().rev();
+        let Some(run_directory) = self.dir.parent() else { return Ok(Vec::new()) };
+        let earlier = generations(run_directory)?.into_iter().rev();
         let earlier = earlier.filter(|generation| *generation < self.manifest.record.generation);
-        earlier.map(|generation| Archive::open_at(home.join(generation.to_string()))).collect()
+        earlier
+            .map(|generation| Archive::open_at(run_directory.join(generation.to_string())))
+            .collect()
     }
 
     /// Opens an archive that was copied to `dir`, every byte verified.
-    pub fn fetched(dir: &Path) -> Result<Archive, Error> {
+    pub fn open_verified(dir: &Path) -> Result<Archive, Error> {
         let archive = Archive::open_at(dir.to_owned())?;
         archive.verify().map(|()| archive)
     }
@@ -274,8 +275,8 @@ impl Archive {
         Ok(EndedRun { record, pipeline, code, graph, entries, locate_blob })
     }
 
-    /// Gives the log segments a second name in the directory of a later generation, whose worker
-    /// numbers its own segments after them.
+    /// Hard-links the log segments into the directory of a later generation, whose worker numbers
+    /// its own segments after them.
     pub fn link_logs_into(&self, directory: &Path) -> Result<(), Error> {
         link_logs(&self.logs(), directory).map(|_| ())
     }
@@ -296,7 +297,7 @@ impl Archive {
         Ok(Bytes::copy_from_slice(graph))
     }
 
-    /// The files that the steps named, if they ran in the directory of the project.
+    /// The inputs of the steps, if they ran in the working tree.
     pub fn sources(&self) -> Result<InputFingerprints, Error> {
         if let Some(draft) = &self.draft {
             return Ok(draft.sources.clone());
@@ -377,18 +378,18 @@ fn damaged(path: &Path, error: &Unreadable) -> Error {
         _ => Code::Damaged,
     };
     let error = Error::new(code, format!("{} {error}", path.display()));
-    // The directory of the run, in which each generation has one of its own.
+    // The run's directory is the parent of the generation's.
     let is_generation =
         |one: &&Path| one.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()).is_some();
-    let home = path.ancestors().find(is_generation).and_then(Path::parent);
-    match (code, home) {
+    let run_directory = path.ancestors().find(is_generation).and_then(Path::parent);
+    match (code, run_directory) {
         (Code::Newer, _) => error
             .with_detail("a newer dagmar wrote it; it is not changed")
             .with_help("use the version that wrote it, or a newer one"),
-        (_, Some(home)) => error
+        (_, Some(run_directory)) => error
             .with_detail("none of it is used; other runs here are not affected")
-            .with_help(format!("restore {} from a backup", home.display()))
-            .with_help(forget(home)),
+            .with_help(format!("restore {} from a backup", run_directory.display()))
+            .with_help(deletion_hint(run_directory)),
         (_, None) => error,
     }
 }

@@ -30,8 +30,8 @@ impl ArchivedRuns {
         ArchivedRuns { archive, logs }
     }
 
-    /// The earlier generation that has a step, if the newest one has no such step: a retry can have
-    /// other items and branches.
+    /// The latest earlier generation that has a step which the newest one lacks: a retry can have
+    /// different items and branches.
     fn newest_with(&self, path: &str) -> Result<Option<Archive>, Error> {
         let is_first = self.archive.manifest.record.generation == 0;
         if is_first || has_step(&self.archive, path)? {
@@ -59,7 +59,7 @@ impl RunAccess for ArchivedRuns {
     }
 
     fn run_log(&self, _run: &RunId) -> Result<RunLog, Error> {
-        // Verify everything first: an answer must not break off in the middle.
+        // Verify first, so that a response does not fail halfway.
         self.archive.verify_segments()?;
         let mut run_log = self.archive.run_log()?;
         // A local run records its commits in the manifest, since they are found after its start.
@@ -69,7 +69,7 @@ impl RunAccess for ArchivedRuns {
         Ok(run_log)
     }
 
-    fn progress(&self, _run: &RunId, most: usize) -> Result<Progress, Error> {
+    fn progress(&self, _run: &RunId, max_steps: usize) -> Result<Progress, Error> {
         let mut steps: Vec<StepProgress> = Vec::new();
         for entry in self.archive.entries() {
             match entry? {
@@ -92,7 +92,7 @@ impl RunAccess for ArchivedRuns {
                 }
             }
         }
-        let (steps, left_out) = choose(steps.into_iter(), most);
+        let (steps, left_out) = choose(steps.into_iter(), max_steps);
         Ok(Progress { summary: self.archive.summary(), steps, left_out })
     }
 
@@ -102,7 +102,7 @@ impl RunAccess for ArchivedRuns {
         let at = record.ended.unwrap_or(record.submitted);
         let end =
             Change::Ended { at, status: record.status, reason: record.reason.as_str().into() };
-        // The channel has room for one message and its receiver still exists.
+        // The channel has capacity, and its receiver still exists.
         let _ = sender.send(end);
         Ok(receiver)
     }
@@ -113,11 +113,12 @@ impl RunAccess for ArchivedRuns {
         detail: Detail,
         after: LogIndex,
     ) -> Result<Receiver<Change>, Error> {
-        let again = missed(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
-        let (sender, receiver) = bounded(again.len() + 1);
+        let replayed =
+            missed(self.archive.entries(), detail, after, &self.archive.manifest.record)?;
+        let (sender, receiver) = bounded(replayed.len() + 1);
         let end = self.watch(run, detail)?;
-        for change in again.into_iter().map(Change::Step).chain(end) {
-            // The channel has room for all of them, and its receiver still exists.
+        for change in replayed.into_iter().map(Change::Step).chain(end) {
+            // The channel has capacity, and its receiver still exists.
             let _ = sender.send(change);
         }
         Ok(receiver)
@@ -126,14 +127,14 @@ impl RunAccess for ArchivedRuns {
     fn logs(
         &self,
         _run: &RunId,
-        question: LogQuestion,
+        query: LogQuestion,
     ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
-        let archive = match &question.path {
+        let archive = match &query.path {
             Some(path) => self.newest_with(path)?,
             None => None,
         };
         let entries = archive.as_ref().unwrap_or(&self.archive).entries();
-        stored(entries, self.logs.clone(), question)
+        stored(entries, self.logs.clone(), query)
     }
 
     fn cancel(&self, _run: &RunId, _request: RequestId, _reason: &str) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! The reasons for the end of a run and of its steps, from the record of the run.
+//! `why` for ended runs: the outcome of a run and of its steps, from the run log.
 
 use dagmar_common::error::Error;
 use dagmar_common::record::follow::Reason;
@@ -34,15 +34,15 @@ pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<V
                 RunLogEntry::Alike(_) => return Ok(()),
             };
             let has_failed = node.status == NodeStatus::Failed;
-            let is_asked = match path {
+            let is_selected = match path {
                 Some(path) => *path == *node.path || has_failed && is_inside(&node.path, path),
                 None => has_failed,
             };
-            if is_asked && reasons.len() >= REASONS_MAX {
+            if is_selected && reasons.len() >= REASONS_MAX {
                 more += 1;
                 return Ok(());
             }
-            if is_asked {
+            if is_selected {
                 let item = item.as_ref().filter(|item| is_inside(&node.path, &item.path));
                 reasons.push(why_node(&node, item));
             }

@@ -1,4 +1,4 @@
-//! The ended runs of a directory: an archive for each, and the index that lists them.
+//! Storage of ended runs: an archive for each, and an index that lists them.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::OsString;
@@ -12,7 +12,7 @@ use dagmar_common::ids::RunId;
 use crate::archive::Archive;
 use crate::index::{self, Index};
 
-/// The directory in which ended runs are kept.
+/// The directory that holds the archives and the index.
 #[derive(Clone, Debug)]
 pub struct History {
     directory: PathBuf,
@@ -44,65 +44,66 @@ impl History {
 
     /// Whether a run has an archive, readable or not.
     pub fn contains(&self, run: &RunId) -> Result<bool, Error> {
-        let home = self.runs().join(run.as_str());
-        home.try_exists().map_err(|error| Error::storage("look for", &home, &error))
+        let directory = self.runs().join(run.as_str());
+        directory.try_exists().map_err(|error| Error::storage("look for", &directory, &error))
     }
 
     /// The size of all archives of a run.
     pub fn bytes_of(&self, run: &RunId) -> Result<u64, Error> {
-        let home = self.run_directory(run)?;
-        size_of(&home).map_err(|error| Error::storage("read", &home, &error))
+        let directory = self.run_directory(run)?;
+        size_of(&directory).map_err(|error| Error::storage("read", &directory, &error))
     }
 
-    /// Deletes runs for good.
+    /// Deletes the archives and index entries of runs.
     pub fn remove(&self, runs: &BTreeSet<RunId>) -> Result<(), Error> {
-        let gone = self.directory.join("removed");
+        let trash = self.directory.join("removed");
         for run in runs {
-            // Renamed first, so that a crash leaves no half of a run.
-            fs::create_dir_all(&gone).map_err(|error| Error::storage("make", &gone, &error))?;
-            let home = self.runs().join(run.as_str());
-            match fs::rename(&home, gone.join(run.as_str())) {
+            // Renamed first, so that a crash leaves no partial run.
+            fs::create_dir_all(&trash).map_err(|error| Error::storage("make", &trash, &error))?;
+            let directory = self.runs().join(run.as_str());
+            match fs::rename(&directory, trash.join(run.as_str())) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(Error::storage("remove", &home, &error));
+                    return Err(Error::storage("remove", &directory, &error));
                 }
                 _ => {}
             }
         }
         if !runs.is_empty() {
-            index::forget(self, runs)?;
+            index::remove(self, runs)?;
         }
-        match fs::remove_dir_all(&gone) {
+        match fs::remove_dir_all(&trash) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(Error::storage("remove", &gone, &error))
+                Err(Error::storage("remove", &trash, &error))
             }
             _ => Ok(()),
         }
     }
 
-    /// Lists all ended runs. The index is only a shortcut: archives that are missing from it are
-    /// read directly. `name` accepts the names of directories that may be runs.
+    /// Lists all ended runs. The index is only a cache: archives that are missing from it are read
+    /// directly. `name` accepts the names of directories that may be runs.
     pub fn list(&self, name: impl Fn(&str) -> Option<RunId>) -> Result<Index, Error> {
-        let (mut index, folders) = self.with_folders(|| index::read(self))?;
+        let (mut index, directories) = self.with_directories(|| index::read(self))?;
         let listed = index.runs.iter().map(|run| run.run_id.clone()).collect();
-        self.add_unlisted(&mut index, &listed, &folders, name);
+        self.add_unlisted(&mut index, &listed, &directories, name);
         Ok(index)
     }
 
-    /// Lists the ended runs that were submitted last, at most so many, and says how many there are.
+    /// Lists up to `limit` of the most recently submitted runs, and counts all runs.
     pub fn newest(
         &self,
-        most: usize,
+        limit: usize,
         name: impl Fn(&str) -> Option<RunId>,
     ) -> Result<(Index, usize), Error> {
-        let ((mut index, listed), folders) = self.with_folders(|| index::newest(self, most))?;
+        let ((mut index, listed), directories) =
+            self.with_directories(|| index::newest(self, limit))?;
         let before = index.runs.len();
-        self.add_unlisted(&mut index, &listed, &folders, name);
+        self.add_unlisted(&mut index, &listed, &directories, name);
         let unlisted = index.runs.len() - before;
         Ok((index, listed.len() + unlisted))
     }
 
-    /// Reads the index while another thread lists the folders of runs, which takes as long.
-    fn with_folders<T>(
+    /// Reads the index while another thread lists the run directories, which takes as long.
+    fn with_directories<T>(
         &self,
         read: impl FnOnce() -> Result<T, Error>,
     ) -> Result<(T, Vec<OsString>), Error> {
@@ -120,10 +121,10 @@ impl History {
         &self,
         index: &mut Index,
         listed: &HashSet<RunId>,
-        folders: &[OsString],
+        directories: &[OsString],
         name: impl Fn(&str) -> Option<RunId>,
     ) {
-        let names = folders.iter().filter_map(|folder| name(folder.to_str()?));
+        let names = directories.iter().filter_map(|directory| name(directory.to_str()?));
         for run in names.filter(|run| !listed.contains(run)) {
             match Archive::newest(self, &run) {
                 Ok(Some(archive)) => index.runs.push(archive.summary()),
@@ -133,8 +134,8 @@ impl History {
         }
     }
 
-    /// Adds the runs to the index that have an archive and no line: a process can die between the
-    /// two.
+    /// Indexes the runs that have an archive but no entry, because a process died between the two
+    /// writes.
     pub fn complete_index(&self) -> Result<(), Error> {
         let listed = index::read(self)?.runs.len();
         let all = self.list(|name| Some(RunId::new(name)))?;
@@ -150,8 +151,8 @@ fn size_of(directory: &Path) -> io::Result<u64> {
     walkdir::WalkDir::new(directory).into_iter().map(size).sum()
 }
 
-/// The command that deletes a run for good.
-pub fn forget(directory: &Path) -> String {
+/// The shell command that deletes a run by hand.
+pub fn deletion_hint(directory: &Path) -> String {
     let word = shell_word(&directory.display().to_string());
     format!("rm -r {word}    to delete the run and free its name")
 }

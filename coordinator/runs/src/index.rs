@@ -17,7 +17,6 @@ use super::History;
 use dagmar_storage::files;
 
 const VERSION: u64 = 1;
-/// The pieces in which the index is read.
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Content of the index, and its damaged lines.
@@ -25,37 +24,37 @@ const BLOCK_BYTES: u64 = 64 << 10;
 pub struct Index {
     /// In the order in which the runs ended; the last line of a run counts.
     pub runs: Vec<RunSummary>,
-    /// One sentence for each damaged line.
+    /// One message for each damaged line.
     pub damage: Vec<String>,
 }
 
 /// Appends a run durably.
 pub fn append(history: &History, summary: &RunSummary) -> Result<(), Error> {
     let path = history.index();
-    let fault = |error| Error::storage("append to", &path, &error);
+    let failed = |error| Error::storage("append to", &path, &error);
     let mut options = OpenOptions::new();
-    let mut file = options.create(true).read(true).append(true).open(&path).map_err(fault)?;
-    file.lock().map_err(fault)?;
+    let mut file = options.create(true).read(true).append(true).open(&path).map_err(failed)?;
+    file.lock().map_err(failed)?;
     let mut line = Vec::new();
     // A writer that died may have left half a line; start a new one.
-    if file.seek(SeekFrom::End(0)).map_err(fault)? > 0 {
+    if file.seek(SeekFrom::End(0)).map_err(failed)? > 0 {
         let mut last = [0];
-        file.seek(SeekFrom::End(-1)).map_err(fault)?;
-        file.read_exact(&mut last).map_err(fault)?;
+        file.seek(SeekFrom::End(-1)).map_err(failed)?;
+        file.read_exact(&mut last).map_err(failed)?;
         if last != *b"\n" {
             line.push(b'\n');
         }
     }
     let text = serde_json::to_string(&LineV1::of(summary));
-    let text = text.map_err(|error| fault(error.into()))?;
+    let text = text.map_err(|error| failed(error.into()))?;
     line.extend_from_slice(format!("{:08x} {text}\n", crc32c::crc32c(text.as_bytes())).as_bytes());
-    file.write_all(&line).map_err(fault)?;
-    file.sync_data().map_err(fault)
+    file.write_all(&line).map_err(failed)?;
+    file.sync_data().map_err(failed)
 }
 
-/// Takes runs out of the index. A line that another process appends at this moment may get lost;
-/// then its archive is read instead.
-pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
+/// Removes runs from the index. A line that another process appends at the same time may be lost;
+/// its archive is then read instead.
+pub fn remove(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
     let path = history.index();
     let Some(bytes) = files::read_if_exists(&path)? else { return Ok(()) };
     let is_kept = |line: &&[u8]| !parse(line).is_ok_and(|run| runs.contains(&run.run_id));
@@ -66,40 +65,43 @@ pub fn forget(history: &History, runs: &BTreeSet<RunId>) -> Result<(), Error> {
 /// Reads the index. Torn and damaged lines are reported and do not affect others.
 pub fn read(history: &History) -> Result<Index, Error> {
     let Some(file) = open(history)? else { return Ok(Index::default()) };
-    let (runs, damage) = each(history, &file, |line, _| parse(line))?;
+    let (runs, damage) = parse_lines(history, &file, |line, _| parse(line))?;
     Ok(Index { runs: last_of_each(runs, |run| run.run_id.clone()).0, damage })
 }
 
-/// Reads the runs that were submitted last, at most so many, and the names of all. Of the other
-/// lines only the names and times are read.
-pub fn newest(history: &History, most: usize) -> Result<(Index, HashSet<RunId>), Error> {
+/// Reads up to `limit` of the most recently submitted runs, and the ids of all. The other lines are
+/// only parsed for their id and time.
+pub fn newest(history: &History, limit: usize) -> Result<(Index, HashSet<RunId>), Error> {
     let Some(file) = open(history)? else { return Ok(Default::default()) };
     let read = |line: &[u8], offset| {
-        let text = checked(line)?;
+        let text = verify_checksum(line)?;
         let whole = || summary(text).map(|run| (run.run_id, run.submitted));
-        let (run, submitted) = glance(text).map_or_else(whole, Ok)?;
+        let (run, submitted) = parse_key(text).map_or_else(whole, Ok)?;
         Ok((run, submitted, offset, line.len()))
     };
-    let (briefs, mut damage) = each(history, &file, read)?;
-    let (mut briefs, names) = last_of_each(briefs, |(run, ..)| run.clone());
-    if most < briefs.len() {
-        briefs.select_nth_unstable_by(most, |a, b| (b.1, &b.0).cmp(&(a.1, &a.0)));
-        briefs.truncate(most);
+    let (keys, mut damage) = parse_lines(history, &file, read)?;
+    let (mut keys, names) = last_of_each(keys, |(run, ..)| run.clone());
+    if limit < keys.len() {
+        keys.select_nth_unstable_by(limit, |a, b| (b.1, &b.0).cmp(&(a.1, &a.0)));
+        keys.truncate(limit);
     }
-    let mut runs = Vec::with_capacity(briefs.len());
-    for (run, _, offset, length) in briefs {
+    let mut runs = Vec::with_capacity(keys.len());
+    for (run, _, offset, length) in keys {
         let mut line = vec![0; length];
         let read = file.read_exact_at(&mut line, offset).map_err(|error| error.to_string());
         match read.and_then(|()| parse(&line)) {
             Ok(summary) => runs.push(summary),
-            Err(why) => damage.push(format!("the line of {run} in the index is damaged: {why}")),
+            Err(reason) => {
+                damage.push(format!("the line of {run} in the index is damaged: {reason}"))
+            }
         }
     }
     Ok((Index { runs, damage }, names))
 }
 
-/// The name and the time of submission in a line as [`append`] writes it, without parsing the rest.
-fn glance(text: &[u8]) -> Option<(RunId, WallTime)> {
+/// Extracts the id and the submission time from a line that [`append`] wrote, without parsing the
+/// rest.
+fn parse_key(text: &[u8]) -> Option<(RunId, WallTime)> {
     let rest = str::from_utf8(text).ok()?.strip_prefix(r#"{"v":1,"run":""#)?;
     let (run, rest) = rest.split_once('"').filter(|(run, _)| !run.contains('\\'))?;
     // Only numbers follow this field.
@@ -114,8 +116,8 @@ fn open(history: &History) -> Result<Option<File>, Error> {
     }
 }
 
-/// Reads all lines, each with its offset, and says which are damaged.
-fn each<T>(
+/// Parses all lines, each with its offset, and reports the damaged ones.
+fn parse_lines<T>(
     history: &History,
     file: &File,
     read: impl Fn(&[u8], u64) -> Result<T, String>,
@@ -124,8 +126,8 @@ fn each<T>(
     let (path, mut found, mut damage) = (index.display(), Vec::new(), Vec::new());
     let mut reader = BufReader::with_capacity(BLOCK_BYTES as usize, file);
     let (mut whole, mut offset, mut number) = (Vec::new(), 0, 1);
-    let fault = |error| Error::storage("read", &index, &error);
-    while reader.read_until(b'\n', &mut whole).map_err(fault)? > 0 {
+    let failed = |error| Error::storage("read", &index, &error);
+    while reader.read_until(b'\n', &mut whole).map_err(failed)? > 0 {
         let line = whole.strip_suffix(b"\n").unwrap_or(&whole);
         match read(line, offset) {
             Ok(one) => found.push(one),
@@ -134,7 +136,7 @@ fn each<T>(
                 damage.push(format!("the last line of {path} is incomplete"));
                 break;
             }
-            Err(why) => damage.push(format!("line {number} of {path} is damaged: {why}")),
+            Err(reason) => damage.push(format!("line {number} of {path} is damaged: {reason}")),
         }
         (offset, number) = (offset + whole.len() as u64, number + 1);
         whole.clear();
@@ -151,7 +153,7 @@ fn last_of_each<T>(mut lines: Vec<T>, name: impl Fn(&T) -> RunId) -> (Vec<T>, Ha
     (lines, seen)
 }
 
-/// The length of the index in bytes: whatever is appended from now on lies behind it.
+/// The length of the index in bytes, and thus the offset of the next entry.
 pub fn length(history: &History) -> Result<u64, Error> {
     let path = history.index();
     match std::fs::metadata(&path) {
@@ -162,68 +164,68 @@ pub fn length(history: &History) -> Result<u64, Error> {
 }
 
 /// The runs in the lines from an offset on.
-pub fn after(history: &History, offset: u64) -> Result<Vec<RunSummary>, Error> {
+pub fn read_from(history: &History, offset: u64) -> Result<Vec<RunSummary>, Error> {
     let path = history.index();
-    let fault = |error| Error::storage("read", &path, &error);
+    let failed = |error| Error::storage("read", &path, &error);
     if length(history)? <= offset {
         return Ok(Vec::new());
     }
     let mut bytes = Vec::new();
-    let mut file = File::open(&path).map_err(fault)?;
-    file.seek(SeekFrom::Start(offset)).map_err(fault)?;
-    file.read_to_end(&mut bytes).map_err(fault)?;
+    let mut file = File::open(&path).map_err(failed)?;
+    file.seek(SeekFrom::Start(offset)).map_err(failed)?;
+    file.read_to_end(&mut bytes).map_err(failed)?;
     Ok(bytes.split(|byte| *byte == b'\n').filter_map(|line| parse(line).ok()).collect())
 }
 
-/// Reads the lines before an offset, the last one first, until `take` returns false. Returns the
-/// offset of the last line that was read. Damaged lines are passed over: [`read`] reports them.
-pub fn back(
+/// Reads the lines before an offset, backwards, until `visit` returns false. Returns the offset of
+/// the last line that was read. Damaged lines are skipped; [`read`] reports them.
+pub fn scan_backwards(
     history: &History,
     offset: u64,
-    take: &mut dyn FnMut(RunSummary) -> bool,
+    visit: &mut dyn FnMut(RunSummary) -> bool,
 ) -> Result<u64, Error> {
     let path = history.index();
-    let fault = |error| Error::storage("read", &path, &error);
-    let mut begin = offset.min(length(history)?);
-    if begin == 0 {
+    let failed = |error| Error::storage("read", &path, &error);
+    let mut position = offset.min(length(history)?);
+    if position == 0 {
         return Ok(0);
     }
-    let file = File::open(&path).map_err(fault)?;
-    // Bytes from `begin` on whose line may begin before it.
+    let file = File::open(&path).map_err(failed)?;
+    // The bytes read so far of a line that may start in an earlier block.
     let mut text = Vec::new();
-    while begin > 0 {
-        let size = begin.min(BLOCK_BYTES);
-        begin -= size;
+    while position > 0 {
+        let size = position.min(BLOCK_BYTES);
+        position -= size;
         let mut block = vec![0; size as usize];
-        file.read_exact_at(&mut block, begin).map_err(fault)?;
+        file.read_exact_at(&mut block, position).map_err(failed)?;
         block.append(&mut text);
         text = block;
         while let Some(start) = last_line(&text) {
-            if start == 0 && begin > 0 {
+            if start == 0 && position > 0 {
                 break;
             }
             let line = text[start..].strip_suffix(b"\n").unwrap_or(&text[start..]);
             let run = parse(line).ok();
             text.truncate(start);
-            if run.is_some_and(|run| !take(run)) {
-                return Ok(begin + start as u64);
+            if run.is_some_and(|run| !visit(run)) {
+                return Ok(position + start as u64);
             }
         }
     }
     Ok(0)
 }
 
-/// The place at which the last line begins; None if there is none.
+/// The offset of the last line.
 fn last_line(text: &[u8]) -> Option<usize> {
-    (0..text.len()).rev().find(|place| *place == 0 || text[place - 1] == b'\n')
+    (0..text.len()).rev().find(|index| *index == 0 || text[index - 1] == b'\n')
 }
 
 fn parse(line: &[u8]) -> Result<RunSummary, String> {
-    summary(checked(line)?)
+    summary(verify_checksum(line)?)
 }
 
-/// The text of a line whose checksum fits.
-fn checked(line: &[u8]) -> Result<&[u8], String> {
+/// Verifies the checksum of a line and returns its payload.
+fn verify_checksum(line: &[u8]) -> Result<&[u8], String> {
     let (sum, text) = line.split_at_checked(9).ok_or("it is too short")?;
     let sum = str::from_utf8(sum).ok().and_then(|sum| sum.strip_suffix(' '));
     if sum.and_then(|sum| u32::from_str_radix(sum, 16).ok()) != Some(crc32c::crc32c(text)) {
@@ -233,15 +235,15 @@ fn checked(line: &[u8]) -> Result<&[u8], String> {
 }
 
 fn summary(text: &[u8]) -> Result<RunSummary, String> {
-    let told = |error: serde_json::Error| error.to_string();
+    let describe = |error: serde_json::Error| error.to_string();
     match serde_json::from_slice::<LineV1<'_>>(text) {
         Ok(line) if line.v == VERSION => {
             line.summary().ok_or_else(|| "its graph is no hash".into())
         }
         read => {
-            let Version { v } = serde_json::from_slice(text).map_err(told)?;
+            let Version { v } = serde_json::from_slice(text).map_err(describe)?;
             match read {
-                Err(error) if v == VERSION => Err(told(error)),
+                Err(error) if v == VERSION => Err(describe(error)),
                 _ => Err(format!("version {v} is not known; a newer dagmar wrote it")),
             }
         }
@@ -314,7 +316,7 @@ impl LineV1<'_> {
         }
     }
 
-    /// None if the graph is no hash.
+    /// None if `graph` is not a digest.
     fn summary(self) -> Option<RunSummary> {
         let [waiting, active, succeeded, failed, skipped, cancelled] = self.counts;
         Some(RunSummary {
@@ -371,9 +373,9 @@ mod tests {
             append(&history, &RunSummary { submitted: WallTime(submitted), ..run }).unwrap();
         }
         let all = read(&history).unwrap();
-        for most in 0..=5 {
-            let (index, listed) = newest(&history, most).unwrap();
-            let (mut found, count) = (names(&index), most.min(4));
+        for limit in 0..=5 {
+            let (index, listed) = newest(&history, limit).unwrap();
+            let (mut found, count) = (names(&index), limit.min(4));
             found.sort_unstable();
             assert_eq!((found, listed.len()), (["a", "b", "c", "d"][4 - count..].to_vec(), 4));
             assert!(index.runs.iter().all(|run| all.runs.contains(run)));
@@ -405,14 +407,14 @@ mod tests {
         append(&history, &summary("a", RunStatus::Failed)).unwrap();
         append(&history, &summary("b", RunStatus::Succeeded)).unwrap();
         let whole = std::fs::read(history.index()).unwrap();
-        for place in 0..whole.len() {
+        for at in 0..whole.len() {
             let mut damaged = whole.clone();
-            damaged[place] ^= 0x15;
+            damaged[at] ^= 0x15;
             std::fs::write(history.index(), &damaged).unwrap();
             let index = read(&history).unwrap();
             // Without its final newline the last line is still complete.
-            let is_last = place == whole.len() - 1;
-            assert!(is_last || !index.damage.is_empty(), "byte {place}");
+            let is_last = at == whole.len() - 1;
+            assert!(is_last || !index.damage.is_empty(), "byte {at}");
             assert!(index.runs.len() <= 2 && index.runs.iter().all(|run| run.tag == "weekly"));
         }
     }

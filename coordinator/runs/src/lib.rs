@@ -38,7 +38,7 @@ mod working_tree;
 pub use archived_runs::ArchivedRuns;
 pub use backend::{Backend, ImportedSteps, Launch, Recovery};
 pub use blobs::BlobSource;
-pub use history::{History, forget};
+pub use history::{History, deletion_hint};
 pub use retention::{Footprint, Retention};
 pub use service::Runs;
 pub use working_tree::WorkingTree;

@@ -1,4 +1,4 @@
-//! Stored task output as a stream of pieces, with a note at the end where some is missing.
+//! Stored task output as a stream of chunks, with an end marker that reports missing output.
 
 use std::sync::Arc;
 
@@ -18,19 +18,19 @@ pub const PIECES_MAX: usize = 64;
 
 /// A source of task output: the segments of a worker in this process, or workers elsewhere.
 pub trait Logs: Send + Sync + 'static {
-    /// Reads the output of an ended attempt until `take` returns false.
+    /// Reads the output of an ended attempt until `visit` returns false.
     fn read(
         &self,
         place: &LogPlace,
-        take: &mut dyn FnMut(LogText<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(LogText<&[u8]>) -> bool,
     ) -> Result<(), Error>;
 
     /// Reads output of a running attempt after its first `from` bytes; None if the attempt is not
     /// running.
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error>;
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error>;
 
-    /// The trial of another run that holds a mutex, as `RUN/STEP`, if runs share mutexes beside
-    /// their coordinators.
+    /// The step of another run that holds a mutex, as `RUN/STEP`. Only for runs that share mutexes
+    /// outside of a coordinator.
     fn holder(&self, _mutex: &str) -> Option<String> {
         None
     }
@@ -49,46 +49,46 @@ pub trait Logs: Send + Sync + 'static {
 }
 
 /// A piece of the output of a running attempt.
-pub struct Live {
+pub struct LiveOutput {
     pub pieces: Vec<LogText<Vec<u8>>>,
     /// The offset at which the next read begins.
     pub next: u64,
 }
 
-/// Streams the output of ended attempts, in the order of a story.
+/// Streams the output of ended attempts, in the order of the run log.
 pub fn stored(
     entries: Entries,
     logs: Arc<dyn Logs>,
-    question: LogQuestion,
+    query: LogQuestion,
 ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
     let (pieces, receiver) = bounded(PIECES_MAX);
     let failures = pieces.clone();
     let send_all = move || {
-        let (mut unread, mut is_read) = (None, true);
+        let (mut first_error, mut has_reader) = (None, true);
         for entry in entries {
-            if !is_read {
+            if !has_reader {
                 return Ok(());
             }
-            let told = entry.and_then(|entry| {
+            let sent = entry.and_then(|entry| {
                 spread(entry, &mut |entry| {
                     let RunLogEntry::Node(node) = entry else { return Ok(()) };
-                    for attempt in asked(&question, &node) {
+                    for attempt in selected_attempts(&query, &node) {
                         let mut send = |piece| pieces.send(Ok(piece)).is_ok();
-                        // Damage in the output of one step is no reason to hide the others'.
-                        match tell(&*logs, &node.path, attempt, question.from, &mut send) {
-                            Ok(is_heard) => is_read &= is_heard,
-                            Err(error) => _ = unread.get_or_insert(error),
+                        // Damaged output of one step must not hide that of the others.
+                        match send_attempt(&*logs, &node.path, attempt, query.from, &mut send) {
+                            Ok(is_connected) => has_reader &= is_connected,
+                            Err(error) => _ = first_error.get_or_insert(error),
                         }
                     }
                     Ok(())
                 })
             });
-            if let Err(error) = told {
-                unread = Some(error);
+            if let Err(error) = sent {
+                first_error = Some(error);
                 break;
             }
         }
-        unread.map_or(Ok(()), Err)
+        first_error.map_or(Ok(()), Err)
     };
     spawn_thread("logs", move || {
         if let Err(error) = isolated(send_all) {
@@ -99,20 +99,20 @@ pub fn stored(
     Ok(receiver)
 }
 
-/// The attempts of a node that the question asks for.
-pub fn asked<'a>(
-    question: &LogQuestion,
+/// The attempts of a node that a query selects.
+pub fn selected_attempts<'a>(
+    query: &LogQuestion,
     node: &'a NodeRecord,
 ) -> impl Iterator<Item = &'a AttemptRecord> {
-    let is_inside = question.path.as_ref().is_none_or(|asked| is_inside(&node.path, asked));
-    let named = question.attempt.and_then(|number| node.attempt(number));
-    let all = if question.attempt.is_none() { &node.attempts[..] } else { &[] };
+    let is_inside = query.path.as_ref().is_none_or(|path| is_inside(&node.path, path));
+    let named = query.attempt.and_then(|number| node.attempt(number));
+    let all = if query.attempt.is_none() { &node.attempts[..] } else { &[] };
     all.iter().chain(named).filter(move |_| is_inside)
 }
 
-/// Sends the stored output after the first `from` bytes, and an end mark; false if the reader has
-/// gone.
-pub fn tell(
+/// Sends the stored output after the first `from` bytes, and an end marker. Returns false if the
+/// reader has disconnected.
+pub fn send_attempt(
     logs: &dyn Logs,
     path: &Arc<str>,
     attempt: &AttemptRecord,
@@ -120,20 +120,20 @@ pub fn tell(
     send: &mut dyn FnMut(LogPiece) -> bool,
 ) -> Result<bool, Error> {
     let Some(place) = attempt.log else { return Ok(true) };
-    let (mut is_heard, mut omitted) = (true, 0);
+    let (mut is_connected, mut omitted) = (true, 0);
     logs.read(&place, &mut |text| {
         omitted += text.omitted;
         let skipped = from.min(text.bytes.len() as u64);
         from -= skipped;
         let rest = text.behind(skipped as usize);
-        is_heard = rest.is_none_or(|rest| send(piece(path, attempt, rest.to_vec())));
-        is_heard
+        is_connected = rest.is_none_or(|rest| send(piece(path, attempt, rest.to_vec())));
+        is_connected
     })?;
     let is_cut = attempt.status == AttemptStatus::Lost || place.is_cut();
     let end = LogEnd { dropped: place.dropped.saturating_sub(omitted), is_cut };
     let nothing = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: Vec::new() };
     let last = piece(path, attempt, nothing);
-    Ok(is_heard && send(LogPiece { end: Some(end), ..last }))
+    Ok(is_connected && send(LogPiece { end: Some(end), ..last }))
 }
 
 pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogPiece {

@@ -1,4 +1,4 @@
-//! Changes that a client missed while it was cut off, told again from the record of its run.
+//! Replay of the changes that a client missed while it was disconnected, from the run log.
 
 use dagmar_common::error::Error;
 use dagmar_common::ids::LogIndex;
@@ -10,24 +10,24 @@ use dagmar_common::time::WallTime;
 
 use dagmar_api::Entries;
 
-/// The latest change of each step that changed after an entry of the log, in their order. Steps
-/// that a retry keeps have not changed since it began.
+/// The latest change of each step that changed after a log index, in order. Steps that a retry
+/// keeps count as unchanged.
 pub fn missed(
     entries: Entries,
     detail: Detail,
     after: LogIndex,
     run: &RunRecord,
 ) -> Result<Vec<StepChange>, Error> {
-    let (mut changes, mut around) = (Vec::new(), None);
-    // The first entry of a retry has all steps that it keeps.
+    let (mut changes, mut frame_around) = (Vec::new(), None);
+    // The first entry of a retry imports all steps that it keeps.
     let after = if run.generation > 0 { after.max(run.first_index) } else { after };
     for entry in entries {
         spread::<Error>(entry?, &mut |entry| {
             match entry {
-                RunLogEntry::Frame(frame) => around = Some(frame),
+                RunLogEntry::Frame(frame) => frame_around = Some(frame),
                 RunLogEntry::Node(node) if is_wanted(&node, detail) => {
                     let change =
-                        latest(&node, around.as_ref()).filter(|change| change.index > after);
+                        latest(&node, frame_around.as_ref()).filter(|change| change.index > after);
                     changes.extend(change);
                 }
                 RunLogEntry::Node(_) | RunLogEntry::Alike(_) => {}
@@ -36,12 +36,12 @@ pub fn missed(
         })?;
     }
     changes.sort_by_key(|change| change.index);
-    // The record has no time for steps without a process; theirs is that of the change before.
-    let mut before = run.submitted;
+    // Steps without a process have no recorded time, so they get that of the previous change.
+    let mut previous = run.submitted;
     for change in &mut changes {
         match change.at {
-            WallTime(0) => change.at = before,
-            at => before = at,
+            WallTime(0) => change.at = previous,
+            at => previous = at,
         }
     }
     Ok(changes)
@@ -56,7 +56,7 @@ fn is_wanted(node: &NodeRecord, detail: Detail) -> bool {
     }
 }
 
-fn latest(node: &NodeRecord, around: Option<&FrameRecord>) -> Option<StepChange> {
+fn latest(node: &NodeRecord, frame_around: Option<&FrameRecord>) -> Option<StepChange> {
     let last = node.deciding();
     let ended = last
         .filter(|last| last.status != AttemptStatus::Running)
@@ -64,7 +64,7 @@ fn latest(node: &NodeRecord, around: Option<&FrameRecord>) -> Option<StepChange>
     let is_inside = |frame: &&FrameRecord| {
         node.path.rsplit_once('.').is_some_and(|(path, _)| path == &*frame.path)
     };
-    let item = around.filter(is_inside).filter(|_| node.status == NodeStatus::Failed);
+    let item = frame_around.filter(is_inside).filter(|_| node.status == NodeStatus::Failed);
     Some(StepChange {
         at: ended.as_ref().map_or(WallTime(0), |(at, _)| *at),
         path: node.path.clone(),
@@ -99,14 +99,14 @@ mod tests {
     use crate::testing::{node, record};
 
     #[test]
-    fn only_later_changes_are_told_again_and_in_their_order() {
+    fn only_later_changes_are_replayed_in_order() {
         let ended = |path: &str, status, index| {
             let ended = Some(LogIndex(index));
             Ok(RunLogEntry::Node(NodeRecord { ended, ..node(path, status) }))
         };
         let first_index = LogIndex(2);
         let run = RunRecord { submitted: WallTime(5), generation: 1, first_index, ..record() };
-        let told = |detail, after| {
+        let replayed = |detail, after| {
             let entries = vec![
                 ended("late", NodeStatus::Succeeded, 9),
                 ended("early", NodeStatus::Succeeded, 3),
@@ -120,8 +120,8 @@ mod tests {
             assert!(changes.iter().all(|change| change.at == WallTime(5)));
             changes.iter().map(|change| change.path.to_string()).collect::<Vec<_>>()
         };
-        assert_eq!(told(Detail::Steps, 3), ["map.1.bad", "late"]);
-        assert_eq!(told(Detail::Steps, 9), [""; 0]);
-        assert_eq!(told(Detail::Everything, 0), ["early", "map.1.bad", "map.0.fine", "late"]);
+        assert_eq!(replayed(Detail::Steps, 3), ["map.1.bad", "late"]);
+        assert_eq!(replayed(Detail::Steps, 9), [""; 0]);
+        assert_eq!(replayed(Detail::Everything, 0), ["early", "map.1.bad", "map.0.fine", "late"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Lists of runs page by page: live ones from the state, ended ones from the end of their index.
+//! Pagination of runs: live ones from the state, then ended ones from the end of the index.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,82 +11,81 @@ use dagmar_common::time::WallTime;
 
 use crate::{History, index};
 
-/// Lines of the index that one page may look at. A page without a match then ends early.
+/// The index lines that are scanned for one page. A page may therefore be short, or empty.
 const LINES_MAX: usize = 20_000;
 
-/// Lines from the end of the index among which runs are looked for that the state still has.
+/// The lines at the end of the index that are searched for ended runs which are still in the state.
 const HELD_MAX: usize = 1_000;
 
-/// The place between two pages. The index had a length when the list began: runs that ended since
-/// then still count as live, else a run that ends between two pages could be on neither.
+/// A page token. `length` is that of the index when the listing started. Runs that ended since then
+/// still count as live; otherwise a run that ends between two pages could be on neither.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Mark {
-    Live { length: u64, before: Option<Place> },
+enum PageToken {
+    Live { length: u64, before: Option<SortKey> },
     Ended { before: u64 },
 }
 
-/// The place of a run in a list that has the newest first.
-type Place = (WallTime, RunId);
+type SortKey = (WallTime, RunId);
 
-fn place(run: &RunSummary) -> Place {
+fn sort_key(run: &RunSummary) -> SortKey {
     (run.submitted, run.run_id.clone())
 }
 
-/// A page of runs that are all at hand.
-pub fn page_of(mut runs: Vec<RunSummary>, question: &ListQuestion) -> Result<Page, Error> {
-    let before = match &*question.after {
+/// A page of runs that are all in memory.
+pub fn page_of(mut runs: Vec<RunSummary>, query: &ListQuestion) -> Result<Page, Error> {
+    let before = match &*query.after {
         "" => None,
-        text => match Mark::parse(text) {
-            Some(Mark::Live { before, .. }) => before,
-            _ => return Err(no_mark(text)),
+        text => match PageToken::parse(text) {
+            Some(PageToken::Live { before, .. }) => before,
+            _ => return Err(invalid_token(text)),
         },
     };
-    let next = cut(&mut runs, question, before.as_ref());
-    let next = next.map(|before| Mark::Live { length: 0, before: Some(before) }.to_string());
+    let next = retain_page(&mut runs, query, before.as_ref());
+    let next = next.map(|before| PageToken::Live { length: 0, before: Some(before) }.to_string());
     Ok(Page { runs, next: next.unwrap_or_default() })
 }
 
-/// Keeps the runs of the next page, newest first. Returns the place of the last one if more follow.
-fn cut(
+/// Keeps the runs of the next page, newest first. Returns the key of the last one if more follow.
+fn retain_page(
     runs: &mut Vec<RunSummary>,
-    question: &ListQuestion,
-    before: Option<&Place>,
-) -> Option<Place> {
-    runs.retain(|run| question.wants(run) && before.is_none_or(|before| place(run) < *before));
-    runs.sort_by_key(|run| Reverse(place(run)));
-    let most = question.most.max(1);
+    query: &ListQuestion,
+    before: Option<&SortKey>,
+) -> Option<SortKey> {
+    runs.retain(|run| query.wants(run) && before.is_none_or(|before| sort_key(run) < *before));
+    runs.sort_by_key(|run| Reverse(sort_key(run)));
+    let most = query.most.max(1);
     let has_more = runs.len() > most;
     runs.truncate(most);
-    runs.last().filter(|_| has_more).map(place)
+    runs.last().filter(|_| has_more).map(sort_key)
 }
 
-fn no_mark(text: &str) -> Error {
-    Error::new(Code::Usage, format!("\"{}\" is the end of no page", shown(text)))
+fn invalid_token(text: &str) -> Error {
+    Error::new(Code::Usage, format!("\"{}\" is not a page token", shown(text)))
 }
 
 /// A page of all runs, newest first; `live` are those in the state.
 pub fn page(
     mut live: Vec<RunSummary>,
     history: &History,
-    question: &ListQuestion,
+    query: &ListQuestion,
 ) -> Result<Page, Error> {
-    let mark = match &*question.after {
-        "" => Mark::Live { length: index::length(history)?, before: None },
-        text => Mark::parse(text).ok_or_else(|| no_mark(text))?,
+    let token = match &*query.after {
+        "" => PageToken::Live { length: index::length(history)?, before: None },
+        text => PageToken::parse(text).ok_or_else(|| invalid_token(text))?,
     };
-    let most = question.most.max(1);
-    let (mut runs, mut offset) = match mark {
-        Mark::Ended { before } => (Vec::new(), before),
-        Mark::Live { length, before } => {
+    let most = query.most.max(1);
+    let (mut runs, mut offset) = match token {
+        PageToken::Ended { before } => (Vec::new(), before),
+        PageToken::Live { length, before } => {
             drop_listed(&mut live, history, length)?;
             let mut recent: BTreeMap<RunId, RunSummary> = BTreeMap::new();
-            let ended = index::after(history, length)?;
+            let ended = index::read_from(history, length)?;
             for run in ended.into_iter().chain(live) {
                 recent.insert(run.run_id.clone(), run);
             }
             let mut recent: Vec<RunSummary> = recent.into_values().collect();
-            if let Some(before) = cut(&mut recent, question, before.as_ref()) {
-                let next = Mark::Live { length, before: Some(before) }.to_string();
+            if let Some(before) = retain_page(&mut recent, query, before.as_ref()) {
+                let next = PageToken::Live { length, before: Some(before) }.to_string();
                 return Ok(Page { runs: recent, next });
             }
             (recent, length)
@@ -94,10 +93,10 @@ pub fn page(
     };
     let mut lines = 0;
     if runs.len() < most {
-        offset = index::back(history, offset, &mut |run| {
+        offset = index::scan_backwards(history, offset, &mut |run| {
             lines += 1;
-            let is_told = runs.iter().any(|told| told.run_id == run.run_id);
-            if question.wants(&run) && !is_told && !is_outdated(history, &run) {
+            let is_listed = runs.iter().any(|listed| listed.run_id == run.run_id);
+            if query.wants(&run) && !is_listed && !is_outdated(history, &run) {
                 runs.push(run);
             }
             runs.len() < most && lines < LINES_MAX
@@ -105,19 +104,18 @@ pub fn page(
     }
     let next = match offset {
         0 => String::new(),
-        before => Mark::Ended { before }.to_string(),
+        before => PageToken::Ended { before }.to_string(),
     };
     Ok(Page { runs, next })
 }
 
-/// Takes out runs that have ended and stand in the index already: readers can hold them in the
-/// state for a while.
+/// Drops ended runs that are already indexed. Readers can hold them in the state for a while.
 fn drop_listed(live: &mut Vec<RunSummary>, history: &History, length: u64) -> Result<(), Error> {
     if live.iter().all(|run| run.status == RunStatus::Running) {
         return Ok(());
     }
     let mut lines = 0;
-    index::back(history, length, &mut |listed| {
+    index::scan_backwards(history, length, &mut |listed| {
         lines += 1;
         let is_listed =
             |run: &RunSummary| run.run_id == listed.run_id && run.generation <= listed.generation;
@@ -127,33 +125,35 @@ fn drop_listed(live: &mut Vec<RunSummary>, history: &History, length: u64) -> Re
     Ok(())
 }
 
-/// Whether the run was retried and ended again; a later line of the index then tells of it.
+/// Whether a later generation has ended, which then has a later line in the index.
 fn is_outdated(history: &History, run: &RunSummary) -> bool {
     let next = history.runs().join(run.run_id.as_str()).join((run.generation + 1).to_string());
     next.exists()
 }
 
-impl std::fmt::Display for Mark {
+impl std::fmt::Display for PageToken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Mark::Live { length, before: None } => write!(f, "live:{length}"),
-            Mark::Live { length, before: Some((at, run)) } => {
+            PageToken::Live { length, before: None } => write!(f, "live:{length}"),
+            PageToken::Live { length, before: Some((at, run)) } => {
                 write!(f, "live:{length}:{}:{run}", at.0)
             }
-            Mark::Ended { before } => write!(f, "ended:{before}"),
+            PageToken::Ended { before } => write!(f, "ended:{before}"),
         }
     }
 }
 
-impl Mark {
-    fn parse(text: &str) -> Option<Mark> {
+impl PageToken {
+    fn parse(text: &str) -> Option<PageToken> {
         let parts: Vec<&str> = text.splitn(4, ':').collect();
         match parts[..] {
-            ["ended", before] => Some(Mark::Ended { before: before.parse().ok()? }),
-            ["live", length] => Some(Mark::Live { length: length.parse().ok()?, before: None }),
+            ["ended", before] => Some(PageToken::Ended { before: before.parse().ok()? }),
+            ["live", length] => {
+                Some(PageToken::Live { length: length.parse().ok()?, before: None })
+            }
             ["live", length, at, run] => {
                 let before = Some((WallTime(at.parse().ok()?), RunId::new(run)));
-                Some(Mark::Live { length: length.parse().ok()?, before })
+                Some(PageToken::Live { length: length.parse().ok()?, before })
             }
             _ => None,
         }
@@ -170,16 +170,15 @@ mod tests {
         RunSummary { submitted, ..summary(&format!("r{number:04}"), status) }
     }
 
-    /// All pages of a question, one after the other.
-    fn pages(live: &[RunSummary], history: &History, question: &ListQuestion) -> Vec<Vec<String>> {
-        let (mut question, mut pages) = (question.clone(), Vec::new());
+    fn pages(live: &[RunSummary], history: &History, query: &ListQuestion) -> Vec<Vec<String>> {
+        let (mut query, mut pages) = (query.clone(), Vec::new());
         loop {
-            let page = page(live.to_vec(), history, &question).unwrap();
+            let page = page(live.to_vec(), history, &query).unwrap();
             pages.push(page.runs.iter().map(|run| run.run_id.to_string()).collect());
             if page.next.is_empty() {
                 return pages;
             }
-            question.after = page.next;
+            query.after = page.next;
         }
     }
 
@@ -191,29 +190,29 @@ mod tests {
         (0..600).for_each(|number| index::append(&history, &ended(number)).unwrap());
         let live = [run(601, RunStatus::Running), run(600, RunStatus::Running)];
         for most in [1, 7, 600, 1_000] {
-            let question = ListQuestion { most, ..ListQuestion::default() };
-            let listed = pages(&live, &history, &question).concat();
+            let query = ListQuestion { most, ..ListQuestion::default() };
+            let listed = pages(&live, &history, &query).concat();
             let expected: Vec<String> = (0..602).rev().map(|it| format!("r{it:04}")).collect();
             assert_eq!(listed, expected, "{most} a page");
         }
     }
 
     #[test]
-    fn runs_that_are_all_at_hand_come_in_pages_too() {
+    fn runs_in_memory_are_paginated() {
         let all: Vec<RunSummary> = (0..7).map(|number| run(number, RunStatus::Failed)).collect();
-        let mut question = ListQuestion { most: 3, ..ListQuestion::default() };
+        let mut query = ListQuestion { most: 3, ..ListQuestion::default() };
         let mut lengths = Vec::new();
         loop {
-            let page = page_of(all.clone(), &question).unwrap();
+            let page = page_of(all.clone(), &query).unwrap();
             lengths.push((page.runs.len(), page.runs[0].run_id.to_string()));
-            question.after = page.next;
-            if question.after.is_empty() {
+            query.after = page.next;
+            if query.after.is_empty() {
                 break;
             }
         }
         assert_eq!(lengths, [(3, "r0006".into()), (3, "r0003".into()), (1, "r0000".into())]);
-        question.after = "ended:7".into();
-        assert!(page_of(all, &question).is_err());
+        query.after = "ended:7".into();
+        assert!(page_of(all, &query).is_err());
     }
 
     #[test]
@@ -221,12 +220,12 @@ mod tests {
         let scratch = history_dir();
         let history = History::at(scratch.path());
         let running = |number| run(number, RunStatus::Running);
-        let question = ListQuestion { most: 1, ..ListQuestion::default() };
-        let first = page(vec![running(2), running(1)], &history, &question).unwrap();
+        let query = ListQuestion { most: 1, ..ListQuestion::default() };
+        let first = page(vec![running(2), running(1)], &history, &query).unwrap();
         assert_eq!(first.runs[0].run_id.as_str(), "r0002");
         index::append(&history, &run(1, RunStatus::Failed)).unwrap();
-        let question = ListQuestion { after: first.next, ..question };
-        let second = page(vec![running(2)], &history, &question).unwrap();
+        let query = ListQuestion { after: first.next, ..query };
+        let second = page(vec![running(2)], &history, &query).unwrap();
         assert_eq!(second.runs[0].run_id.as_str(), "r0001");
     }
 
@@ -236,30 +235,30 @@ mod tests {
         let history = History::at(scratch.path());
         let held = run(1, RunStatus::Failed);
         index::append(&history, &held).unwrap();
-        let question = ListQuestion { most: 1, ..ListQuestion::default() };
+        let query = ListQuestion { most: 1, ..ListQuestion::default() };
         let live = [run(2, RunStatus::Running), held];
-        assert_eq!(pages(&live, &history, &question).concat(), ["r0002", "r0001"]);
+        assert_eq!(pages(&live, &history, &query).concat(), ["r0002", "r0001"]);
     }
 
     #[test]
-    fn filters_choose_runs_and_other_marks_are_refused() {
+    fn filters_select_runs_and_invalid_tokens_are_refused() {
         let scratch = history_dir();
         let history = History::at(scratch.path());
         for number in 0..9 {
             let status = if number % 3 == 0 { RunStatus::Failed } else { RunStatus::Succeeded };
             index::append(&history, &run(number, status)).unwrap();
         }
-        let question =
+        let query =
             ListQuestion { most: 2, statuses: vec![RunStatus::Failed], ..ListQuestion::default() };
-        assert_eq!(pages(&[], &history, &question).concat(), ["r0006", "r0003", "r0000"]);
+        assert_eq!(pages(&[], &history, &query).concat(), ["r0006", "r0003", "r0000"]);
         let (since, until) = (Some(WallTime(3)), Some(WallTime(6)));
-        let some = ListQuestion { since, until, ..question.clone() };
+        let some = ListQuestion { since, until, ..query.clone() };
         assert_eq!(pages(&[], &history, &some).concat(), ["r0003"]);
-        let none = ListQuestion { tag: "no such".into(), ..question.clone() };
+        let none = ListQuestion { tag: "no such".into(), ..query.clone() };
         assert_eq!(pages(&[], &history, &none).concat(), [""; 0]);
         for after in ["x", "ended:", "live:1:2", "ended:-1"] {
-            let question = ListQuestion { after: after.into(), ..question.clone() };
-            assert!(page(Vec::new(), &history, &question).is_err(), "{after}");
+            let query = ListQuestion { after: after.into(), ..query.clone() };
+            assert!(page(Vec::new(), &history, &query).is_err(), "{after}");
         }
     }
 

@@ -11,7 +11,6 @@ use super::*;
 use crate::handle::DriverInput;
 use crate::services::LiveRuns;
 use crate::services::testing::{NoLogs, stubs, submission};
-use dagmar_api::RunAccess;
 
 #[test]
 fn each_run_has_a_backoff_of_its_own() {

@@ -25,7 +25,7 @@ use crate::quarantine::Quarantine;
 use dagmar_daemon::panics::isolated;
 use dagmar_runs::History;
 use dagmar_runs::archive::Archive;
-use dagmar_runs::logs::{Live, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_storage::files;
 
 const OUTPUT: &str = "output";
@@ -233,7 +233,7 @@ impl Logs for Reader {
         Ok(())
     }
 
-    fn live(&self, fence: Fence, from: u64) -> Result<Option<Live>, Error> {
+    fn live(&self, fence: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         self.shared.logs.live(fence, from)
     }
 }

@@ -218,7 +218,7 @@ impl Follower {
     }
 
     fn add(&mut self, node: &NodeRecord) {
-        for attempt in logs::asked(&self.question, node) {
+        for attempt in logs::selected_attempts(&self.question, node) {
             let name = (node.path.clone(), attempt.number, attempt.granted);
             if self.finished.contains(&name) {
                 continue;
@@ -274,7 +274,7 @@ fn look(
     let runs = attempt.status == AttemptStatus::Running;
     let Some(place) = attempt.log.filter(|_| runs) else {
         let mut send = |piece| merge.push(piece);
-        return match logs::tell(&*here.logs, path, attempt, *bytes_sent, &mut send)? {
+        return match logs::send_attempt(&*here.logs, path, attempt, *bytes_sent, &mut send)? {
             true => Ok(Look::Finished),
             false => Err(Ended::ClientGone),
         };

@@ -7,7 +7,7 @@ use dagmar_common::lease::LogPlace;
 use dagmar_common::record::Submission;
 use dagmar_common::record::follow::LogText;
 
-use dagmar_runs::logs::{Live, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 
 /// A submission of a graph without parameters.
 pub(crate) fn submission(run: &str, request: u128, graph: Graph) -> Submission {
@@ -39,7 +39,7 @@ impl Logs for NoLogs {
         Ok(())
     }
 
-    fn live(&self, _: Fence, _: u64) -> Result<Option<Live>, Error> {
+    fn live(&self, _: Fence, _: u64) -> Result<Option<LiveOutput>, Error> {
         Ok(None)
     }
 }

@@ -1,4 +1,4 @@
-//! Golden tables, and names and states that are never cut.
+//! Golden tables, and names and states that are never truncated.
 
 use dagmar_common::context::Submitter;
 use dagmar_common::record::Counts;
@@ -148,7 +148,7 @@ fn a_long_table_keeps_what_failed_and_what_runs() {
 }
 
 #[test]
-fn a_very_long_name_of_a_run_leaves_room_for_how_it_stands() {
+fn a_long_run_id_leaves_space_for_the_state() {
     let row =
         RunRow { summary: summary(&"x".repeat(128), RunStatus::Failed), is_interrupted: false };
     let lines = runs(&[row], now(), &Screen::plain());

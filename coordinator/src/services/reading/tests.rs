@@ -17,7 +17,7 @@ use super::*;
 use crate::handle::{DriverInput, Handle};
 use crate::services::testing::submission;
 use dagmar_api::RunAccess;
-use dagmar_runs::logs::{Live, Logs};
+use dagmar_runs::logs::{LiveOutput, Logs};
 
 /// A running attempt that writes one byte after another.
 struct Chatter;
@@ -27,9 +27,9 @@ impl Logs for Chatter {
         Ok(())
     }
 
-    fn live(&self, _: Fence, from: u64) -> Result<Option<Live>, Error> {
+    fn live(&self, _: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
         let text = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: vec![b'x'] };
-        Ok(Some(Live { pieces: vec![text], next: from + 1 }))
+        Ok(Some(LiveOutput { pieces: vec![text], next: from + 1 }))
     }
 }
 

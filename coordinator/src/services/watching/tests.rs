@@ -12,7 +12,6 @@ use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
 use super::*;
 use crate::handle::{DriverInput, Handle};
 use crate::services::testing::{NoLogs, stubs, submission};
-use dagmar_api::RunAccess;
 
 /// The wall clock of the entry with this index.
 fn wall(index: LogIndex) -> WallTime {
