@@ -28,6 +28,7 @@ fn a_repeated_run_has_the_same_results_until_something_changes() {
     assert!(told.contains("\nbefore any step ran\n  file rows-eu  "), "{told}");
     assert!(told.contains("value rows  120 → 130"), "{told}");
 
+    project.write("pipeline.yaml", &COUNTS.replace("-gt 100", "-gt 200"));
     let other = project.dagmar(&["run", "--run-id", "four", "-p", "about=x", "-p", "region=us"]);
     assert_eq!(other.code, Some(1), "{other:?}");
     let told = project.dagmar(&["diff", "one", "four"]);
