@@ -3,7 +3,7 @@
 use std::panic::PanicHookInfo;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_coordinator::underway::{self, Underway};
+use dagmar_coordinator::raft::panic_context::{self, Underway};
 use dagmar_daemon::panics;
 
 use crate::failure::Failure;
@@ -16,7 +16,7 @@ use dagmar_standalone::damage;
 /// A panic while a log is being opened means damage: the storage engine panics on bad bytes.
 pub fn tell_in_our_words(as_json: bool) {
     panics::set_hook(move |info| {
-        let error = match underway::here() {
+        let error = match panic_context::here() {
             Some(Underway::Opening(directory)) => {
                 let why = "the storage engine cannot read it";
                 damage::of_store_directory(&directory, format!("{why}: {}", said(info)))

@@ -15,8 +15,8 @@ use dagmar_common::ids::{
 use dagmar_common::lease::{Ending, Outcome};
 use dagmar_common::limits::STAGE_CHUNK_BYTES;
 use dagmar_common::time::{LogTime, Span, WallTime};
-use dagmar_coordinator::replay;
-use dagmar_coordinator::store::{LocalSnapshots, LocalStore, Owner, SnapshotStore, Store};
+use dagmar_coordinator::raft::replay;
+use dagmar_coordinator::raft::store::{LocalSnapshots, LocalStore, Owner, SnapshotStore, Store};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::{
     Batch, Command, Payload, Position, StagedPart, Submit, WorkerHello,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use dagmar_common::ids::{ClusterId, ReplicaId, StorageId};
-use dagmar_coordinator::store::{LocalStore, Owner, Store};
+use dagmar_coordinator::raft::store::{LocalStore, Owner, Store};
 use dagmar_replica::{Persist, Recovered, Replica, ReplicaConfig};
 
 const OWNER: Owner = Owner { cluster: ClusterId(1), replica: ReplicaId(1), storage: StorageId(1) };

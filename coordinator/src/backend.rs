@@ -13,13 +13,14 @@ use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::record::list::{ListQuestion, Page};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 
-use crate::backup::Backups;
-use crate::mirror::Mirror;
-use crate::output::WorkerLogs;
-use crate::room;
-use crate::run_sinks::RunSinks;
-use crate::services::Beginning;
-use crate::services::{Blobs, LiveRuns};
+use crate::background::mirror::Mirror;
+use crate::background::run_sinks::RunSinks;
+use crate::free_space;
+use crate::grpc::blobs::Beginning;
+use crate::grpc::blobs::Blobs;
+use crate::live_runs::LiveRuns;
+use crate::raft::backup::Backups;
+use crate::worker_logs::WorkerLogs;
 use dagmar_api::{RunAccess, StartMode, Started};
 use dagmar_integrations::destinations::Destinations;
 use dagmar_proto::v1;
@@ -190,7 +191,7 @@ impl Backend for ClusterBackend {
     }
 
     fn start(&self, mut launch: Launch, _mode: StartMode) -> Result<Started, Error> {
-        room::check(self.history.directory())?;
+        free_space::check(self.history.directory())?;
         let run = &launch.submission.run;
         if let Some(import) = launch.import.as_ref().filter(|import| import.generation > 0)
             && let Some(archive) = Archive::newest(&self.history()?, run)?

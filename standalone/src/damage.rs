@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use dagmar_common::envelope::EnvelopeError;
 use dagmar_common::error::{Code, Error, shell_word};
-use dagmar_coordinator::opening::OpenError;
-use dagmar_coordinator::store::StoreError;
+use dagmar_coordinator::raft::opening::OpenError;
+use dagmar_coordinator::raft::store::StoreError;
 use dagmar_runs::deletion_hint;
 use dagmar_worker::records::{FILE, NoteDamaged, note_beside};
 

@@ -18,7 +18,7 @@ use dagmar_common::record::follow::{LogPiece, LogQuestion, LogText};
 use dagmar_common::record::{RunLogEntry, RunStatus, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
-use dagmar_coordinator::mirror::Mirror;
+use dagmar_coordinator::background::mirror::Mirror;
 use dagmar_runs::archive::{self, Archive, Extras};
 use dagmar_runs::retry::plan::lost_results;
 use dagmar_runs::{blobs, index, snapshots};

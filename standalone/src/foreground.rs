@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunState;
 use dagmar_common::record::follow::{Change, Detail};
-use dagmar_coordinator::services::LiveRuns;
+use dagmar_coordinator::live_runs::LiveRuns;
 use dagmar_daemon::clock;
 use dagmar_runs::archive::Archive;
 use dagmar_runs::{ImportedSteps, Launch};

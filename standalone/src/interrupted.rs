@@ -7,8 +7,8 @@ use dagmar_common::error::Error;
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
 use dagmar_common::record::follow::LogText;
-use dagmar_coordinator::opening;
-use dagmar_coordinator::services::InterruptedRuns;
+use dagmar_coordinator::live_runs::InterruptedRuns;
+use dagmar_coordinator::raft::opening;
 use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_worker::records::{self, Leftovers, OpenTrial};
 

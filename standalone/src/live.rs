@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_coordinator::store::LocalStore;
+use dagmar_coordinator::raft::store::LocalStore;
 use dagmar_storage::files;
 
 use super::{Project, private, sent};

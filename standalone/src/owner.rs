@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use dagmar_api::RunService;
 use dagmar_common::error::Error;
-use dagmar_coordinator::services::RunGrpc;
+use dagmar_coordinator::grpc::runs::RunGrpc;
 
 use super::live::Live;
 use dagmar_client::socket::Address;

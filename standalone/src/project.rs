@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use dagmar_common::error::{Code, Error, shown};
-use dagmar_coordinator::store::LocalStore;
+use dagmar_coordinator::raft::store::LocalStore;
 use dagmar_runs::History;
 use dagmar_runs::archive::MANIFEST;
 use dagmar_storage::{files, prerelease};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use dagmar_client::connection::{Certificate, now};
 use dagmar_common::member::Role;
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::authority::{Authority, Grant};
+use dagmar_coordinator::auth::authority::{Authority, Grant};
 
 use crate::support::assertions::told;
 use crate::support::project::{CommandOutput, RunningCommand, TestProject, until};

@@ -19,7 +19,7 @@ use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{RunLogEntry, RunRecord, RunStatus, Submission};
 use dagmar_common::time::WallTime;
-use dagmar_coordinator::handle::{Handle, Interest, Watched};
+use dagmar_coordinator::raft::handle::{Handle, Interest, Watched};
 use dagmar_coordinator_core::effect::RunEvent;
 use dagmar_daemon::clock;
 
@@ -149,7 +149,7 @@ fn measure(arguments: &BenchArguments, directory: &Path) -> anyhow::Result<Repor
     let work = shapes::work(arguments.shape, arguments.function, arguments.tasks);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut appends = baseline::appends(directory)?;
-    let mut commits = dagmar_coordinator::store::time_commits(
+    let mut commits = dagmar_coordinator::raft::store::time_commits(
         &directory.join("bare-store"),
         COMMITS,
         baseline::APPEND_BYTES,

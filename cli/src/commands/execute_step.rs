@@ -15,7 +15,7 @@ use dagmar_common::record::{
     AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, Submission, spread, words,
 };
 use dagmar_common::time::{Span, WallTime};
-use dagmar_coordinator::mirror::Mirror;
+use dagmar_coordinator::background::mirror::Mirror;
 
 use crate::exit::Exit;
 use crate::failure::{Done, Failure};

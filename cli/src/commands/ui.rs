@@ -19,7 +19,8 @@ use tower::Service as _;
 
 use dagmar_client::connection::{Connection, Token, private_file, runtime_directory};
 use dagmar_common::error::{Code, Error, describe_io_error, shown};
-use dagmar_coordinator::services::{Blobs, RunGrpc};
+use dagmar_coordinator::grpc::blobs::Blobs;
+use dagmar_coordinator::grpc::runs::RunGrpc;
 use dagmar_coordinator::web;
 use dagmar_proto::convert::to_status;
 use dagmar_proto::json;

@@ -8,8 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use dagmar_common::error::{Code, Error};
-use dagmar_coordinator::authority::{self, Authority};
-use dagmar_coordinator::daemon::access;
+use dagmar_coordinator::auth::authority::{self, Authority};
+use dagmar_coordinator::auth::local_token;
 use dagmar_storage::files;
 use dagmar_storage::ignore_if_empty;
 use dagmar_worker::daemon::end_tasks;
@@ -101,7 +101,7 @@ impl Home {
         let first = self.0.join(first);
         make(&first)?;
         Authority::open(&first)?;
-        access::token(&first)?;
+        local_token::token(&first)?;
         for other in others {
             let other = self.0.join(other);
             make(&other)?;

@@ -17,12 +17,12 @@ use dagmar_runs::remove::{add_footprint, not_ended};
 use dagmar_runs::{Backend, BlobSource, Footprint, Retention, blobs, gc};
 
 use super::ClusterBackend;
-use crate::handle::Stopped;
-use crate::mirror::LOOK_EVERY;
-use crate::notices::Notice;
-use crate::output::WorkerLogs;
-use crate::services::Blobs;
-use crate::{recurring, sweeper};
+use crate::background::mirror::LOOK_EVERY;
+use crate::background::tombstones::Notice;
+use crate::background::{scheduler, sweeper};
+use crate::grpc::blobs::Blobs;
+use crate::raft::handle::Stopped;
+use crate::worker_logs::WorkerLogs;
 
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -86,7 +86,7 @@ impl Retention for ClusterBackend {
         for listing in self.blobs()?.current_checkpoints(|run| !removed.contains(run)) {
             blobs::each_of_checkpoint(listing, self, visit)?;
         }
-        for snapshot in recurring::projects(&self.live.handle)? {
+        for snapshot in scheduler::projects(&self.live.handle)? {
             blobs::each_of_project(snapshot, &|blob| self.read_blob(blob), visit)?;
         }
         Ok(())

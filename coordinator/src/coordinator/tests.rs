@@ -13,7 +13,7 @@ use dagmar_common::time::BootTime;
 use dagmar_member::FromStream;
 
 use super::*;
-use crate::services::testing::{NoLogs, stubs, submission};
+use crate::live_runs::testing::{NoLogs, stubs, submission};
 use dagmar_api::{RunAccess, RunService};
 
 /// The links of a coordinator without workers.

@@ -11,11 +11,11 @@ use dagmar_storage::SharedStore;
 use tokio::runtime::Runtime;
 
 use super::no_thread;
-use crate::authority::Authority;
-use crate::backup;
-use crate::mirror::Mirror;
-use crate::restore::{self, Finished, Restored};
-use crate::store::LocalStore;
+use crate::auth::authority::Authority;
+use crate::background::mirror::Mirror;
+use crate::raft::backup;
+use crate::raft::restore::{self, Finished, Restored};
+use crate::raft::store::LocalStore;
 use dagmar_daemon::clock;
 use dagmar_runs::History;
 use dagmar_storage::files;

@@ -14,20 +14,20 @@ use tokio::runtime::{self, Runtime};
 use tokio::time::Instant;
 use tonic::service::Routes;
 
-use super::forward::Forward;
 use super::{CoordinatorAction, CoordinatorArguments, actions, no_thread, open_log};
 use crate::Begin;
-use crate::authority::Authority;
-use crate::backup::Backups;
-use crate::handle::{DriverInput, Handle};
-use crate::mirror::Mirror;
-use crate::opening::random;
-use crate::output::WorkerLogs;
-use crate::peers::{
+use crate::auth::authority::Authority;
+use crate::background::mirror::Mirror;
+use crate::grpc::forward::Forward;
+use crate::grpc::peers::PeerGrpc;
+use crate::raft::backup::Backups;
+use crate::raft::handle::{DriverInput, Handle};
+use crate::raft::opening::random;
+use crate::raft::peers::{
     Leader, Network, Newcomer, PeerInput, Roster, identity, keep, member_of, watch_store,
 };
-use crate::services::PeerGrpc;
-use crate::store::LocalStore;
+use crate::raft::store::LocalStore;
+use crate::worker_logs::WorkerLogs;
 use dagmar_runs::History;
 
 /// How long a leader that stops waits for the next one.

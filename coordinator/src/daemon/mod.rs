@@ -1,20 +1,10 @@
 //! The coordinator daemon: the log of a data directory, and one port for clients and workers.
 
-pub mod access;
 mod actions;
 mod arguments;
-mod connections;
-mod forward;
-mod gate;
-mod guests;
-mod led;
 mod members;
-mod observe;
+mod monitoring;
 mod ownership;
-mod quotas;
-mod roles;
-mod tls;
-mod watchdog;
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, Permissions};
@@ -36,28 +26,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use crate::authority::Authority;
-use crate::handle::Handle;
-use crate::opening::OpenLog;
-use crate::output::WorkerLogs;
-use crate::peers::Roster;
+use crate::auth::authority::Authority;
+use crate::auth::revocations::Revocations;
+use crate::background::run_sinks::RunSinks;
+use crate::background::scheduler::{Needs, Scheduler};
+use crate::background::sweeper::Sweeper;
+use crate::grpc::blobs::Blobs;
+use crate::grpc::cluster::ClusterStatus;
+use crate::grpc::leases::worker_streams;
+use crate::grpc::runs::RunGrpc;
+use crate::grpc::schedules::Schedules;
+use crate::grpc::worker::Workers;
+use crate::grpc::worker_list::WorkerList;
 use crate::quarantine::Quarantine;
-use crate::recurring::{Needs, Scheduler};
-use crate::run_sinks::RunSinks;
-use crate::services::{
-    self, Blobs, ClusterStatus, Revocations, RunGrpc, Schedules, WorkerList, Workers,
-    worker_streams,
-};
-use crate::store::LocalStore;
-use crate::sweeper::Sweeper;
+use crate::raft::handle::Handle;
+use crate::raft::opening::OpenLog;
+use crate::raft::peers::Roster;
+use crate::raft::store::LocalStore;
+use crate::worker_logs::WorkerLogs;
 use crate::{Coordinator, CoordinatorConfig, web};
 use dagmar_api::RunService;
 use dagmar_runs::History;
 
-use access::Access;
+use crate::auth::authorize::Gate;
+use crate::auth::local_token::Access;
+use crate::auth::tls;
+use crate::grpc::connections::{self, Connection};
 pub use arguments::{CoordinatorAction, CoordinatorArguments};
-use connections::Connection;
-use gate::Gate;
 use members::Members;
 
 /// Names the address that is served: a port that the system chose is known only here.
@@ -71,7 +66,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
 /// Calls at the same time over one connection.
-const STREAMS_MAX: u32 = 256;
+pub(crate) const STREAMS_MAX: u32 = 256;
 /// Threads for blocking work, started on demand: several times the quota of one client, so that
 /// the others are served while it uses all of that.
 const BLOCKING_THREADS_MAX: usize = 2_048;
@@ -136,7 +131,7 @@ fn work(
     let others = (arguments, shared.as_ref().map(|shared| shared.store.clone()));
     let (members, begin) = Members::begin(data, others, &authority, (&handle, runtime))?;
     dagmar_storage::files::replace(&data.join(ADDRESS), format!("{address}\n").as_bytes())?;
-    let figures = observe::record()?;
+    let figures = monitoring::record()?;
     let (history, output) = (History::at(data), Arc::new(WorkerLogs::open(&data.join("output"))?));
     let roster = members.as_ref().map(|members| members.roster.clone());
     let store = shared.as_ref().map(|shared| &shared.store).filter(|store| !store.is_private());
@@ -168,10 +163,11 @@ fn work(
     let revocations =
         Revocations::open(driver.clone(), authority.latest.clone(), members.is_none())?;
     let status = ClusterStatus::server(&driver, (authority.cluster(), data), roster.clone());
-    let pages = observe::routes(driver, data, figures, roster);
+    let pages = monitoring::routes(driver, data, figures, roster);
     let (keys, list) = (authority.clone(), revocations.clone());
     let public = arguments.advertise.as_ref();
-    let admission = services::Access::server(keys, list, elsewhere(public, address), used);
+    let admission =
+        crate::grpc::access::Access::server(keys, list, elsewhere(public, address), used);
     let routes = Routes::new(RunGrpc::server(runs.clone()))
         .add_service(RunGrpc::pictures(runs.clone()))
         .add_service(Schedules::server(coordinator.handle().clone(), runs, &run_sinks))
@@ -272,7 +268,7 @@ async fn open_store(
     arguments: &CoordinatorArguments,
     cluster: &str,
     data: &Path,
-) -> Result<Option<services::Shared>, Error> {
+) -> Result<Option<crate::grpc::blobs::Shared>, Error> {
     let Some(url) = arguments.store.as_deref() else { return Ok(None) };
     let (store, note) = (SharedStore::open(url)?, data.join(STORE));
     let before = fs::read_to_string(&note).unwrap_or_default();
@@ -281,7 +277,7 @@ async fn open_store(
     let probed = store.probe(known.is_none().then_some(cluster)).await;
     let name = match (probed, known) {
         (Ok(name), None) => {
-            crate::backup::check_format(&store).await?;
+            crate::raft::backup::check_format(&store).await?;
             dagmar_storage::files::replace(&note, format!("{url}\n{name}").as_bytes())?;
             name
         }
@@ -294,7 +290,7 @@ async fn open_store(
         (Err(error), None) => return Err(error),
     };
     tracing::info!(store = url, "keeps files in a shared store");
-    Ok(Some(services::Shared { store, name }))
+    Ok(Some(crate::grpc::blobs::Shared { store, name }))
 }
 
 /// The refusal of an empty directory to which nothing is mounted yet.

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::process::{Gid, Uid, geteuid};
 
 use super::{CoordinatorAction, CoordinatorArguments};
-use crate::authority;
+use crate::auth::authority;
 
 /// The user of the shipped systemd unit.
 const SERVICE_USER: &str = "dagmar";

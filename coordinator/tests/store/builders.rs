@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId, StorageId, Term};
-use dagmar_coordinator::store::{LocalSnapshots, LocalStore, Owner, Store};
+use dagmar_coordinator::raft::store::{LocalSnapshots, LocalStore, Owner, Store};
 use dagmar_replica::{Persist, Recovered, Replica, ReplicaConfig, SnapshotMeta};
 use tempfile::TempDir;
 
@@ -85,7 +85,7 @@ impl Pair {
 
 /// The parts from which a replica would start, or the error.
 pub fn contents(path: &Path) -> Result<(Recovered, Vec<u8>), String> {
-    use dagmar_coordinator::store::SnapshotStore;
+    use dagmar_coordinator::raft::store::SnapshotStore;
     let opened = LocalStore::open(path).map_err(|error| error.to_string())?;
     let mut state = Vec::new();
     if opened.has_snapshot {

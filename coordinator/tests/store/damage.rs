@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use dagmar_common::ids::LogIndex;
-use dagmar_coordinator::store::{SnapshotStore, Store};
+use dagmar_coordinator::raft::store::{SnapshotStore, Store};
 use tempfile::TempDir;
 
 use crate::builders::{Pair, contents, copy, dir_in_memory};

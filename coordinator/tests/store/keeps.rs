@@ -3,7 +3,7 @@
 use std::fs;
 
 use dagmar_common::ids::{LogIndex, StorageId, Term};
-use dagmar_coordinator::store::{LocalStore, Owner, SnapshotStore, Store, StoreError};
+use dagmar_coordinator::raft::store::{LocalStore, Owner, SnapshotStore, Store, StoreError};
 use dagmar_replica::durable::EntryKind;
 use dagmar_replica::{
     HardState, LogEntry, Persist, Recovered, Replica, ReplicaConfig, SnapshotMeta,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use dagmar_common::ids::LogIndex;
-use dagmar_coordinator::store::{SnapshotStore, Store};
+use dagmar_coordinator::raft::store::{SnapshotStore, Store};
 
 use crate::builders::Pair;
 

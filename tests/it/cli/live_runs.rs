@@ -169,7 +169,7 @@ fn a_log_without_a_run_is_reported_and_removed() {
         // A kill during the upload of a large graph leaves a log without a run.
         std::fs::create_dir_all(project.path(".dagmar/live/r")).expect("it can be made");
         let log = project.path(".dagmar/live/r/log");
-        dagmar_coordinator::store::time_commits(&log, 0, 0).expect("a log can be written");
+        dagmar_coordinator::raft::store::time_commits(&log, 0, 0).expect("a log can be written");
         let said = project.dagmar(&[verb, "r"]);
         assert_eq!((said.code, said.out.as_str()), (Some(7), ""), "{verb}: {}", said.err);
         for part in ["E0702", "r was never accepted", "try: dagmar run FILE --run-id r"] {

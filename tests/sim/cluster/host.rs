@@ -5,7 +5,7 @@ use dagmar_common::large;
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_compiler::Conditions;
-use dagmar_coordinator::decider;
+use dagmar_coordinator::background::evaluator;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::effect::Effect;
@@ -267,7 +267,7 @@ impl Host {
             MemberOutput::Decide(question) => {
                 // No simulated step writes large values.
                 let texts = large::no_texts();
-                let answer = decider::answer(&question, &mut Conditions::default(), &texts);
+                let answer = evaluator::answer(&question, &mut Conditions::default(), &texts);
                 if let Some(answer) = answer {
                     self.member.propose(answer, None);
                 }

@@ -1,0 +1,273 @@
+//! Every method with every role, and what a certificate outside of its time is told.
+#![allow(clippy::unwrap_used)]
+
+use std::fmt::Write as _;
+
+use axum::body::Body as HttpBody;
+use dagmar_common::member::{MemberName, Role};
+use dagmar_proto::DESCRIPTORS;
+use prost::Message;
+use prost_types::FileDescriptorSet;
+use tower::ServiceExt;
+
+use super::*;
+use crate::auth::authority::Latest;
+use crate::grpc::connection_limits::Guests;
+
+const DAY: Span = Span::from_secs(24 * 3_600);
+
+/// The rights as people read them: `n` nobody, `v` viewer, `s` submitter, `o` operator, `a` admin,
+/// `w` worker, `p` peer.
+const RIGHTS: &str = "
+/dagmar.v1.AccessService/CreateToken     ....a..
+/dagmar.v1.AccessService/Join            nvsoawp
+/dagmar.v1.AccessService/RemoveMember    ....a..
+/dagmar.v1.AccessService/Renew           .vsoawp
+/dagmar.v1.BlobService/FindMissingBlobs  ..soaw.
+/dagmar.v1.BlobService/FindProgress      .....w.
+/dagmar.v1.BlobService/FindResult        .....w.
+/dagmar.v1.BlobService/GetBlobs          .vsoaw.
+/dagmar.v1.BlobService/GetStore          ..soaw.
+/dagmar.v1.BlobService/KeepProgress      .....w.
+/dagmar.v1.BlobService/KeepResult        .....w.
+/dagmar.v1.BlobService/PutBlobs          ..soaw.
+/dagmar.v1.ClusterService/GetBackup      ....a..
+/dagmar.v1.ClusterService/GetStatus      .vsoa..
+/dagmar.v1.ClusterService/ListMembers    .vsoaw.
+/dagmar.v1.ClusterService/RemoveCoordinator ....a..
+/dagmar.v1.ClusterService/TransferLeadership ...oa..
+/dagmar.v1.PeerService/Admit             ......p
+/dagmar.v1.PeerService/Exchange          ......p
+/dagmar.v1.PeerService/Greet             ......p
+/dagmar.v1.PeerService/StoreSnapshot     ......p
+/dagmar.v1.PictureService/GetPicture     .vsoa..
+/dagmar.v1.PictureService/GetTimeline    .vsoa..
+/dagmar.v1.RunService/ApproveStep        ..soa..
+/dagmar.v1.RunService/CancelRun          ..soa..
+/dagmar.v1.RunService/CollectGarbage     ...oa..
+/dagmar.v1.RunService/DiffRuns           .vsoa..
+/dagmar.v1.RunService/EstimateEnd        .vsoa..
+/dagmar.v1.RunService/GetArtifact        .vsoa..
+/dagmar.v1.RunService/GetCaller          .vsoa..
+/dagmar.v1.RunService/GetLineage         .vsoa..
+/dagmar.v1.RunService/GetMetrics         .vsoa..
+/dagmar.v1.RunService/GetProgress        .vsoa..
+/dagmar.v1.RunService/GetRun             .vsoa..
+/dagmar.v1.RunService/GetRunLog          .vsoa..
+/dagmar.v1.RunService/ListRuns           .vsoa..
+/dagmar.v1.RunService/PauseRun           ..soa..
+/dagmar.v1.RunService/ReadLogs           .vsoa..
+/dagmar.v1.RunService/RemoveRuns         ...oa..
+/dagmar.v1.RunService/RetryRun           ..soa..
+/dagmar.v1.RunService/Submit             ..soa..
+/dagmar.v1.RunService/WatchRun           .vsoa..
+/dagmar.v1.RunService/Why                .vsoa..
+/dagmar.v1.ScheduleService/ListSchedules .vsoa..
+/dagmar.v1.ScheduleService/RemoveSchedule ..soa..
+/dagmar.v1.ScheduleService/SetSchedule   ..soa..
+/dagmar.v1.WorkerListService/DrainWorker ...oa..
+/dagmar.v1.WorkerListService/GetQueue    .vsoa..
+/dagmar.v1.WorkerListService/ListWorkers .vsoa..
+/dagmar.v1.WorkerListService/RemoveWorker ...oa..
+/dagmar.v1.WorkerService/FindRemoval     .....w.
+/dagmar.v1.WorkerService/Lease           .....w.
+/dagmar.v1.WorkerService/StoreLogs       .....w.
+";
+
+/// The paths of all methods that the coordinator has, from the files that define them.
+fn methods() -> Vec<String> {
+    let files = FileDescriptorSet::decode(DESCRIPTORS).unwrap().file;
+    let mut methods = Vec::new();
+    for file in &files {
+        for service in &file.service {
+            let method = |it: &str| format!("/{}.{}/{it}", file.package(), service.name());
+            methods.extend(service.method.iter().map(|it| method(it.name())));
+        }
+    }
+    methods.sort();
+    methods
+}
+
+fn facts(role: Role, cluster: &str, from: WallTime) -> Facts {
+    let member = MemberName { cluster: cluster.to_owned(), role, name: "anna".to_owned() };
+    Facts { member: Some(member), from, until: from.plus(DAY) }
+}
+
+/// The same certificate for a member that was removed.
+fn of_bob(mut facts: Facts) -> Facts {
+    facts.member.as_mut().unwrap().name = "bob".to_owned();
+    facts
+}
+
+fn tokens() -> Arc<Tokens> {
+    let nowhere = std::path::Path::new("/nowhere");
+    Arc::new(Tokens::open(nowhere, dagmar_common::ids::Digest::of(b"seed")).unwrap())
+}
+
+/// The answer of a server behind the gate: None if the request reached it.
+async fn ask(path: &str, certificate: Option<Facts>, token: Option<&str>) -> Option<Error> {
+    ask_for(path, certificate, token, None).await
+}
+
+/// The same where the request names another caller.
+async fn ask_for(
+    path: &str,
+    certificate: Option<Facts>,
+    token: Option<&str>,
+    caller: Option<&str>,
+) -> Option<Error> {
+    let latest = Arc::new(Latest::open(std::path::Path::new("/nowhere")).unwrap());
+    let revocations = Arc::new(Revocations::of("bob", WallTime(i64::MAX), latest));
+    let (own, cluster) = (Token::new("secret").unwrap(), "c".to_owned());
+    let (quotas, stall_timeout) = (Quotas::default(), DAY);
+    let gate = Gate { token: own, cluster, tokens: tokens(), revocations, quotas, stall_timeout };
+    let server = Router::new().fallback(async || "reached");
+    let server = gate.before(server).into_axum_router();
+    let address = "10.0.0.9:1".parse().unwrap();
+    let is_local = token.is_some_and(|token| !token.contains('.'));
+    let (socket, _) = std::os::unix::net::UnixStream::pair().unwrap();
+    let guest = Arc::new(Guests::default().enter([10, 0, 0, 9].into(), socket.into()));
+    let here = "127.0.0.1:7420".parse().unwrap();
+    let certificate = certificate.map(Arc::new);
+    let visitor = Visitor { address, here, is_local, certificate, guest, calls: <_>::default() };
+    let request = axum::http::Request::builder().uri(path).extension(visitor);
+    let request = request.header(header::CONTENT_TYPE, "application/grpc");
+    let bearer = token.map_or_else(String::new, |token| format!("Bearer {token}"));
+    let request = request.header(header::AUTHORIZATION, bearer).body(HttpBody::empty());
+    let mut request = request.unwrap();
+    if let Some(caller) = caller {
+        request.headers_mut().insert("dagmar-caller", caller.parse().unwrap());
+    }
+    let answer = server.oneshot(request).await.unwrap();
+    let status = tonic::Status::from_header_map(answer.headers());
+    status.map(|status| dagmar_proto::convert::from_status(&status))
+}
+
+#[tokio::test]
+async fn strangers_cannot_fill_the_memory() {
+    let read = async |bytes: usize| {
+        let request = bounded(Request::new(HttpBody::from(vec![b' '; bytes])));
+        axum::body::to_bytes(request.into_body(), usize::MAX).await.map(|read| read.len())
+    };
+    assert_eq!(read(10_000).await.unwrap(), 10_000);
+    assert!(read(1 << 20).await.is_err());
+}
+
+#[test]
+fn every_streaming_method_counts_as_a_stream() {
+    for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
+        for service in file.service.iter().filter(|it| it.name() != "PeerService") {
+            for method in &service.method {
+                let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                let streams = method.client_streaming() || method.server_streaming();
+                assert_eq!(roles::is_stream(&path), streams, "{path}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn revocation_never_applies_to_peers() {
+    let peer = of_bob(facts(Role::Peer, "c", now()));
+    assert_eq!(ask("/dagmar.v1.PeerService/Exchange", Some(peer), None).await, None);
+}
+
+#[tokio::test]
+async fn a_client_with_a_reserved_name_is_refused() {
+    let mut viewer = facts(Role::Viewer, "c", now());
+    viewer.member.as_mut().unwrap().name = "coordinator".to_owned();
+    let refused = ask("/dagmar.v1.RunService/ListRuns", Some(viewer), None).await;
+    assert_eq!(refused.unwrap().code, Code::Forbidden);
+}
+
+#[tokio::test]
+async fn only_coordinators_speak_for_others() {
+    let (submit, show) = ("/dagmar.v1.RunService/Submit", "/dagmar.v1.RunService/GetRun");
+    let refuses = async |role, path, caller: &str| {
+        let certificate = Some(facts(role, "c", now()));
+        ask_for(path, certificate, None, Some(caller)).await.is_some()
+    };
+    assert!(!refuses(Role::Peer, submit, "local").await);
+    assert!(refuses(Role::Viewer, submit, "local").await);
+    assert!(refuses(Role::Peer, show, "nobody").await);
+    let of = |role, name| {
+        let now = now();
+        format!("{} {} dagmar://c/{role}/{name}", now.0, now.plus(DAY).0)
+    };
+    assert!(!refuses(Role::Peer, show, &of(Role::Viewer, "anna")).await);
+    assert!(refuses(Role::Peer, submit, &of(Role::Viewer, "anna")).await);
+    assert!(refuses(Role::Peer, show, &of(Role::Viewer, "bob")).await, "bob was removed");
+}
+
+#[tokio::test]
+async fn each_role_may_call_what_the_table_says() {
+    let now = now();
+    let mut found = String::from("\n");
+    for method in methods() {
+        let mut letters = String::new();
+        for role in [None].into_iter().chain(Role::ALL.map(Some)) {
+            let certificate = role.map(|role| facts(role, "c", now));
+            let letter = role.map_or('n', |role| char::from(role.word().as_bytes()[0]));
+            let refused = ask(&method, certificate, None).await;
+            if let Some(error) = &refused {
+                assert_eq!(error.code, Code::Forbidden, "{method}: {error}");
+                assert!(!error.help.is_empty(), "{error:?}");
+            }
+            letters.push(if refused.is_none() { letter } else { '.' });
+        }
+        writeln!(found, "{method:<40} {letters}").unwrap();
+    }
+    assert_eq!(found, RIGHTS, "a new method needs a row here and in roles.rs:{found}");
+}
+
+#[tokio::test]
+async fn a_token_counts_on_this_machine_only() {
+    let list = "/dagmar.v1.RunService/ListRuns";
+    assert_eq!(ask(list, None, Some("secret")).await, None);
+    let error = ask(list, None, Some("secreT")).await.unwrap();
+    assert!(error.message.contains("no valid token"), "{error}");
+    let unknown = ask("/dagmar.v1.RunService/Drop", None, Some("secret")).await.unwrap();
+    assert_eq!(unknown.code, Code::Newer);
+}
+
+#[tokio::test]
+async fn a_program_calls_from_elsewhere_with_its_token() {
+    let now = now();
+    let token = |role, name: &str, until| {
+        let program = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
+        tokens().for_program(&program, (now, until))
+    };
+    let (list, submit) = ("/dagmar.v1.RunService/ListRuns", "/dagmar.v1.RunService/Submit");
+    let tomorrow = now.plus(DAY);
+    let viewer = token(Role::Viewer, "my.grafana", tomorrow);
+    assert_eq!(ask(list, None, Some(&viewer)).await, None);
+    let raised = viewer.replace("viewer", "admin");
+    for (path, token, said) in [
+        (submit, &viewer, "my.grafana has the role viewer"),
+        (list, &raised, "a token that is not for programs"),
+        (list, &token(Role::Viewer, "bob", tomorrow), "you were removed"),
+        (list, &token(Role::Viewer, "anna", WallTime(now.0 - 1)), "your access ended at"),
+        (roles::RENEW, &viewer, "a token that is not for programs"),
+    ] {
+        let error = ask(path, None, Some(token)).await.unwrap();
+        assert!(error.message.contains(said), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_counts_in_its_time_and_in_its_cluster() {
+    let list = "/dagmar.v1.RunService/ListRuns";
+    let now = now();
+    let yesterday = WallTime(now.0 - 2 * DAY.0 as i64);
+    for (certificate, said) in [
+        (facts(Role::Admin, "c", yesterday), "your access ended at"),
+        (facts(Role::Admin, "d", now), "names no member of this cluster"),
+        (of_bob(facts(Role::Admin, "c", now)), "you were removed from this cluster"),
+    ] {
+        let error = ask(list, Some(certificate), None).await.unwrap();
+        assert!(error.message.contains(said), "{error}");
+    }
+    // The clock of the coordinator went back since the certificate was signed.
+    let early = facts(Role::Admin, "c", now.plus(DAY));
+    assert_eq!(ask(list, Some(early), None).await, None);
+}

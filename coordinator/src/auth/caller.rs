@@ -1,0 +1,50 @@
+//! The caller of a method, as the daemon's gate has found out.
+
+use dagmar_common::context::Submitter;
+use dagmar_common::ids::WorkerId;
+use dagmar_common::member::{MemberName, Role};
+use tonic::Extensions;
+
+use crate::live_runs::commands::local_submitter;
+
+/// The source of a call. The gate puts it into the extensions of each request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Caller {
+    /// A program of this machine that can read the coordinator's token.
+    Local,
+    /// The holder of a certificate.
+    Member(MemberName),
+    /// Anybody else, for the few methods that ask for no certificate.
+    Nobody,
+}
+
+impl Caller {
+    /// The socket of a local run has no gate: only its user can open it.
+    pub fn of(extensions: &Extensions) -> Caller {
+        extensions.get::<Caller>().cloned().unwrap_or(Caller::Local)
+    }
+
+    /// The identity that the caller's runs record. A local caller has read the token or opened the
+    /// socket of this process, so it has the rights of this process's user.
+    pub fn submitter(&self) -> Submitter {
+        match self {
+            Caller::Local => local_submitter(),
+            Caller::Member(member) => {
+                Submitter { name: member.name.clone(), role: member.role.to_string() }
+            }
+            Caller::Nobody => Submitter { name: "anonymous".to_owned(), role: String::new() },
+        }
+    }
+
+    /// Whether the caller may speak for a worker.
+    pub fn is_worker(&self, worker: WorkerId) -> bool {
+        match self {
+            Caller::Local => true,
+            Caller::Member(member) => {
+                let id = u128::from_str_radix(&member.name, 16);
+                member.role == Role::Worker && id == Ok(worker.0)
+            }
+            Caller::Nobody => false,
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! The daemon's end of TLS: its own certificate, and which visitors' certificates it believes.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dagmar_client::connection::{CERTIFICATE, Certificate, Facts, now};
+use dagmar_common::error::{Code, Error};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
+use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error as TlsError, RootCertStore,
+    ServerConfig, SignatureScheme,
+};
+
+use crate::auth::authority::Authority;
+
+/// Answers with a certificate of the authority, and asks for one without insisting. A certificate
+/// from outside in the data directory comes first, and its authorities are believed, too.
+pub fn acceptor(data: &Path, authority: Arc<Authority>) -> Result<TlsAcceptor, Error> {
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let fault = |error: &dyn fmt::Display| {
+        Error::new(Code::Damaged, format!("the authority of this cluster is not usable: {error}"))
+    };
+    let mut roots = RootCertStore::empty();
+    roots.add(authority.certificate().clone()).map_err(|error| fault(&error))?;
+    let outside = Some(data.join(CERTIFICATE)).filter(|path| path.exists());
+    if let Some(path) = &outside {
+        let chain = Certificate::read(path)?.chain;
+        roots.add_parsable_certificates(chain.into_iter().skip(1));
+    }
+    let inner = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|error| fault(&error))?;
+    let (current, provider_of_own) = (Mutex::new(None), provider.clone());
+    let own = OwnCertificate { authority, outside, provider: provider_of_own, current };
+    // A certificate that cannot be made is better known now than at the first visit.
+    own.get().map_err(|error| fault(&error))?;
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| fault(&error))?
+        .with_client_cert_verifier(Arc::new(AtAnyTime(inner)));
+    let mut config = config.with_cert_resolver(Arc::new(own));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+/// The certificate of this coordinator, which is made anew when it is due.
+struct OwnCertificate {
+    authority: Arc<Authority>,
+    /// The file of a certificate that others renew; each connection reads it again.
+    outside: Option<PathBuf>,
+    provider: Arc<CryptoProvider>,
+    current: Mutex<Option<(Facts, Arc<CertifiedKey>)>>,
+}
+
+impl OwnCertificate {
+    fn get(&self) -> Result<Arc<CertifiedKey>, Error> {
+        if let Some(path) = &self.outside {
+            let Certificate { chain, key, .. } = Certificate::read(path)?;
+            return self.certified(chain, key);
+        }
+        let now = now();
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((facts, key)) = &*current
+            && !facts.is_due(now)
+            && facts.check(now).is_ok()
+        {
+            return Ok(key.clone());
+        }
+        let made = self.authority.server_identity(now)?;
+        let facts = made.chain.first().and_then(|own| Facts::of(own));
+        let key = self.certified(made.chain, made.key)?;
+        *current = facts.map(|facts| (facts, key.clone()));
+        Ok(key)
+    }
+
+    fn certified(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> Result<Arc<CertifiedKey>, Error> {
+        CertifiedKey::from_der(chain, key, &self.provider).map(Arc::new).map_err(|error| {
+            Error::new(Code::Damaged, format!("the certificate is not usable: {error}"))
+        })
+    }
+}
+
+impl fmt::Debug for OwnCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OwnCertificate")
+    }
+}
+
+impl ResolvesServerCert for OwnCertificate {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        self.get().inspect_err(|error| tracing::error!("{error}")).ok()
+    }
+}
+
+/// Accepts certificates also before and after their time, if they are signed: a refused handshake
+/// says no more than "bad certificate", and the gate behind it can say what is wrong.
+#[derive(Debug)]
+struct AtAnyTime(Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for AtAnyTime {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, TlsError> {
+        let then = match self.0.verify_client_cert(certificate, chain, now) {
+            Err(TlsError::InvalidCertificate(CertificateError::ExpiredContext {
+                not_after,
+                ..
+            })) => not_after,
+            Err(TlsError::InvalidCertificate(CertificateError::NotValidYetContext {
+                not_before,
+                ..
+            })) => not_before,
+            verified => return verified,
+        };
+        self.0.verify_client_cert(certificate, chain, then)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, TlsError> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! The announcer: queues the notifications of each ended run, then passes the run to the archiver.
+//!
+//! Notifications are built from the state. They matter most when a disk or the store fails, so they
+//! cannot wait for an archive.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use crossbeam_channel::{Sender, unbounded};
+use dagmar_common::context::RunContext;
+use dagmar_common::ids::RunNo;
+use dagmar_common::record::RunSummary;
+use dagmar_coordinator_core::State;
+use dagmar_daemon::panics;
+use serde_json::Value as Json;
+
+use crate::background::leader_state;
+use crate::background::run_sinks::RunSinks;
+use crate::live_runs::summary;
+use crate::raft::handle::{Handle, Stopped};
+use dagmar_integrations::sinks::notifier;
+
+/// The start of the subject of a note that all notifiers know of a run's end. The run follows.
+const ANNOUNCED: &str = "announced ";
+
+/// Returns the queue of ended runs. The thread ends with it.
+pub fn start(
+    driver: Handle,
+    run_sinks: RunSinks,
+    archiver: Sender<RunNo>,
+) -> io::Result<Sender<RunNo>> {
+    let (ended, runs) = unbounded();
+    let mut announcer = Announcer { driver, run_sinks, queued: BTreeSet::new() };
+    let work = move || {
+        for run in runs {
+            match panics::isolate(|| announcer.announce(run)) {
+                Ok(Ok(())) => {}
+                Ok(Err(Stopped)) => return,
+                Err(panicked) => tracing::error!("the end of a run was not announced: {panicked}"),
+            }
+            // The archiver ends only with the driver.
+            let _ = archiver.send(run);
+        }
+    };
+    std::thread::Builder::new().name("announcer".to_owned()).spawn(work)?;
+    Ok(ended)
+}
+
+struct Announcer {
+    driver: Handle,
+    run_sinks: RunSinks,
+    /// Runs in the state whose notifications are queued. Each new term reports them again.
+    queued: BTreeSet<RunNo>,
+}
+
+impl Announcer {
+    fn announce(&mut self, run: RunNo) -> Result<(), Stopped> {
+        if self.queued.contains(&run) {
+            return Ok(());
+        }
+        let quarantine = self.driver.quarantine().clone();
+        let look = move |state: &State| {
+            let view = state.run(run).filter(|view| !quarantine.contains(view.run_id()))?;
+            let subject = subject(run);
+            let is_announced = leader_state::all(state).any(|(known, _)| known == subject);
+            (!is_announced).then(|| (summary(&view), view.record().context))
+        };
+        let Some((summary, context)) = self.driver.read(look)? else { return Ok(()) };
+        let context = if notifier::is_wanted(summary.status, &context) {
+            context
+        } else {
+            RunContext::default()
+        };
+        let notifiers = self.run_sinks.notifiers(&summary.run_id, &context);
+        if notifiers.is_empty() {
+            return Ok(());
+        }
+        let message = notifier::ended(&summary, &self.failed_steps(run, &summary)?);
+        let driver = self.driver.clone();
+        self.run_sinks.notify(&summary.run_id, notifiers, message, move || note(&driver, run));
+        self.queued.insert(run);
+        self.forget_archived()
+    }
+
+    fn failed_steps(&self, run: RunNo, summary: &RunSummary) -> Result<Vec<String>, Stopped> {
+        if summary.counts.failed == 0 {
+            return Ok(Vec::new());
+        }
+        let (state, begun) = self.driver.copy_of_run(&summary.run_id)?;
+        let Some(view) = state.run(run) else { return Ok(Vec::new()) };
+        let view = view.with(&begun);
+        Ok(notifier::failed_steps(view.node_records().map(Ok)).unwrap_or_default())
+    }
+
+    fn forget_archived(&mut self) -> Result<(), Stopped> {
+        let mut queued = std::mem::take(&mut self.queued);
+        let look = move |state: &State| {
+            queued.retain(|run| state.run(*run).is_some());
+            (queued, leader_state::outdated(state, ANNOUNCED))
+        };
+        let (queued, outdated) = self.driver.read(look)?;
+        self.queued = queued;
+        self.driver.propose_all(outdated).map(drop)
+    }
+}
+
+/// Keeps later leaders from announcing a run again that still waits for its archive.
+fn note(driver: &Handle, run: RunNo) {
+    if driver.read(move |state| state.run(run).is_some()).unwrap_or(false)
+        && let Err(error) = leader_state::write(driver, &subject(run), &Json::Null)
+    {
+        tracing::debug!("the next leader may announce a run again: {error}");
+    }
+}
+
+fn subject(run: RunNo) -> String {
+    format!("{ANNOUNCED}{}", run.0)
+}

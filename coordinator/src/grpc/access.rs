@@ -1,0 +1,176 @@
+//! `dagmar.v1.AccessService`: tokens for newcomers, and certificates for members.
+
+use std::sync::Arc;
+
+use dagmar_client::connection::now;
+use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::member::{MemberName, Role, is_name};
+use dagmar_common::time::{Span, WallTime};
+use dagmar_proto::convert::{role, span, timestamp, to_status};
+use dagmar_proto::v1;
+use dagmar_proto::v1::access_service_server::{AccessService, AccessServiceServer};
+use dagmar_storage::SharedStore;
+use tonic::{Request, Response, Status};
+
+use super::worker::blocking;
+use crate::auth::authority::{Admission, Authority, Grant, check_client_name, is_coordinator_name};
+use crate::auth::caller::Caller;
+use crate::auth::revocations::Revocations;
+
+/// The usual and the longest time in which a token can be used.
+const TOKEN_LIFETIME: Span = Span::from_secs(3_600);
+const TOKEN_LIFETIME_MAX: Span = Span::from_secs(30 * 24 * 3_600);
+/// Anybody may send such a request.
+const REQUEST_BYTES_MAX: usize = 16 << 10;
+const TOKEN_USES_MAX: u32 = 10_000;
+/// The same for the token of a program.
+const PROGRAM_LIFETIME: Span = Span::from_secs(90 * 24 * 3_600);
+const PROGRAM_LIFETIME_MAX: Span = Span::from_secs(366 * 24 * 3_600);
+
+pub struct Access {
+    authority: Arc<Authority>,
+    revocations: Arc<Revocations>,
+    /// Where other machines reach this coordinator; None if they cannot.
+    address: Option<String>,
+    /// The store in which several coordinators tell each other of used tokens.
+    shared: Option<SharedStore>,
+}
+
+/// The names of used tokens in the store.
+const USED: &str = "tokens";
+
+impl Access {
+    pub fn server(
+        authority: Arc<Authority>,
+        revocations: Arc<Revocations>,
+        address: Option<String>,
+        shared: Option<SharedStore>,
+    ) -> AccessServiceServer<Access> {
+        AccessServiceServer::new(Access { authority, revocations, address, shared })
+            .max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
+    fn for_program(&self, role: Role, name: String, until: WallTime) -> Result<String, Error> {
+        // Headers of HTTP have no @ in a token.
+        if !is_name(&name) || name.contains('@') {
+            let message = format!("\"{}\" cannot be a program's name", shown(&name));
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("it has up to 64 letters, digits, dots, - and _"));
+        }
+        check_client_name(&name)?;
+        if role == Role::Worker {
+            return Err(Error::new(Code::Usage, "a worker needs a certificate")
+                .with_help("dagmar token create worker    without --for"));
+        }
+        let program = MemberName { cluster: self.authority.cluster().to_owned(), role, name };
+        let from = now();
+        self.authority.latest.note(from)?;
+        Ok(self.authority.tokens.for_program(&program, (from, until)))
+    }
+
+    /// Learns which tokens were used at other coordinators, and tells them of those used here.
+    async fn compare_tokens(&self) -> Result<(), Status> {
+        let Some(shared) = &self.shared else { return Ok(()) };
+        let known = shared.list_after(USED, "").await.map_err(|it| to_status(&it))?;
+        let tokens = &self.authority.tokens;
+        tokens.learn(known.iter().map(String::as_str));
+        for new in tokens.uses().into_iter().filter(|it| !known.contains(it)) {
+            shared.put_marker(&format!("{USED}/{new}")).await.map_err(|it| to_status(&it))?;
+        }
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl AccessService for Access {
+    async fn join(
+        &self,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
+        let v1::JoinRequest { token, signing_request, name } = request.into_inner();
+        let revocations = self.revocations.clone();
+        let sign = move |authority: &Authority| {
+            let (token, signing_request) = (&*token, &*signing_request);
+            let removed = &|name: &str| revocations.until(name);
+            let admission = Admission { token, signing_request, name: &name, removed };
+            authority.admit(&admission, now())
+        };
+        self.compare_tokens().await?;
+        let certificate = blocking(&self.authority, sign).await?;
+        // The others know before the newcomer has its certificate.
+        self.compare_tokens().await?;
+        let authority = self.authority.text().to_owned();
+        Ok(Response::new(v1::JoinResponse { certificate, authority }))
+    }
+
+    async fn renew(
+        &self,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::RenewResponse>, Status> {
+        let Caller::Member(member) = Caller::of(request.extensions()) else {
+            let error = Error::new(Code::Forbidden, "only a certificate can be renewed");
+            return Err(to_status(&error));
+        };
+        let request = request.into_inner().signing_request;
+        let after = self.revocations.until(&member.name);
+        let sign = move |authority: &Authority| {
+            // A member that was removed and came back has a later certificate, and keeps one.
+            authority.sign(&request, (member.role, &member.name), after, now())
+        };
+        let certificate = blocking(&self.authority, sign).await?;
+        let authority = self.authority.text().to_owned();
+        Ok(Response::new(v1::RenewResponse { certificate, authority }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<v1::RemoveMemberRequest>,
+    ) -> Result<Response<v1::RemoveMemberResponse>, Status> {
+        let name = request.into_inner().name;
+        if !is_name(&name) {
+            let message = format!("\"{}\" cannot be a member's name", shown(&name));
+            return Err(to_status(&Error::new(Code::Usage, message)));
+        }
+        if is_coordinator_name(&name) {
+            let error = Error::new(Code::Usage, "coordinators cannot be revoked")
+                .with_detail(format!(
+                    "the name {name} is theirs, and each has the key of the authority"
+                ))
+                .with_help("dagmar cluster remove ADDRESS    takes one out of the cluster");
+            return Err(to_status(&error));
+        }
+        blocking(&self.revocations, move |revocations| revocations.add(&name)).await?;
+        Ok(Response::new(v1::RemoveMemberResponse {}))
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        let request = request.into_inner();
+        let role = role(request.role)
+            .map_err(|malformed| to_status(&Error::new(Code::Usage, malformed.to_string())))?;
+        if role == Role::Peer {
+            let error = Error::new(Code::Usage, "a coordinator does not join with a token")
+                .with_help("copy authority.pem and authority.key into its data directory");
+            return Err(to_status(&error));
+        }
+        let lifetime = request.lifetime.as_ref().map(span);
+        let (token, until) = if request.program.is_empty() {
+            let lifetime = lifetime.unwrap_or(TOKEN_LIFETIME);
+            let until = now().plus(lifetime.min(TOKEN_LIFETIME_MAX));
+            let grant = Grant { role, until, uses: request.uses.clamp(1, TOKEN_USES_MAX) };
+            (self.authority.token(grant), until)
+        } else {
+            let lifetime = lifetime.unwrap_or(PROGRAM_LIFETIME);
+            let until = now().plus(lifetime.min(PROGRAM_LIFETIME_MAX));
+            (self.for_program(role, request.program, until), until)
+        };
+        let token = token.map_err(|error| to_status(&error))?;
+        Ok(Response::new(v1::CreateTokenResponse {
+            token,
+            address: self.address.clone().unwrap_or_default(),
+            expire_time: Some(timestamp(until)),
+        }))
+    }
+}

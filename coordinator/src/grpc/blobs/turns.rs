@@ -1,0 +1,68 @@
+//! The turns that removals of blobs and beginnings of runs take, so that no run begins without its
+//! files.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::Digest;
+use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use super::Blobs;
+use dagmar_runs::blobs::each_of_project;
+
+/// Longer than a client takes from its question for missing blobs to its submission.
+const REMEMBERED_FOR: Duration = Duration::from_secs(3 * 3600);
+
+#[derive(Default)]
+pub struct Turns {
+    /// The number of beginnings. The lock is fair: a run waits for one turn of a removal at most.
+    begun: RwLock<AtomicU64>,
+    removed: Mutex<Vec<(Instant, Vec<Digest>)>>,
+}
+
+/// The turn of a run that begins. No `rm` removes a blob meanwhile.
+pub type Beginning<'a> = RwLockReadGuard<'a, AtomicU64>;
+
+impl Blobs {
+    /// Takes a turn for a run with this code snapshot, and refuses a project that has lost files since
+    /// its upload. For threads outside of the runtime.
+    pub fn turn_to_begin(&self, snapshot: Option<Digest>) -> Result<Beginning<'_>, Error> {
+        let turn = self.turns.begun.blocking_read();
+        turn.fetch_add(1, Ordering::Relaxed);
+        if self.removed_of_late().is_empty() {
+            return Ok(turn);
+        }
+        let mut named = HashSet::new();
+        if let Some(project) = snapshot {
+            each_of_project(project, &|blob| self.read(blob), &mut |blob| _ = named.insert(blob))?;
+        }
+        let mut doubtful: Vec<Digest> = Vec::new();
+        for (_, blobs) in self.removed_of_late().iter() {
+            doubtful.extend(blobs.iter().filter(|blob| named.remove(*blob)));
+        }
+        if self.sizes(&doubtful)?.len() == doubtful.len() {
+            return Ok(turn);
+        }
+        Err(Error::new(Code::FilesMissing, "files of this project have just been removed")
+            .with_detail("a removed run had the same files")
+            .with_help("the same again    sends the files again"))
+    }
+
+    /// Takes a turn in which no run begins, with the number of beginnings so far. For threads
+    /// outside of the runtime.
+    pub fn turn_to_remove(&self) -> (RwLockWriteGuard<'_, AtomicU64>, u64) {
+        let turn = self.turns.begun.blocking_write();
+        let begun = turn.load(Ordering::Relaxed);
+        (turn, begun)
+    }
+
+    /// Removed blobs that a client may still take for stored, with the times of their removal.
+    pub(crate) fn removed_of_late(&self) -> MutexGuard<'_, Vec<(Instant, Vec<Digest>)>> {
+        let mut removed = self.turns.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        removed.retain(|(at, blobs)| !blobs.is_empty() && at.elapsed() < REMEMBERED_FOR);
+        removed
+    }
+}

@@ -1,0 +1,46 @@
+//! `dagmar.v1.PictureService`: timelines and graphs of runs, as the page shows them.
+
+use dagmar_diagram::{SvgLinks, draw};
+use dagmar_proto::convert::{timeline_question, timeline_response};
+use dagmar_proto::v1;
+use dagmar_proto::v1::picture_service_server::PictureService;
+use tonic::{Request, Response, Status};
+
+use super::runs::{malformed, run_id};
+use crate::grpc::runs::RunGrpc;
+use dagmar_api::RunService;
+
+#[tonic::async_trait]
+impl PictureService for RunGrpc {
+    async fn get_timeline(
+        &self,
+        request: Request<v1::GetTimelineRequest>,
+    ) -> Result<Response<v1::GetTimelineResponse>, Status> {
+        let request = request.into_inner();
+        let run = run_id(&request.run_id)?;
+        let question = timeline_question(request).map_err(malformed)?;
+        let answer = self.ask(move |runs| {
+            let summary = runs.summary(&run)?;
+            let timeline = runs.timeline(&run, &question)?;
+            Ok(timeline_response(&summary, &timeline, &question.path))
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn get_picture(
+        &self,
+        request: Request<v1::GetPictureRequest>,
+    ) -> Result<Response<v1::GetPictureResponse>, Status> {
+        let request = request.into_inner();
+        let run = run_id(&request.run_id)?;
+        let draw = move |runs: &dyn RunService| {
+            let run_log = runs.run_log(&run)?;
+            let links = match &*request.link {
+                "" => SvgLinks::None,
+                address => SvgLinks::To(address),
+            };
+            draw(&run_log.decode_graph()?, run_log.entries, links)
+        };
+        Ok(Response::new(v1::GetPictureResponse { svg: self.ask(draw).await? }))
+    }
+}

@@ -1,0 +1,60 @@
+//! Answers that last, such as the changes of a run. They end when this coordinator has lost the
+//! others: it would not hear of a change any more, and another one can go on.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Frame;
+
+use crate::raft::peers::Roster;
+
+/// Longer than an election takes.
+pub const ALONE_AFTER: Duration = Duration::from_secs(4);
+const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+/// The status of gRPC for a server that cannot be used at the moment.
+const UNAVAILABLE: HeaderValue = HeaderValue::from_static("14");
+
+/// Ends an answer if there is no leader for too long.
+pub fn while_led(roster: Arc<Roster>, answer: Body) -> Body {
+    let alone = async move { roster.misses_leader(ALONE_AFTER).await };
+    Body::new(Led { answer, alone: Box::pin(alone), has_ended: false })
+}
+
+struct Led {
+    answer: Body,
+    alone: Pin<Box<dyn Future<Output = ()> + Send>>,
+    has_ended: bool,
+}
+
+impl HttpBody for Led {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if self.has_ended {
+            return Poll::Ready(None);
+        }
+        if let Poll::Ready(frame) = Pin::new(&mut self.answer).poll_frame(context) {
+            return Poll::Ready(frame);
+        }
+        ready!(self.alone.as_mut().poll(context));
+        self.has_ended = true;
+        let trailers = HeaderMap::from_iter([(STATUS, UNAVAILABLE)]);
+        Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.has_ended || self.answer.is_end_stream()
+    }
+
+    fn size_hint(&self) -> http_body::SizeHint {
+        self.answer.size_hint()
+    }
+}

@@ -1,0 +1,255 @@
+//! `dagmar.v1.WorkerService`, the lease stream: workers dial in, and the driver hears them.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dagmar_common::error::{Code, Error, shown};
+use dagmar_common::ids::{Session, StreamNo, WorkerId};
+use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker};
+use dagmar_common::time::BootTime;
+use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
+use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
+use dagmar_proto::v1;
+use tokio::sync::mpsc::{self, error::TryRecvError};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::{Stream, StreamExt};
+use tonic::{Status, Streaming};
+
+use crate::auth::caller::Caller;
+use crate::raft::handle::Handle;
+use crate::raft::worker_links::Links;
+
+/// Messages of all workers that wait for the driver; their senders wait then.
+const ARRIVALS_MAX: usize = 4_096;
+/// Messages that wait for one worker. A worker that falls behind further loses its stream, and its
+/// next hello repairs what it missed.
+const OUTGOING_MAX: usize = 4_096;
+
+type Outgoing = mpsc::Sender<Numbered<ToWorker>>;
+
+/// An event on the stream of a worker daemon.
+enum Arrival {
+    Opened(StreamNo, Outgoing),
+    Stream(StreamNo, FromStream),
+}
+
+/// The driver's end of all streams, and the services' end.
+pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<WorkerDoor>) {
+    let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
+    let streams = AtomicU64::new(SHELL_STREAMS_FROM);
+    let links = WorkerStreams { arrivals, outgoing: HashMap::new(), closed: Vec::new() };
+    (links, Arc::new(WorkerDoor { arrivals: sender, streams, handle }))
+}
+
+/// The streams of worker daemons, as the driver sees them.
+pub struct WorkerStreams {
+    arrivals: mpsc::Receiver<Arrival>,
+    outgoing: HashMap<StreamNo, Outgoing>,
+    /// Streams that were lost on sending.
+    closed: Vec<StreamNo>,
+}
+
+impl Links for WorkerStreams {
+    fn born_ready(&mut self, _: StreamNo, _: Session) {
+        unreachable!("a coordinator daemon has no worker in its own process");
+    }
+
+    fn send(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+        let Some(outgoing) = self.outgoing.get(&stream) else { return };
+        if outgoing.try_send(message).is_err() {
+            tracing::warn!(stream = stream.0, "a worker reads too slowly; its stream is closed");
+            self.outgoing.remove(&stream);
+            self.closed.push(stream);
+        }
+    }
+
+    /// Dropping the sender ends the response stream, which the worker notices.
+    fn close(&mut self, stream: StreamNo) {
+        self.outgoing.remove(&stream);
+    }
+
+    fn close_all(&mut self) {
+        // Streams that were opened and not looked at yet end with their senders, too.
+        while self.arrivals.try_recv().is_ok() {}
+        self.outgoing.clear();
+        self.closed.clear();
+    }
+
+    fn exchange(&mut self, arrived: &mut Vec<(StreamNo, FromStream)>) -> std::io::Result<()> {
+        arrived.extend(self.closed.drain(..).map(|stream| (stream, FromStream::Closed)));
+        loop {
+            match self.arrivals.try_recv() {
+                Ok(Arrival::Opened(stream, outgoing)) => {
+                    self.outgoing.insert(stream, outgoing);
+                    arrived.push((stream, FromStream::Opened));
+                }
+                Ok(Arrival::Stream(stream, event)) => {
+                    // Events of a stream that was closed here are void.
+                    if self.outgoing.contains_key(&stream) {
+                        if matches!(event, FromStream::Closed) {
+                            self.outgoing.remove(&stream);
+                        }
+                        arrived.push((stream, event));
+                    }
+                }
+                Err(TryRecvError::Empty | TryRecvError::Disconnected) => return Ok(()),
+            }
+        }
+    }
+
+    fn wakes_at(&self) -> Option<BootTime> {
+        None
+    }
+}
+
+/// Carries the streams of worker daemons to the driver.
+pub struct WorkerDoor {
+    arrivals: mpsc::Sender<Arrival>,
+    streams: AtomicU64,
+    handle: Handle,
+}
+
+pub type Responses = Pin<Box<dyn Stream<Item = Result<v1::LeaseResponse, Status>> + Send>>;
+
+impl WorkerDoor {
+    /// Serves one lease stream until either end closes it. A worker that is refused gets the reason
+    /// as the last thing on it.
+    pub async fn lease(
+        self: &Arc<Self>,
+        caller: Caller,
+        requests: Streaming<v1::LeaseRequest>,
+    ) -> Responses {
+        let stream = StreamNo(self.streams.fetch_add(1, Ordering::Relaxed));
+        let (sender, messages) = mpsc::channel(OUTGOING_MAX);
+        let (refusal, refused) = mpsc::channel(1);
+        if self.tell(Arrival::Opened(stream, sender)).await {
+            let door = self.clone();
+            tokio::spawn(async move {
+                if let Err(error) = door.read(stream, &caller, requests).await {
+                    tracing::warn!(?caller, "a worker's stream is closed: {error}");
+                    // Before the stream is closed, else it would end without the reason.
+                    let _ = refusal.send(Err(to_status(&error))).await;
+                }
+                door.tell(Arrival::Stream(stream, FromStream::Closed)).await;
+            });
+        }
+        responses(messages, refused)
+    }
+
+    /// Reads until the worker closes the stream.
+    async fn read(
+        &self,
+        stream: StreamNo,
+        caller: &Caller,
+        mut requests: Streaming<v1::LeaseRequest>,
+    ) -> Result<(), Error> {
+        while let Ok(Some(request)) = requests.message().await {
+            if let Some(v1::lease_request::Message::Hello(hello)) = &request.message {
+                check(caller, hello)?;
+            }
+            let mut message = from_worker(request)
+                .map_err(|malformed| Error::new(Code::Usage, malformed.to_string()))?;
+            if let FromWorker::Hello(hello) = &mut message.message {
+                let Some(worker) = self.id_here(hello.worker).await else { break };
+                hello.worker = worker;
+            }
+            if !self.tell(Arrival::Stream(stream, FromStream::Message(message))).await {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// None once the driver has ended.
+    async fn id_here(&self, worker: WorkerId) -> Option<WorkerId> {
+        let driver = self.handle.clone();
+        let read = move || driver.read(move |state| state.id_here(worker));
+        tokio::task::spawn_blocking(read).await.ok()?.ok()
+    }
+
+    /// False once the driver has ended.
+    async fn tell(&self, arrival: Arrival) -> bool {
+        self.arrivals.send(arrival).await.is_ok() && self.handle.wake().is_ok()
+    }
+}
+
+/// The messages for one worker until the driver closes the stream, then the refusal if there is
+/// one. The reading side may still wait for the worker, which waits for this end.
+fn responses(
+    messages: mpsc::Receiver<Numbered<ToWorker>>,
+    mut refused: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
+) -> Responses {
+    let mut starts = StartEncoder::default();
+    let respond = move |message| Ok(lease_response(message, &mut starts));
+    let refusal = std::iter::from_fn(move || refused.try_recv().ok());
+    Box::pin(ReceiverStream::new(messages).map(respond).chain(tokio_stream::iter(refusal)))
+}
+
+/// Refuses a worker that speaks another version, or for another worker.
+fn check(caller: &Caller, hello: &v1::Hello) -> Result<(), Error> {
+    if hello.protocol_version != PROTOCOL {
+        let (theirs, ours) = (shown(&hello.program_version), env!("CARGO_PKG_VERSION"));
+        let message = format!("a worker of version {theirs} cannot work for this coordinator");
+        return Err(Error::new(Code::Newer, message)
+            .with_detail(format!("the coordinator has version {ours}"))
+            .with_help(format!("install dagmar {ours} on the worker's machine")));
+    }
+    match worker_id(&hello.worker_id) {
+        Ok(worker) if !caller.is_worker(worker) => {
+            Err(Error::new(Code::Forbidden, "the certificate belongs to another worker")
+                .with_detail("a copied data directory has the certificate of its original")
+                .with_help("worker --data DIR    with an empty directory, and a new token"))
+        }
+        // A malformed id is refused with the rest of the message.
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dagmar_common::member::{MemberName, Role};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stream_ends_with_its_leader_though_the_worker_still_sends() {
+        let (driver, messages) = mpsc::channel(1);
+        let (refusal, refused) = mpsc::channel(1);
+        let mut stream = responses(messages, refused);
+        drop(driver);
+        let ended = std::future::poll_fn(|context| {
+            std::task::Poll::Ready(stream.as_mut().poll_next(context).is_ready())
+        });
+        assert!(ended.await, "the worker would wait until its lease is over");
+        drop(refusal);
+    }
+
+    #[tokio::test]
+    async fn a_refused_worker_gets_the_reason_last() {
+        let (driver, messages) = mpsc::channel(1);
+        let (refusal, refused) = mpsc::channel(1);
+        let mut stream = responses(messages, refused);
+        refusal.send(Err(Status::permission_denied("no"))).await.unwrap();
+        drop(driver);
+        assert!(stream.next().await.is_some_and(|last| last.is_err()));
+        assert!(stream.next().await.is_none());
+    }
+
+    #[test]
+    fn a_worker_speaks_this_version_and_for_itself() {
+        let name = format!("{:032x}", 7);
+        let caller = Caller::Member(MemberName { cluster: "c".into(), role: Role::Worker, name });
+        let said = |worker: u128, protocol_version| {
+            let worker_id = worker.to_be_bytes().to_vec();
+            let program_version = "0.0.9".to_owned();
+            let hello =
+                v1::Hello { worker_id, protocol_version, program_version, ..v1::Hello::default() };
+            check(&caller, &hello).map_err(|error| error.report())
+        };
+        assert_eq!(said(7, PROTOCOL), Ok(()));
+        assert!(said(8, PROTOCOL).is_err_and(|it| it.contains("belongs to another worker")));
+        assert!(said(7, PROTOCOL + 1).is_err_and(|it| it.contains("a worker of version 0.0.9")));
+    }
+}

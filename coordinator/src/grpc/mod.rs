@@ -1,0 +1,21 @@
+//! The gRPC services, and the connections that carry them: limits, deadlines and forwarding.
+
+pub(crate) mod access;
+pub mod blobs;
+pub(crate) mod checkpoints;
+pub(crate) mod cluster;
+pub(crate) mod connection_limits;
+pub(crate) mod connections;
+pub(crate) mod diagrams;
+pub(crate) mod forward;
+pub(crate) mod leader_streams;
+pub(crate) mod leases;
+pub(crate) mod peers;
+pub(crate) mod quotas;
+pub mod runs;
+pub(crate) mod schedules;
+pub(crate) mod streams;
+pub(crate) mod submit;
+pub(crate) mod watchdog;
+pub(crate) mod worker;
+pub(crate) mod worker_list;

@@ -1,0 +1,96 @@
+//! Limits on what one member may hold open at a coordinator, over all of its connections.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::member::{MemberName, Role};
+
+/// Streams of a person or a program; more are refused. A terminal that follows a run has two.
+const CLIENT_STREAMS_MAX: usize = 200;
+/// Other calls of a person or a program; more are refused. One connection carries no more.
+const CLIENT_CALLS_MAX: usize = crate::daemon::STREAMS_MAX as usize;
+/// Connections of a person or a program; more are closed soon, like those of unknown callers.
+const CLIENT_CONNECTIONS_MAX: usize = 512;
+/// Each of the three for a worker, which has a connection for every step that transfers files.
+const WORKER_MAX: usize = 2_048;
+
+/// The things that are counted. Streams count apart, so that a member at that limit can still ask
+/// questions and cancel runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Resource {
+    Stream,
+    Call,
+    Connection,
+}
+
+type Counts = Arc<Mutex<HashMap<(MemberName, Resource), usize>>>;
+
+#[derive(Default)]
+pub struct Quotas(Counts);
+
+/// One unit of a member's quota, until this is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    counts: Counts,
+    key: (MemberName, Resource),
+}
+
+impl Quotas {
+    pub fn take(&self, member: &MemberName, resource: Resource) -> Result<Permit, Error> {
+        let (limit, noun) = match resource {
+            Resource::Stream => (CLIENT_STREAMS_MAX, "streams"),
+            Resource::Call => (CLIENT_CALLS_MAX, "calls"),
+            Resource::Connection => (CLIENT_CONNECTIONS_MAX, "connections"),
+        };
+        let limit = if member.role == Role::Worker { WORKER_MAX } else { limit };
+        let key = (member.clone(), resource);
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(key.clone()).or_default();
+        if *count >= limit {
+            let message = format!("{} has {limit} {noun} open, which is the limit", member.name);
+            return Err(Error::new(Code::Busy, message)
+                .with_help("the same again when some of them have ended")
+                .with_help(
+                    "dagmar token create ROLE --for PROGRAM    gives a program its own limit",
+                ));
+        }
+        *count += 1;
+        Ok(Permit { counts: self.0.clone(), key })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.key) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_member_has_its_own_quota_of_each_resource() {
+        let quotas = Quotas::default();
+        let all = |role, name: &str, resource| {
+            let member = MemberName { cluster: "c".to_owned(), role, name: name.to_owned() };
+            std::iter::from_fn(|| quotas.take(&member, resource).ok()).collect::<Vec<_>>()
+        };
+        let mut anna = all(Role::Viewer, "anna", Resource::Stream);
+        assert_eq!(anna.len(), CLIENT_STREAMS_MAX);
+        assert_eq!(all(Role::Viewer, "anna", Resource::Call).len(), CLIENT_CALLS_MAX);
+        assert_eq!(all(Role::Viewer, "bob", Resource::Stream).len(), CLIENT_STREAMS_MAX);
+        assert_eq!(all(Role::Worker, "1", Resource::Stream).len(), WORKER_MAX);
+        anna.pop();
+        assert_eq!(all(Role::Viewer, "anna", Resource::Stream).len(), 1);
+        drop(anna);
+        assert!(quotas.0.lock().unwrap().is_empty());
+    }
+}

@@ -1,0 +1,80 @@
+//! Response streams that hold no thread of the blocking pool while they wait for their client.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use dagmar_common::error::{Code, Error};
+use dagmar_proto::convert::to_status;
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Extensions, Status};
+
+use dagmar_daemon::spawn_thread;
+
+/// The size of a piece of a file. An unread stream keeps a few of them in memory.
+pub(crate) const FILE_PIECE_BYTES: u64 = 256 << 10;
+/// Messages that are read from the disk ahead of the client.
+const READ_AHEAD_MAX: usize = 2;
+/// Events that wait for a slow client; beyond that their producer blocks.
+const EVENTS_MAX: usize = 64;
+/// The time in which an idle stream notices that its client has gone.
+const CLIENT_GONE_AFTER: Duration = Duration::from_millis(200);
+
+pub type Messages<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+
+/// Streams an iterator whose `next` may block on the disk. A thread is taken for one message at a
+/// time, and only when there is capacity for that message. The first error ends the stream.
+///
+/// `request` holds the call's place within its caller's limit. The place stays taken until the last
+/// read has returned, so that cancelled calls cannot pile up reads.
+pub(crate) fn on_demand<M: Send + 'static>(
+    request: Extensions,
+    mut messages: impl Iterator<Item = Result<M, Error>> + Send + 'static,
+) -> Messages<M> {
+    let (sender, receiver) = mpsc::channel(READ_AHEAD_MAX);
+    tokio::spawn(async move {
+        let _request = request;
+        while let Ok(slot) = sender.reserve().await {
+            let error = match tokio::task::spawn_blocking(|| (messages.next(), messages)).await {
+                Ok((Some(Ok(message)), rest)) => {
+                    slot.send(Ok(message));
+                    messages = rest;
+                    continue;
+                }
+                Ok((None, _)) => return,
+                Ok((Some(Err(error)), _)) => error,
+                Err(_) => Error::new(Code::Internal, "the response ended in a panic"),
+            };
+            return slot.send(Err(to_status(&error)));
+        }
+    });
+    Box::pin(ReceiverStream::new(receiver))
+}
+
+/// Streams the events of a run, which may be hours apart, from a thread outside of the pool.
+/// `open` is dropped when the client has gone.
+pub(crate) fn relay<T: Send + 'static, M: Send + 'static>(
+    source: Receiver<T>,
+    open: Sender<()>,
+    mut message: impl FnMut(T) -> Result<M, Status> + Send + 'static,
+) -> Result<Messages<M>, Status> {
+    let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+    let work = move || {
+        let _open = open;
+        loop {
+            match source.recv_timeout(CLIENT_GONE_AFTER) {
+                Ok(event) => {
+                    if sender.blocking_send(message(event)).is_err() {
+                        return;
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) if !sender.is_closed() => {}
+                Err(_) => return,
+            }
+        }
+    };
+    spawn_thread("relay", work).map_err(|error| to_status(&error))?;
+    Ok(Box::pin(ReceiverStream::new(receiver)))
+}

@@ -1,0 +1,265 @@
+//! The watchdog of a call: ends the call when its client stalls or its caller loses access.
+//!
+//! The server does not poll a response whose client has stopped reading, so no timer inside the
+//! body could fire. A task therefore shares both bodies, and takes them away from outside.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use dagmar_common::error::Error;
+use dagmar_proto::convert::to_status;
+use http_body::{Frame, SizeHint};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::quotas::Permit;
+use crate::auth::authorize::is_grpc;
+use crate::auth::roles;
+
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+/// Responses leave in chunks of this size, so that a slow client shows progress in a large message.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The calls of one connection, counted by their references.
+#[derive(Clone, Debug, Default)]
+pub struct OpenCalls(Arc<Counters>);
+
+#[derive(Debug, Default)]
+struct Counters {
+    live: Arc<()>,
+    ended: Arc<()>,
+}
+
+impl OpenCalls {
+    /// Whether calls are open, and watchdogs have ended all of them. Only closing the connection
+    /// frees the data that their client does not read.
+    pub fn are_abandoned(&self) -> bool {
+        Arc::strong_count(&self.0.live) == 1 && Arc::strong_count(&self.0.ended) > 1
+    }
+}
+
+pub struct Watchdog {
+    /// The longest wait for a client to send or to read. An idle stream waits for no client.
+    pub stall_timeout: Duration,
+    /// Fails once the caller is revoked or its credentials have expired.
+    pub check_access: Box<dyn Fn() -> Result<(), Error> + Send>,
+    pub connection: OpenCalls,
+}
+
+/// A call, for as long as its handler runs or any of its data is in memory.
+struct Call {
+    request: Mutex<Half>,
+    response: Mutex<Half>,
+    /// The reason why the watchdog has ended the call.
+    ended: OnceLock<Status>,
+    /// One of the connection's [`Counters`].
+    counter: Mutex<Arc<()>>,
+    _permit: Option<Arc<Permit>>,
+}
+
+/// One direction of a call.
+#[derive(Default)]
+struct Half {
+    body: Body,
+    /// The part of a frame that has not been passed on yet.
+    rest: Bytes,
+    /// Set while the next move is up to the client.
+    waits_since: Option<Instant>,
+    waker: Option<Waker>,
+}
+
+impl Watchdog {
+    /// Serves a call. `permit` is released when nothing is left of the call.
+    pub async fn serve(self, mut request: Request, permit: Option<Permit>, next: Next) -> Response {
+        let permit = permit.map(Arc::new);
+        request.extensions_mut().insert(permit.clone());
+        let (may_idle, is_grpc) = (roles::may_idle(request.uri().path()), is_grpc(&request));
+        let call = Arc::new(Call {
+            request: Mutex::default(),
+            response: Mutex::default(),
+            ended: OnceLock::new(),
+            counter: Mutex::new(self.connection.0.live.clone()),
+            _permit: permit,
+        });
+        let request = request.map(|body| {
+            lock(&call.request).body = body;
+            Body::new(RequestBody { call: call.clone(), may_idle })
+        });
+        tokio::spawn(self.watch(Arc::downgrade(&call)));
+        // Blocking work goes on when a client cancels its call, so the handler keeps the permit.
+        let handler = tokio::spawn(async move {
+            next.run(request).await.map(|body| {
+                let waits_since = Some(Instant::now());
+                *lock(&call.response) = Half { body, waits_since, ..Half::default() };
+                Body::new(ResponseBody { call, is_grpc, is_over: false })
+            })
+        });
+        handler.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+    }
+
+    async fn watch(self, call: Weak<Call>) {
+        loop {
+            tokio::time::sleep(CHECK_EVERY).await;
+            let Some(call) = call.upgrade() else { return };
+            // Again at each check: a handler may respond after the end.
+            if let Some(status) = call.ended.get().cloned().or_else(|| self.reason_to_end(&call)) {
+                call.ended.get_or_init(|| status);
+                *lock(&call.counter) = self.connection.0.ended.clone();
+                clear(&call.request);
+                clear(&call.response);
+            }
+        }
+    }
+
+    fn reason_to_end(&self, call: &Call) -> Option<Status> {
+        if let Err(error) = (self.check_access)() {
+            return Some(to_status(&error));
+        }
+        let has_stalled = |half: &Mutex<Half>| {
+            lock(half).waits_since.is_some_and(|since| since.elapsed() > self.stall_timeout)
+        };
+        // Like a broken connection, so that a client that follows a run resumes by itself.
+        (has_stalled(&call.request) || has_stalled(&call.response)).then(|| {
+            let timeout = self.stall_timeout;
+            Status::unavailable(format!("the client has neither sent nor read for {timeout:?}"))
+        })
+    }
+}
+
+/// Drops a body with all that produces it, and wakes its reader.
+fn clear(half: &Mutex<Half>) {
+    let half = std::mem::take(&mut *lock(half));
+    if let Some(waker) = half.waker {
+        waker.wake();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
+
+struct RequestBody {
+    call: Arc<Call>,
+    /// Whether the client may be silent for any time.
+    may_idle: bool,
+}
+
+impl HttpBody for RequestBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+        let mut half = lock(&self.call.request);
+        if let Some(status) = self.call.ended.get() {
+            return Poll::Ready(Some(Err(axum::Error::new(status.clone()))));
+        }
+        half.waker = Some(context.waker().clone());
+        let polled = Pin::new(&mut half.body).poll_frame(context);
+        if polled.is_ready() {
+            half.waits_since = None;
+        } else if !self.may_idle {
+            half.waits_since.get_or_insert_with(Instant::now);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        // A body that was taken away is not a complete one.
+        lock(&self.call.request).body.is_end_stream() && self.call.ended.get().is_none()
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        clear(&self.call.request);
+    }
+}
+
+struct ResponseBody {
+    call: Arc<Call>,
+    is_grpc: bool,
+    is_over: bool,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled {
+        let this = self.get_mut();
+        if this.is_over {
+            return Poll::Ready(None);
+        }
+        let mut half = lock(&this.call.response);
+        if let Some(status) = this.call.ended.get() {
+            this.is_over = true;
+            return Poll::Ready(Some(last_frame(status, this.is_grpc)));
+        }
+        if half.rest.is_empty() {
+            (half.waits_since, half.waker) = (None, Some(context.waker().clone()));
+            let frame = ready!(Pin::new(&mut half.body).poll_frame(context));
+            half.waits_since = Some(Instant::now());
+            match frame.transpose()?.map(Frame::into_data) {
+                Some(Ok(data)) => half.rest = data,
+                Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
+                None => return Poll::Ready(None),
+            }
+        }
+        half.waits_since = Some(Instant::now());
+        let length = half.rest.len().min(CHUNK_BYTES);
+        let chunk = Chunk { data: half.rest.split_to(length), _call: this.call.clone() };
+        Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let half = lock(&self.call.response);
+        let is_complete = half.rest.is_empty() && half.body.is_end_stream();
+        self.is_over || (is_complete && self.call.ended.get().is_none())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let half = lock(&self.call.response);
+        let exact = half.body.size_hint().exact().filter(|_| self.call.ended.get().is_none());
+        exact.map_or_else(SizeHint::new, |bytes| {
+            SizeHint::with_exact(bytes + half.rest.len() as u64)
+        })
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        clear(&self.call.response);
+        // The last chunks may still wait for the client.
+        lock(&self.call.response).waits_since = Some(Instant::now());
+    }
+}
+
+/// The end of a response that was cut off: a status for gRPC, and else a broken transfer.
+fn last_frame(status: &Status, is_grpc: bool) -> Result<Frame<Bytes>, axum::Error> {
+    let mut trailers = HeaderMap::new();
+    if is_grpc && status.add_header(&mut trailers).is_ok() {
+        return Ok(Frame::trailers(trailers));
+    }
+    Err(axum::Error::new(status.clone()))
+}
+
+/// Data that keeps its call alive while it lies in the send buffers of the server.
+struct Chunk {
+    data: Bytes,
+    _call: Arc<Call>,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}

@@ -1,0 +1,162 @@
+//! `dagmar.v1.WorkerService`: lease streams for the driver, and output for the log store.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::WorkerId;
+use dagmar_proto::convert::{Malformed, digest_bytes, timestamp, to_status, worker_id};
+use dagmar_proto::v1;
+use dagmar_proto::v1::worker_service_server::{WorkerService, WorkerServiceServer};
+use tokio::sync::mpsc;
+use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::leases::{Responses, WorkerDoor};
+use crate::auth::caller::Caller;
+use crate::worker_logs::WorkerLogs;
+use dagmar_daemon::clock::minus_max_skew;
+
+/// One message of a worker: many outcomes, or a piece of a log segment.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+/// Acknowledgements that wait for a worker.
+const ACKNOWLEDGEMENTS_MAX: usize = 16;
+
+/// The service that worker daemons call.
+pub struct Workers {
+    leases: Arc<WorkerDoor>,
+    logs: Arc<WorkerLogs>,
+}
+
+impl Workers {
+    pub fn server(leases: Arc<WorkerDoor>, logs: Arc<WorkerLogs>) -> WorkerServiceServer<Workers> {
+        let workers = Workers { leases, logs };
+        WorkerServiceServer::new(workers).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+}
+
+type Acknowledgements = Pin<Box<dyn Stream<Item = Result<v1::StoreLogsResponse, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl WorkerService for Workers {
+    type LeaseStream = Responses;
+    type StoreLogsStream = Acknowledgements;
+
+    async fn lease(
+        &self,
+        request: Request<Streaming<v1::LeaseRequest>>,
+    ) -> Result<Response<Responses>, Status> {
+        let caller = Caller::of(request.extensions());
+        Ok(Response::new(self.leases.lease(caller, request.into_inner()).await))
+    }
+
+    async fn store_logs(
+        &self,
+        request: Request<Streaming<v1::StoreLogsRequest>>,
+    ) -> Result<Response<Acknowledgements>, Status> {
+        let (sender, responses) = mpsc::channel(ACKNOWLEDGEMENTS_MAX);
+        let caller = Caller::of(request.extensions());
+        let (logs, requests) = (self.logs.clone(), request.into_inner());
+        tokio::spawn(async move {
+            if let Err(status) = store(&logs, &caller, requests, &sender).await {
+                // A worker that is gone needs no reason.
+                let _ = sender.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+    }
+
+    async fn find_removal(
+        &self,
+        request: Request<v1::FindRemovalRequest>,
+    ) -> Result<Response<v1::Removal>, Status> {
+        let caller = Caller::of(request.extensions());
+        let v1::FindRemovalRequest { worker_id: worker, after } = request.into_inner();
+        let worker = own(&caller, &worker)?;
+        let found = blocking(&self.logs, move |logs| logs.next_removal(worker, after)).await?;
+        let before = self.logs.horizon().map(|time| timestamp(minus_max_skew(time)));
+        let removal = found.map_or_else(v1::Removal::default, |(number, notice)| v1::Removal {
+            number,
+            attempts: notice.attempts.iter().map(|fence| fence.0).collect(),
+            digests: digest_bytes(notice.blobs),
+            since: Some(timestamp(notice.since)),
+            output_before: None,
+        });
+        Ok(Response::new(v1::Removal { output_before: before, ..removal }))
+    }
+}
+
+/// The worker that a message names, if it is the one that calls.
+fn own(caller: &Caller, worker: &[u8]) -> Result<WorkerId, Status> {
+    let worker = worker_id(worker).map_err(malformed)?;
+    match caller.is_worker(worker) {
+        true => Ok(worker),
+        false => Err(to_status(&Error::new(
+            Code::Forbidden,
+            "this certificate belongs to another worker",
+        ))),
+    }
+}
+
+/// Stores what one worker sends, until it stops.
+async fn store(
+    logs: &Arc<WorkerLogs>,
+    caller: &Caller,
+    mut requests: Streaming<v1::StoreLogsRequest>,
+    responses: &mpsc::Sender<Result<v1::StoreLogsResponse, Status>>,
+) -> Result<(), Status> {
+    let Some(first) = requests.message().await? else { return Ok(()) };
+    let worker = own(caller, &first.worker_id)?;
+    let stored = |segments: Vec<(u32, u64)>| v1::StoreLogsResponse {
+        segments: segments
+            .into_iter()
+            .map(|(segment, length)| v1::StoredSegment { segment, length })
+            .collect(),
+        has_removals: false,
+    };
+    let mut news = logs.notices.news();
+    let there = blocking(logs, move |logs| logs.stored(worker)).await?;
+    if responses.send(Ok(stored(there))).await.is_err() {
+        return Ok(());
+    }
+    loop {
+        let request = tokio::select! {
+            request = requests.message() => request?,
+            Ok(()) = news.changed() => {
+                let response = v1::StoreLogsResponse { has_removals: true, ..<_>::default() };
+                if responses.send(Ok(response)).await.is_err() {
+                    return Ok(());
+                }
+                continue;
+            }
+        };
+        let Some(request) = request else { return Ok(()) };
+        if let Some(why) = request.host_fault {
+            logs.note_fault(worker, why);
+            continue;
+        }
+        let v1::StoreLogsRequest { segment, offset, data, .. } = request;
+        let length =
+            blocking(logs, move |logs| logs.append(worker, segment, offset, &data)).await?;
+        if responses.send(Ok(stored(vec![(segment, length)]))).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+/// Touches the disk where blocking is allowed.
+pub(crate) async fn blocking<S: Send + Sync + 'static, T: Send + 'static>(
+    store: &Arc<S>,
+    work: impl FnOnce(&S) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Status> {
+    let store = store.clone();
+    match tokio::task::spawn_blocking(move || work(&store)).await {
+        Ok(done) => done.map_err(|error| to_status(&error)),
+        Err(_) => Err(to_status(&Error::new(Code::Internal, "access to the disk panicked"))),
+    }
+}
+
+fn malformed(malformed: Malformed) -> Status {
+    to_status(&Error::new(Code::Usage, malformed.to_string()))
+}

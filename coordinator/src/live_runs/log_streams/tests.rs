@@ -1,0 +1,119 @@
+//! Tests of a follower of logs, which reads the state only when its run has changed.
+#![allow(clippy::unwrap_used)]
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dagmar_common::graph::{Function, Graph, NodeKind, Resources, SectionBuilder, Task};
+use dagmar_common::ids::{Fence, Incarnation, Session, TaskNo, Term, WorkerId};
+use dagmar_common::lease::LogPlace;
+use dagmar_common::record::follow::{LogText, Stream};
+use dagmar_common::time::{LogTime, WallTime};
+use dagmar_coordinator_core::State;
+use dagmar_coordinator_core::ask::RunningTrials;
+use dagmar_coordinator_core::command::{Batch, Command, Position, WorkerHello};
+use dagmar_coordinator_core::effect::Reply;
+
+use super::*;
+use crate::live_runs::testing::submission;
+use crate::raft::handle::{DriverInput, Handle};
+use dagmar_api::RunAccess;
+use dagmar_runs::logs::{LiveOutput, Logs};
+
+/// A running attempt that writes one byte after another.
+struct Chatter;
+
+impl Logs for Chatter {
+    fn read(&self, _: &LogPlace, _: &mut dyn FnMut(LogText<&[u8]>) -> bool) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn live(&self, _: Fence, from: u64) -> Result<Option<LiveOutput>, Error> {
+        let text = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: vec![b'x'] };
+        Ok(Some(LiveOutput { pieces: vec![text], next: from + 1 }))
+    }
+}
+
+fn apply(state: &mut State, command: Command) -> Reply {
+    let index = LogIndex(state.last_applied().0 + 1);
+    let commands = vec![command];
+    let batch = Batch { term: Term(1), at: LogTime(0), wall: WallTime(0), commands };
+    let mut applied = Default::default();
+    state.apply(Position { index, term: Term(1) }, batch, &mut applied);
+    applied.replies.remove(0)
+}
+
+fn worker() -> WorkerHello {
+    WorkerHello {
+        worker: WorkerId(1),
+        incarnation: Incarnation { number: 1, nonce: 1 },
+        name: "one".to_owned(),
+        cpu_millis: 1_000,
+        labels: Vec::new(),
+        held: Vec::new(),
+        born_ready: Some(Session(1)),
+        lost_after: None,
+        ..WorkerHello::default()
+    }
+}
+
+/// A coordinator with one worker and without a disk, which counts the reads of its state.
+fn serve(reads: Arc<AtomicU64>) -> LiveRuns {
+    let (handle, inputs) = Handle::new();
+    std::thread::spawn(move || {
+        let mut state = State::new();
+        apply(&mut state, Command::leader_up());
+        apply(&mut state, Command::Hello(worker()));
+        let mut watchers = Vec::new();
+        while let Ok(input) = inputs.recv() {
+            match input {
+                DriverInput::Propose(proposals) => {
+                    for proposal in proposals {
+                        let reply = apply(&mut state, proposal.command);
+                        proposal.answer.unwrap().send(reply).unwrap();
+                    }
+                }
+                DriverInput::Read(look) => {
+                    reads.fetch_add(1, Ordering::SeqCst);
+                    look(&state, &RunningTrials::default);
+                }
+                DriverInput::CopyRun(run, take) => take(state.copy_of_run(&run)),
+                DriverInput::Watch(_, events, _) => watchers.push(events),
+                _ => {}
+            }
+        }
+    });
+    LiveRuns::new(handle, Arc::new(Chatter), || None)
+}
+
+fn one_task() -> Graph {
+    let mut section = SectionBuilder::default();
+    section.node("a", NodeKind::Task(TaskNo(0)), true);
+    let task = Task {
+        function: Function::Noop,
+        max_attempts: 1,
+        backoff: None,
+        time_limit: None,
+        resources: Resources::default(),
+        care: Default::default(),
+        mutex: None,
+        ..Task::default()
+    };
+    let sections = vec![section.finish()];
+    Graph { name: "s".into(), tasks: vec![task], sections, ..Graph::default() }
+}
+
+#[test]
+fn following_logs_does_not_read_the_state_while_nothing_changes() {
+    let reads = Arc::new(AtomicU64::new(0));
+    let here = serve(reads.clone());
+    here.submit(submission("r", 1, one_task())).unwrap();
+    let question = LogQuestion { follow: true, ..LogQuestion::default() };
+    let pieces = here.logs(&RunId::new("r"), question).unwrap();
+    let next = || pieces.recv().unwrap().unwrap();
+    assert_eq!((&*next().path, next().bytes), ("a", b"x".to_vec()));
+    let before = reads.load(Ordering::SeqCst);
+    for _ in 0..1_000 {
+        next();
+    }
+    assert_eq!(reads.load(Ordering::SeqCst), before);
+}

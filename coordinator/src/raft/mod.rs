@@ -1,0 +1,13 @@
+//! The I/O around the replicated state machine: the driver loop, the log on disk, and the peers.
+
+pub mod backup;
+pub mod disk;
+pub mod driver;
+pub mod handle;
+pub mod opening;
+pub mod panic_context;
+pub mod peers;
+pub mod replay;
+pub mod restore;
+pub mod store;
+pub mod worker_links;

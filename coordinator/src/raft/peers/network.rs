@@ -1,0 +1,172 @@
+//! Calls to other coordinators, each with a certificate of this one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use dagmar_client::connection::{self, Address, Certificate, Facts, now};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{ClusterId, LogIndex, ReplicaId};
+use dagmar_common::time::WallTime;
+use dagmar_member::Check;
+use dagmar_proto::convert::from_status;
+use dagmar_proto::v1;
+use dagmar_proto::v1::peer_service_client::PeerServiceClient;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tonic::transport::Channel;
+
+use super::roster::{Greeting, Report, Roster};
+use crate::auth::authority::Authority;
+
+/// How often all others are greeted, before this member has a cluster and after.
+const GREETS_EVERY: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
+/// Connections to one coordinator for calls of clients.
+const CLIENT_LANES: usize = 16;
+/// The longest wait for an answer.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+
+pub struct Network {
+    authority: Arc<Authority>,
+    runtime: Handle,
+    /// Connections for short calls and for those of clients, each in one of the lanes.
+    channels: Mutex<BTreeMap<(Address, usize), Channel>>,
+    /// Calls of clients so far.
+    forwarded: AtomicUsize,
+}
+
+impl Network {
+    pub fn new(authority: Arc<Authority>, runtime: Handle) -> Network {
+        Network { authority, runtime, channels: Mutex::default(), forwarded: AtomicUsize::new(0) }
+    }
+
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// A connection for the call of a client, over which the other one has just answered: a call
+    /// that was sent cannot be sent again. Several connections take turns: each has room for some
+    /// hundred calls, and one that follows a run stays for long.
+    pub async fn for_client(&self, address: &Address) -> Result<Channel, Error> {
+        let lane = 1 + self.forwarded.fetch_add(1, Ordering::Relaxed) % CLIENT_LANES;
+        let channel = self.shared(address, lane)?;
+        let mut service = PeerServiceClient::new(channel.clone());
+        let greeted = service.greet(v1::GreetRequest::default());
+        match tokio::time::timeout(ANSWERS_WITHIN, greeted).await {
+            Ok(answer) => answer.map(|_| channel).map_err(|status| from_status(&status)),
+            Err(_) => Err(Error::new(Code::Unreachable, "it does not answer")),
+        }
+    }
+
+    fn shared(&self, address: &Address, lane: usize) -> Result<Channel, Error> {
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let place = (address.clone(), lane);
+        if let Some(channel) = channels.get(&place) {
+            return Ok(channel.clone());
+        }
+        let channel = self.channel(address)?;
+        channels.insert(place, channel.clone());
+        Ok(channel)
+    }
+
+    /// A connection of its own, which no other call holds up.
+    pub fn channel(&self, address: &Address) -> Result<Channel, Error> {
+        // Connections are opened within the runtime.
+        let _runtime = self.runtime.enter();
+        let authority = self.authority.clone();
+        connection::peer(address, move || {
+            let identity = authority.server_identity(now())?;
+            let facts = identity.chain.first().and_then(|own| Facts::of(own));
+            let unreadable = || Error::new(Code::Internal, "our own certificate is not readable");
+            let facts = facts.ok_or_else(unreadable)?;
+            Ok(Certificate { places: None, chain: identity.chain, key: identity.key, facts })
+        })
+    }
+
+    /// Asks the leader to make this coordinator a member. For threads outside of the runtime.
+    pub fn ask_for_admission(&self, through: &Address, own: ReplicaId) -> Result<(), Error> {
+        let mut service = PeerServiceClient::new(self.shared(through, 0)?);
+        let asked = service.admit(v1::AdmitRequest { replica_id: own.0 });
+        let asked = async { tokio::time::timeout(ANSWERS_WITHIN, asked).await };
+        match self.runtime.block_on(asked) {
+            Ok(answer) => answer.map(|_| ()).map_err(|status| from_status(&status)),
+            Err(_) => Err(Error::new(
+                Code::Unreachable,
+                "no leader answers there; start most of the old coordinators, or, if these are \
+                 gone for good, type `coordinator recover` on one that is left",
+            )),
+        }
+    }
+
+    /// Greets all places again and again, for as long as the process lives.
+    pub async fn greet_all(self: Arc<Self>, roster: Arc<Roster>) {
+        loop {
+            let mut greetings = JoinSet::new();
+            for (place, _) in roster.heard() {
+                let (network, roster) = (self.clone(), roster.clone());
+                let caller = roster.own_address().map(|address| v1::PeerAddress {
+                    replica_id: roster.own().0,
+                    address: address.to_string(),
+                });
+                greetings.spawn(async move {
+                    let answer = network.greet(&place, v1::GreetRequest { caller }).await;
+                    roster.hears(&place, answer.map_err(|error| why_silent(&error)));
+                });
+            }
+            greetings.join_all().await;
+            let is_settled = roster.cluster().is_some();
+            tokio::time::sleep(GREETS_EVERY[usize::from(is_settled)]).await;
+        }
+    }
+
+    async fn greet(&self, place: &Address, request: v1::GreetRequest) -> Result<Greeting, Error> {
+        let mut service = PeerServiceClient::new(self.shared(place, 0)?);
+        let answer = tokio::time::timeout(ANSWERS_WITHIN, service.greet(request)).await;
+        let silent = || Error::new(Code::Unreachable, format!("{place} does not answer"));
+        let answer = answer.map_err(|_| silent())?.map_err(|status| from_status(&status))?;
+        let answer = answer.into_inner();
+        if answer.level == 0 {
+            return Err(Error::new(Code::Older, format!("{place} runs a pre-release build"))
+                .with_help("start all coordinators with this build and empty data directories"));
+        }
+        read(answer)
+            .ok_or_else(|| Error::new(Code::Newer, format!("the answer of {place} cannot be read")))
+    }
+}
+
+fn check(check: v1::StateCheck) -> Check {
+    Check { index: LogIndex(check.index), hash: check.hash }
+}
+
+fn read(greeting: v1::GreetResponse) -> Option<Greeting> {
+    let report = Report {
+        public: Address::parse(&greeting.public_address).ok(),
+        is_short_of_room: greeting.is_short_of_room,
+        store_fault: Some(greeting.store_fault).filter(|why| !why.is_empty()),
+        clock: (greeting.clock_micros != 0).then_some(WallTime(greeting.clock_micros)),
+        level: greeting.level,
+        checks: greeting.checks.into_iter().map(check).collect(),
+    };
+    let number = |bytes: &[u8]| <[u8; 16]>::try_from(bytes).ok().map(u128::from_be_bytes);
+    let cluster = match greeting.cluster_id.is_empty() {
+        true => None,
+        false => Some(ClusterId(number(&greeting.cluster_id)?)),
+    };
+    let members = greeting.members.into_iter();
+    let members =
+        members.map(|it| (ReplicaId(it.replica_id), Address::parse(&it.address).ok())).collect();
+    let (process, replica) = (number(&greeting.process)?, ReplicaId(greeting.replica_id));
+    Some(Greeting { process, replica, cluster, members, report })
+}
+
+fn why_silent(error: &Error) -> String {
+    match error.code {
+        Code::Forbidden => format!(
+            "{}; all coordinators of a cluster have the same authority: copy authority.pem and \
+             authority.key from there into --data, and start this one again",
+            error.message
+        ),
+        _ => error.message.clone(),
+    }
+}
