@@ -1,4 +1,4 @@
-//! Applying committed entries and installed snapshots to the state, and handing out their effects.
+//! Applies committed entries and installed snapshots to the state, and dispatches their effects.
 
 use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::command::Position;
@@ -12,12 +12,12 @@ use crate::member::Member;
 use crate::output::{AppliedEntry, Halt, MemberOutput};
 use crate::snapshots::ReceivedSnapshot;
 
-/// An applied entry whose effects are not handed out yet.
+/// An applied entry whose effects are not dispatched yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Fresh {
-    begun: BootTime,
+pub struct Undispatched {
+    started_at: BootTime,
     is_batch: bool,
-    /// Whether this very leadership proposed the entry; only then does it perform the effects.
+    /// Whether the current leadership proposed the entry; only then does it perform the effects.
     is_own: bool,
 }
 
@@ -30,7 +30,7 @@ impl<T, L> Member<T, L> {
         self.applied.clear();
         let position = Position { index, term };
         let mut entry = AppliedEntry { position, bytes: None };
-        let mut fresh = Fresh { begun: self.now.boot, is_batch: false, is_own: false };
+        let mut undispatched = Undispatched { started_at: self.now.boot, is_batch: false, is_own: false };
         match body {
             Body::Data(bytes) => {
                 let batch = match stored::decode_batch(&bytes) {
@@ -48,13 +48,13 @@ impl<T, L> Member<T, L> {
                     self.halt(Halt::Entry { index, why });
                     return true;
                 }
-                if let Some(leading) = &mut self.leading {
-                    leading.committed(position, &batch);
-                    fresh.is_own = batch.term == leading.term();
+                if let Some(leadership) = &mut self.leadership {
+                    leadership.committed(position, &batch);
+                    undispatched.is_own = batch.term == leadership.term();
                 }
                 self.state.apply(position, batch, &mut self.applied);
                 self.snapshots.applied(bytes.len());
-                fresh.is_batch = true;
+                undispatched.is_batch = true;
                 entry.bytes = Some(bytes);
             }
             Body::Nothing => {}
@@ -64,23 +64,23 @@ impl<T, L> Member<T, L> {
             }
         }
         self.checks.applied(index, &self.state, &self.applied);
-        self.place = position;
+        self.last_applied = position;
         self.is_full = false;
         self.replica.applied(index);
-        // Retries reads now: one asked before the first entry of a term waits for that entry, not
-        // for a tick.
-        self.reading.ask_again(&mut self.replica);
-        self.fresh = Some(fresh);
+        // Retry reads now, so that one requested before the first entry of a term does not have to
+        // wait for a tick.
+        self.pending_reads.retry_dropped(&mut self.replica);
+        self.undispatched = Some(undispatched);
         self.outputs.push_back(MemberOutput::Applied(entry));
         true
     }
 
     /// Answers the clients of the applied entry and turns its effects into messages.
-    pub(crate) fn hand_out_effects(&mut self) -> bool {
-        let Some(Fresh { begun, is_batch, is_own }) = self.fresh.take() else { return false };
-        let Position { index, term } = self.place;
+    pub(crate) fn dispatch_effects(&mut self) -> bool {
+        let Some(Undispatched { started_at, is_batch, is_own }) = self.undispatched.take() else { return false };
+        let Position { index, term } = self.last_applied;
         if is_batch {
-            self.pace.applied(begun, self.now.boot);
+            self.pace.applied(started_at, self.now.boot);
         }
         for (fate, tickets) in self.waiters.applied(term, index, !is_batch) {
             match fate {
@@ -90,11 +90,11 @@ impl<T, L> Member<T, L> {
                         Some(MemberOutput::Reply { ticket: ticket?, reply })
                     }));
                 }
-                Fate::Dropped | Fate::Unknown => self.drop_all(tickets),
+                Fate::Dropped | Fate::Unknown => self.reply_dropped(tickets),
             }
         }
-        if let Some(leading) = &mut self.leading {
-            leading.applied(index, &self.applied.effects, &self.state);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.applied(index, &self.applied.effects, &self.state);
         }
         self.route_session_outputs();
         if is_own {
@@ -120,12 +120,12 @@ impl<T, L> Member<T, L> {
         self.state = state;
         self.applied.clear();
         self.checks = Checks::after(meta.index);
-        self.place = Position { index: meta.index, term: meta.term };
+        self.last_applied = Position { index: meta.index, term: meta.term };
         self.membership = meta.membership.clone();
         self.snapshots.installed();
         self.replica.applied(meta.index);
         for (_, tickets) in self.waiters.passed(meta.index) {
-            self.drop_all(tickets);
+            self.reply_dropped(tickets);
         }
         self.outputs.push_back(MemberOutput::Installed(meta));
         true

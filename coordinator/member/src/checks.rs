@@ -1,4 +1,4 @@
-//! Hashes of what this member made of its entries. The members of a cluster compare them.
+//! Rolling hashes of the results of applied entries. Members compare them to detect divergence.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,10 @@ use dagmar_common::ids::LogIndex;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::effect::Applied;
 
-/// Entries of one hash.
+/// Entries covered by one hash.
 pub const BLOCK_ENTRIES: u64 = 256;
-/// Hashes that a member keeps, since the others may be a little behind.
-const KEPT: usize = 64;
+/// Hashes retained for comparison with members that lag.
+const HASHES_RETAINED: usize = 64;
 
 /// The hash of a block of entries, by the index of the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Check {
 
 #[derive(Debug)]
 pub struct Checks {
-    /// The hash of the current block; None until a block begins, since others have all of it.
+    /// The hash of the current block; None if this member started in the middle of it.
     current: Option<u64>,
     kept: VecDeque<Check>,
 }
@@ -28,18 +28,18 @@ pub struct Checks {
 impl Checks {
     /// `base` is the last entry before the first that will be applied.
     pub fn after(base: LogIndex) -> Checks {
-        Checks { current: begins_after(base), kept: VecDeque::new() }
+        Checks { current: initial_hash(base), kept: VecDeque::new() }
     }
 
-    /// Notes an applied entry, also one that changes no state.
+    /// Records an applied entry, even one that changes no state.
     pub fn applied(&mut self, index: LogIndex, state: &State, applied: &Applied) {
         self.current = self.current.map(|hash| state.mix(applied.mix(hash)));
         if index.0.is_multiple_of(BLOCK_ENTRIES) {
             self.kept.extend(self.current.map(|hash| Check { index, hash }));
-            if self.kept.len() > KEPT {
+            if self.kept.len() > HASHES_RETAINED {
                 self.kept.pop_front();
             }
-            self.current = begins_after(index);
+            self.current = initial_hash(index);
         }
     }
 
@@ -48,6 +48,6 @@ impl Checks {
     }
 }
 
-fn begins_after(index: LogIndex) -> Option<u64> {
+fn initial_hash(index: LogIndex) -> Option<u64> {
     index.0.is_multiple_of(BLOCK_ENTRIES).then_some(0)
 }

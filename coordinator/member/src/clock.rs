@@ -4,32 +4,32 @@ use dagmar_common::time::{BootTime, LogTime, Span};
 
 /// Log time under one leader: its value before the term, plus the time since this leader began.
 ///
-/// Log time stands still between leaders, so no deadline expires while nobody could have met it.
+/// Log time is paused between leaders, so no deadline expires while nobody could have met it.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     base: LogTime,
     since: BootTime,
-    given: LogTime,
+    latest: LogTime,
 }
 
 impl LogClock {
     /// `base` is the log time after all entries before this leader's first; `since` is the boot
     /// time at which the leadership began.
     pub fn new(base: LogTime, since: BootTime) -> Self {
-        LogClock { base, since, given: base }
+        LogClock { base, since, latest: base }
     }
 
     /// Log time now; never earlier than a time returned before, whatever the clock does.
     pub fn at(&mut self, boottime: BootTime) -> LogTime {
-        let leading = Span(boottime.0.saturating_sub(self.since.0));
-        self.given = self.given.max(self.base + leading);
-        self.given
+        let elapsed = Span(boottime.0.saturating_sub(self.since.0));
+        self.latest = self.latest.max(self.base + elapsed);
+        self.latest
     }
 
     /// The time left until `deadline`; zero once it has passed.
     pub fn until(&self, deadline: LogTime, boottime: BootTime) -> Span {
-        let leading = boottime.0.saturating_sub(self.since.0);
-        Span(deadline.0.saturating_sub(self.base.0).saturating_sub(leading))
+        let elapsed = boottime.0.saturating_sub(self.since.0);
+        Span(deadline.0.saturating_sub(self.base.0).saturating_sub(elapsed))
     }
 }
 

@@ -19,13 +19,13 @@ use dagmar_replica::{
     ReceiveError, Recovered, Replica, ReplicaConfig, SnapshotMeta, Standing, Status, Token,
 };
 
-use crate::apply::Fresh;
+use crate::apply::Undispatched;
 use crate::checks::{Check, Checks};
-use crate::intake::{Intake, Proposal};
-use crate::leading::{FromStream, Leading};
+use crate::queue::{ProposalQueue, Proposal};
+use crate::leadership::{FromStream, Leadership};
 use crate::output::{Halt, MemberOutput};
 use crate::pace::Pace;
-use crate::reading::{Reader, Reading};
+use crate::pending_reads::{Reader, PendingReads};
 use crate::snapshots::{ReceivedSnapshot, SnapshotRule, Snapshots};
 use crate::turn::Turn;
 
@@ -36,22 +36,22 @@ pub const SHELL_STREAMS_FROM: u64 = 1 << 32;
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
     pub replica: ReplicaConfig,
-    /// The silence of the leader after which this member asks for votes, if no other has done so.
+    /// The election timeout.
     pub elect_after: Span,
-    /// How long a worker may be away before its leases end; None means the default of `limits`.
+    /// How long a worker may be disconnected before its leases end; None for the default.
     pub lost_after: Option<Span>,
-    /// The worker in this process, if any: its session begins with each leadership, without a
-    /// hello. Only for a coordinator that is alone.
+    /// The in-process worker of a standalone coordinator. Its session starts with each leadership,
+    /// without a handshake.
     pub local_worker: Option<WorkerHello>,
     pub snapshots: SnapshotRule,
 }
 
-/// Levels of the rules in the log.
+/// Ruleset levels.
 #[derive(Clone, Copy, Debug)]
 pub struct Levels {
-    /// The highest one that this program knows.
+    /// The highest level that this build supports.
     pub own: u32,
-    /// The highest one that all members know.
+    /// The highest level that all members support.
     pub common: u32,
 }
 
@@ -68,15 +68,15 @@ pub struct Member<T, L> {
     /// The results of the last applied entry.
     pub(crate) applied: Applied,
     /// The last applied index. Empty entries of consensus, which the state never sees, count too.
-    pub(crate) place: Position,
+    pub(crate) last_applied: Position,
     pub(crate) membership: Membership,
-    /// The standing that the shell knows.
+    /// The term and role last reported to the shell.
     pub(crate) standing: Standing,
     /// Present only while this replica leads.
-    pub(crate) leading: Option<Leading>,
-    pub(crate) intake: Intake<T>,
+    pub(crate) leadership: Option<Leadership>,
+    pub(crate) queue: ProposalQueue<T>,
     pub(crate) waiters: Waiters<Vec<Option<T>>>,
-    pub(crate) reading: Reading<L>,
+    pub(crate) pending_reads: PendingReads<L>,
     pub(crate) gate: Gate,
     pub(crate) pace: Pace,
     pub(crate) snapshots: Snapshots,
@@ -86,18 +86,18 @@ pub struct Member<T, L> {
     pub(crate) received_snapshots: Vec<ReceivedSnapshot>,
     /// The snapshot in the current write.
     pub(crate) installing: Option<ReceivedSnapshot>,
-    /// A snapshot that is durable and does not form the state yet.
+    /// A snapshot that is durable but has not replaced the state yet.
     pub(crate) installed: Option<ReceivedSnapshot>,
     pub(crate) lost_after: Option<Span>,
     pub(crate) local_worker: Option<WorkerHello>,
-    pub(crate) streams_given: u64,
-    /// Whether a write is under way; commands that arrive meanwhile wait for the next entry.
+    pub(crate) local_streams: u64,
+    /// Whether a write is in flight; commands that arrive meanwhile wait for the next entry.
     pub(crate) writing: bool,
     /// Whether the log accepts nothing more until something is committed.
     pub(crate) is_full: bool,
     pub(crate) campaigns: bool,
     pub(crate) committed: VecDeque<Committed>,
-    pub(crate) fresh: Option<Fresh>,
+    pub(crate) undispatched: Option<Undispatched>,
     pub(crate) reads: Vec<Read>,
     pub(crate) outputs: VecDeque<MemberOutput<T, L>>,
     pub(crate) turn: Turn,
@@ -108,8 +108,8 @@ pub struct Member<T, L> {
 }
 
 impl<T, L> Member<T, L> {
-    /// `state` is as of the snapshot on which the log stands. Nothing happens before the first call
-    /// of `next_output`, and without [`campaign`](Self::campaign) the member waits for an election
+    /// `state` is the state at the log's base snapshot. Nothing happens before the first call of
+    /// `next_output`, and without [`campaign`](Self::campaign) the member waits for an election
     /// timeout before it campaigns.
     pub fn new(
         config: MemberConfig,
@@ -125,12 +125,12 @@ impl<T, L> Member<T, L> {
             replica,
             state,
             applied: Applied::default(),
-            place: Position { index: base.index, term: base.term },
+            last_applied: Position { index: base.index, term: base.term },
             membership: base.membership,
-            leading: None,
-            intake: Intake::new(),
+            leadership: None,
+            queue: ProposalQueue::new(),
             waiters: Waiters::default(),
-            reading: Reading::new(),
+            pending_reads: PendingReads::new(),
             gate: Gate::new(tick),
             pace: Pace::default(),
             snapshots: Snapshots::new(config.snapshots),
@@ -141,12 +141,12 @@ impl<T, L> Member<T, L> {
             installed: None,
             lost_after: config.lost_after,
             local_worker: config.local_worker,
-            streams_given: 0,
+            local_streams: 0,
             writing: false,
             is_full: false,
             campaigns: false,
             committed: VecDeque::new(),
-            fresh: None,
+            undispatched: None,
             reads: Vec::new(),
             outputs: VecDeque::new(),
             turn: Turn::default(),
@@ -157,8 +157,8 @@ impl<T, L> Member<T, L> {
         })
     }
 
-    /// Campaigns at once, for a replica that has nobody to wait for. Commands proposed before stand
-    /// in its first entry, and that entry in its first write.
+    /// Campaigns immediately, for a single replica. Commands proposed earlier go into its first
+    /// entry, and that entry into its first write.
     pub fn campaign(&mut self) {
         self.campaigns = true;
     }
@@ -166,15 +166,15 @@ impl<T, L> Member<T, L> {
     /// Proposes a command. [`MemberOutput::Reply`] answers once it is applied, or once this member
     /// knows that it cannot answer; a follower answers at once.
     pub fn propose(&mut self, command: Command, ticket: Option<T>) {
-        if let Some(leading) = &mut self.leading {
-            leading.is_proposed(&command);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.is_proposed(&command);
         }
-        self.intake.put(Proposal { command, ticket });
+        self.queue.put(Proposal { command, ticket });
     }
 
     /// Asks for a linearizable read of the state, answered by [`MemberOutput::Look`].
     pub fn read(&mut self, ticket: L) {
-        self.reading.ask(&mut self.replica, Reader::Look(ticket));
+        self.pending_reads.ask(&mut self.replica, Reader::Look(ticket));
     }
 
     /// Reports that the write with this token is durable.
@@ -193,7 +193,7 @@ impl<T, L> Member<T, L> {
         self.outputs.push_back(MemberOutput::TruncateBefore(before));
     }
 
-    /// Takes a snapshot soon, and keeps no entry before it.
+    /// Requests a snapshot and the removal of all entries before it.
     pub fn clean_log(&mut self) {
         self.snapshots.clean();
     }
@@ -201,8 +201,8 @@ impl<T, L> Member<T, L> {
     /// Accepts an event of a worker's stream; dropped unless this replica leads, since followers
     /// have no sessions.
     pub fn from_stream(&mut self, stream: StreamNo, what: FromStream) {
-        if let Some(leading) = &mut self.leading {
-            leading.hears(stream, what);
+        if let Some(leadership) = &mut self.leadership {
+            leadership.on_stream_event(stream, what);
         }
     }
 
@@ -213,7 +213,7 @@ impl<T, L> Member<T, L> {
     }
 
     /// Accepts a message that [announces a snapshot](dagmar_replica::announced_snapshot) with this
-    /// head. Its chunks must be durable here, and `state` restored from them.
+    /// metadata. Its chunks must be durable locally, and `state` restored from them.
     pub fn snapshot_from_peer(
         &mut self,
         from: ReplicaId,
@@ -250,7 +250,7 @@ impl<T, L> Member<T, L> {
         self.replica.change(change)
     }
 
-    /// Sets the levels that are known. A leader keeps the one with which it began.
+    /// Sets the supported levels. A leader keeps the level with which it started.
     pub fn knows(&mut self, levels: Levels) {
         self.levels = levels;
     }
@@ -260,7 +260,7 @@ impl<T, L> Member<T, L> {
         self.checks.kept()
     }
 
-    /// Reports that most members made something else of the same entries.
+    /// Reports that this member's state has diverged from that of the majority.
     pub fn differs(&mut self, index: LogIndex) {
         self.halt(Halt::Differs { index });
     }
@@ -273,37 +273,36 @@ impl<T, L> Member<T, L> {
     /// Returns the tickets of all unanswered commands, for the end of the process.
     pub fn abandon(&mut self) -> Vec<T> {
         let waiting = self.waiters.abandon().into_iter().flat_map(|(_, tickets)| tickets);
-        waiting.flatten().chain(self.intake.refuse()).collect()
+        waiting.flatten().chain(self.queue.refuse()).collect()
     }
 
     /// When `next_output` must be called again even if no input arrives.
     pub fn wakes_at(&self, now: BootTime) -> BootTime {
-        let (leading, waits) = (self.leading.as_ref(), self.is_held_up());
-        let leading = leading.map(|leading| leading.wakes_at(&self.state, now, waits));
-        leading.map_or(self.next_tick, |at| at.min(self.next_tick))
+        let (leadership, blocked) = (self.leadership.as_ref(), self.is_blocked());
+        let leadership = leadership.map(|leadership| leadership.wakes_at(&self.state, now, blocked));
+        leadership.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 
     pub fn has_proposals(&self) -> bool {
-        !self.intake.is_empty()
+        !self.queue.is_empty()
     }
 
     /// The commands that wait to be proposed, in order of arrival.
     pub fn proposals(&self) -> impl Iterator<Item = &Command> {
-        self.intake.commands()
+        self.queue.commands()
     }
 
     /// The leader's sessions, for inspection; None on a follower.
     pub fn leader(&self) -> Option<&Leader> {
-        self.leading.as_ref().map(Leading::leader)
+        self.leadership.as_ref().map(Leadership::leader)
     }
 
-    /// The id of this replica.
     pub fn id(&self) -> ReplicaId {
         self.replica.id()
     }
 
     pub fn leads(&self) -> bool {
-        self.leading.is_some()
+        self.leadership.is_some()
     }
 
     pub fn standing(&self) -> Standing {
@@ -320,17 +319,17 @@ impl<T, L> Member<T, L> {
     }
 
     pub fn applied_to(&self) -> LogIndex {
-        self.place.index
+        self.last_applied.index
     }
 
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// The leased attempts that have begun; only a leader hears of them.
+    /// The leased attempts that have started; only a leader knows them.
     pub fn begun(&self) -> RunningTrials {
-        let Some(leading) = &self.leading else { return RunningTrials::default() };
-        let mut begun = leading.begun(self.now.boot);
+        let Some(leadership) = &self.leadership else { return RunningTrials::default() };
+        let mut begun = leadership.begun(self.now.boot);
         begun.presume(&self.state);
         begun
     }
@@ -349,7 +348,7 @@ impl<T, L> Member<T, L> {
         self.state.freeze()
     }
 
-    /// The same for one run.
+    /// Like [`freeze`](Self::freeze), for one run.
     pub fn copy_of_run(&mut self, run: &RunId) -> State {
         self.state.copy_of_run(run)
     }
@@ -361,8 +360,8 @@ impl<T, L> Member<T, L> {
 
     /// Panics if an invariant of the leader that must hold between two turns is broken.
     pub fn check(&self) {
-        if let Some(leading) = &self.leading {
-            leading.check();
+        if let Some(leadership) = &self.leadership {
+            leadership.check();
         }
     }
 
@@ -371,9 +370,8 @@ impl<T, L> Member<T, L> {
         self.outputs.push_back(MemberOutput::Halt(why));
     }
 
-    /// Answers `Dropped`: the command may or may not take effect, and repeating the request finds
-    /// out.
-    pub(crate) fn drop_all(&mut self, tickets: impl IntoIterator<Item = Option<T>>) {
+    /// Replies `Dropped`: the command may or may not take effect; retrying the request reveals it.
+    pub(crate) fn reply_dropped(&mut self, tickets: impl IntoIterator<Item = Option<T>>) {
         let dropped = tickets.into_iter().flatten();
         let replies = dropped.map(|ticket| MemberOutput::Reply { ticket, reply: Reply::Dropped });
         self.outputs.extend(replies);

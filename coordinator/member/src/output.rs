@@ -16,15 +16,14 @@ pub enum MemberOutput<T, L> {
     /// This replica's role has changed. The shell closes all worker streams of a former leader, and
     /// opens none while another replica leads.
     Standing(Standing),
-    /// Sends bytes to another replica; they may be lost. Where the message announces a snapshot,
-    /// its chunks go first, and [`report_snapshot`](crate::Member::report_snapshot) tells the
-    /// result.
+    /// Sends bytes to another replica; they may be lost. If the message announces a snapshot, send
+    /// its chunks first and pass the result to [`report_snapshot`](crate::Member::report_snapshot).
     ToPeer(Outgoing),
     /// Makes a write durable in one transaction, answered by
     /// [`persisted`](crate::Member::persisted). No other write comes before the answer.
     Persist(Persist),
-    /// An entry was applied and no client has heard of it. Until the next output is asked for, the
-    /// state and [`effects`](crate::Member::effects) are as the entry left them.
+    /// An entry was applied, and no client has been notified yet. Until the next output is
+    /// requested, the state and [`effects`](crate::Member::effects) are as the entry left them.
     Applied(AppliedEntry),
     Reply {
         ticket: T,
@@ -45,7 +44,7 @@ pub enum MemberOutput<T, L> {
         stream: StreamNo,
         why: CloseReason,
     },
-    /// Asks for everything that workers have sent by now; the next entry is formed after that.
+    /// Pass in all worker messages received so far; the next entry is formed after that.
     Hear,
     /// The run has ended: make its record durable, then propose `Archived`.
     Archive {
@@ -53,8 +52,8 @@ pub enum MemberOutput<T, L> {
     },
     /// Evaluate the condition of a step, then propose `Decided`.
     Decide(Box<Question>),
-    /// Freeze the state before asking for the next output, and save it under this head; answered by
-    /// [`snapshot_saved`](crate::Member::snapshot_saved).
+    /// Freeze the state before requesting the next output, and save it with this metadata; answered
+    /// by [`snapshot_saved`](crate::Member::snapshot_saved).
     SnapshotDue(SnapshotMeta),
     /// Entries before this index may be removed: a durable snapshot holds them.
     TruncateBefore(LogIndex),
@@ -74,10 +73,10 @@ pub struct AppliedEntry {
     pub bytes: Option<Bytes>,
 }
 
-/// The reason why a member cannot go on.
+/// A fatal error of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Halt {
-    /// The result of the write is unknown, and another write could not tell.
+    /// The result of the write is unknown, and retrying would not reveal it.
     #[error("a write to the log has not come back for 30 s; the disk hangs")]
     Hung,
     #[error("entry {index} of the log cannot be read: {why}")]

@@ -1,29 +1,28 @@
-//! Measured durations of writes and entries, from which follows how many agenda turns share a
-//! write.
+//! Measures write and apply latency to decide how many agenda turns share a write.
 
 use dagmar_common::time::{BootTime, Span};
 
-/// The most agenda turns in one write; commands that arrive meanwhile wait for all of them.
+/// The maximum number of agenda turns per write; new commands wait for all of them.
 const TURNS_MAX: u64 = 16;
 
 #[derive(Debug, Default)]
 pub struct Pace {
-    begun: BootTime,
+    started_at: BootTime,
     write: Span,
     apply: Span,
 }
 
 impl Pace {
     pub fn writes(&mut self, now: BootTime) {
-        self.begun = now;
+        self.started_at = now;
     }
 
     pub fn written(&mut self, now: BootTime) {
-        self.write = mean(self.write, Span(now.0.saturating_sub(self.begun.0)));
+        self.write = moving_average(self.write, Span(now.0.saturating_sub(self.started_at.0)));
     }
 
-    pub fn applied(&mut self, begun: BootTime, ended: BootTime) {
-        self.apply = mean(self.apply, Span(ended.0.saturating_sub(begun.0)));
+    pub fn applied(&mut self, started_at: BootTime, ended: BootTime) {
+        self.apply = moving_average(self.apply, Span(ended.0.saturating_sub(started_at.0)));
     }
 
     /// As many entries as are applied during one write, so that neither the disk nor the state
@@ -33,8 +32,8 @@ impl Pace {
     }
 }
 
-/// A moving average in which the new value counts a quarter.
-fn mean(before: Span, now: Span) -> Span {
+/// An exponential moving average with weight 1/4.
+fn moving_average(before: Span, now: Span) -> Span {
     Span((before.0 * 3 + now.0) / 4)
 }
 

@@ -4,9 +4,9 @@ use dagmar_common::ids::LogIndex;
 use dagmar_coordinator_core::State;
 use dagmar_replica::SnapshotMeta;
 
-/// The smallest log for which a snapshot is taken; a log must also outgrow the last snapshot.
+/// The minimum log size that triggers a snapshot; the log must also outgrow the last snapshot.
 pub const LOG_BYTES_MIN: u64 = 64 << 20;
-/// Entries kept behind a snapshot for followers that are a little late.
+/// Entries retained behind a snapshot for followers that lag slightly.
 pub const ENTRIES_KEPT: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,11 +27,11 @@ pub struct Snapshots {
     /// Log bytes since the last snapshot was frozen.
     log_bytes: u64,
     last_bytes: u64,
-    /// Whether a new member needs a snapshot that contains it.
-    is_wanted: bool,
-    /// Whether no entry may stay behind the next snapshot.
-    cleans: bool,
-    /// The entries that stay behind the snapshot that is being saved.
+    /// Whether a snapshot is needed regardless of log size, for example for a new member.
+    is_forced: bool,
+    /// Whether to remove all entries behind the next snapshot.
+    purges_log: bool,
+    /// The number of entries to retain behind the snapshot that is being saved.
     kept: u64,
     /// Whether a snapshot is being saved. If the shell fails to save one, no other is taken and the
     /// log grows.
@@ -47,8 +47,8 @@ pub struct ReceivedSnapshot {
 impl Snapshots {
     pub fn new(rule: SnapshotRule) -> Self {
         let (log_bytes, last_bytes, kept) = (0, 0, rule.entries_kept);
-        let (is_wanted, cleans, is_saving) = (false, false, false);
-        Snapshots { rule, log_bytes, last_bytes, is_wanted, cleans, kept, is_saving }
+        let (is_forced, purges_log, is_saving) = (false, false, false);
+        Snapshots { rule, log_bytes, last_bytes, is_forced, purges_log, kept, is_saving }
     }
 
     pub fn applied(&mut self, bytes: usize) {
@@ -56,23 +56,23 @@ impl Snapshots {
     }
 
     pub fn members_changed(&mut self) {
-        self.is_wanted = true;
+        self.is_forced = true;
     }
 
-    /// Something was removed that old entries still have.
+    /// Forces a snapshot and a full truncation, because old entries still contain deleted data.
     pub fn clean(&mut self) {
-        (self.is_wanted, self.cleans) = (true, true);
+        (self.is_forced, self.purges_log) = (true, true);
     }
 
     /// Begins a snapshot if one is due.
     pub fn begin(&mut self) -> bool {
         let is_due = self.log_bytes >= self.rule.log_bytes_min.max(self.last_bytes);
-        if self.is_saving || !is_due && !self.is_wanted {
+        if self.is_saving || !is_due && !self.is_forced {
             return false;
         }
         self.log_bytes = 0;
-        self.kept = if std::mem::take(&mut self.cleans) { 0 } else { self.rule.entries_kept };
-        (self.is_wanted, self.is_saving) = (false, true);
+        self.kept = if std::mem::take(&mut self.purges_log) { 0 } else { self.rule.entries_kept };
+        (self.is_forced, self.is_saving) = (false, true);
         true
     }
 

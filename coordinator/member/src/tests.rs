@@ -15,7 +15,7 @@ use dagmar_replica::{
     ReplicaConfig, SnapshotMeta, TICK, announced_snapshot,
 };
 
-use crate::reading::Reader;
+use crate::pending_reads::Reader;
 use crate::{Check, Halt, Levels, Member, MemberConfig, MemberOutput, SnapshotRule};
 
 const A: ReplicaId = ReplicaId(1);
@@ -75,13 +75,13 @@ fn token(member: &mut Member<u64, u64>, now: Now) -> dagmar_replica::Token {
 #[test]
 fn a_round_ends_with_the_leadership_that_asked_for_it() {
     let mut member = member(A, Recovered::bootstrap(&[A]));
-    member.reading.ask(&mut member.replica, Reader::Round(1));
+    member.pending_reads.ask(&mut member.replica, Reader::Round(1));
     member.read(7);
     let _ = names(&mut member, at(1));
-    assert_eq!(member.reading.rounds(), [true, false], "nobody leads: they are to be asked again");
+    assert_eq!(member.pending_reads.rounds(), [true, false], "nobody leads: they are to be asked again");
     member.campaign();
     member.next_output(at(2));
-    assert!(!member.reading.rounds().contains(&true));
+    assert!(!member.pending_reads.rounds().contains(&true));
 }
 
 #[test]
@@ -173,7 +173,7 @@ struct House {
     hung: BTreeSet<ReplicaId>,
     replies: BTreeMap<u64, Reply>,
     /// The last applied index that each read saw.
-    looks: BTreeMap<u64, LogIndex>,
+    timers_due: BTreeMap<u64, LogIndex>,
     installs: usize,
 }
 
@@ -188,7 +188,7 @@ impl House {
             silent: BTreeSet::new(),
             hung: BTreeSet::new(),
             replies: BTreeMap::new(),
-            looks: BTreeMap::new(),
+            timers_due: BTreeMap::new(),
             installs: 0,
         };
         house.of(A).campaign();
@@ -226,7 +226,7 @@ impl House {
                 assert_eq!(self.replies.insert(ticket, reply), None, "{ticket} is answered twice");
             }
             MemberOutput::Look(ticket) => {
-                self.looks.insert(ticket, member.state().last_applied());
+                self.timers_due.insert(ticket, member.state().last_applied());
             }
             MemberOutput::SnapshotDue(meta) => {
                 self.saved.insert(meta.index, chunks(member));
@@ -303,7 +303,7 @@ fn an_acknowledged_command_is_on_every_member_and_a_follower_refuses_at_once() {
     house.of(C).read(3);
     let leader = house.of(A).state().last_applied();
     house.ticks(3);
-    assert!(house.looks[&3] >= leader);
+    assert!(house.timers_due[&3] >= leader);
     house.agrees();
 }
 

@@ -10,19 +10,19 @@ use dagmar_coordinator_core::stored;
 use dagmar_replica::gate::Disk;
 use dagmar_replica::{Persist, ProposeError, Role, SnapshotMeta, Standing};
 
-use crate::intake::{Cut, Proposal};
-use crate::leading::{Leading, Next};
+use crate::queue::{QueuedBatch, Proposal};
+use crate::leadership::{Leadership, NextEntry};
 use crate::member::Member;
 use crate::output::{Halt, MemberOutput};
-use crate::reading::Reader;
+use crate::pending_reads::Reader;
 
 /// Events since the replica was last asked for work.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
     /// Whether the sessions have seen the current time.
-    has_looked: bool,
-    /// Whether worker messages were fetched since something was last sent to workers.
-    has_heard: bool,
+    timers_checked: bool,
+    /// Whether worker messages were fetched since the sessions last ran.
+    workers_polled: bool,
 }
 
 impl<T, L> Member<T, L> {
@@ -41,11 +41,11 @@ impl<T, L> Member<T, L> {
         }
     }
 
-    /// Does the first of these steps that has something to do. All work from one answer of the
-    /// replica is finished before the next entry is formed, and so are the sessions' messages: a
-    /// worker in this process answers within the turn, and its outcomes stand in that entry.
+    /// Performs the first of these steps that has work. The replica's work and the sessions'
+    /// messages are finished before the next entry is formed: an in-process worker responds within
+    /// the turn, so its outcomes are included in that entry.
     fn step(&mut self) -> bool {
-        self.hand_out_effects()
+        self.dispatch_effects()
             || self.apply()
             || self.install()
             || self.release()
@@ -55,7 +55,7 @@ impl<T, L> Member<T, L> {
             || self.drive_sessions()
             || self.fetch_worker_messages()
             || self.work()
-            || self.stand_for_election()
+            || self.start_campaign()
             || self.save()
     }
 
@@ -63,13 +63,13 @@ impl<T, L> Member<T, L> {
     fn release(&mut self) -> bool {
         let any = !self.reads.is_empty();
         for read in std::mem::take(&mut self.reads) {
-            match self.reading.released(read) {
+            match self.pending_reads.released(read) {
                 Some((Reader::Look(ticket), _)) => {
                     self.outputs.push_back(MemberOutput::Look(ticket))
                 }
                 Some((Reader::Round(round), index)) => {
-                    if let Some(leading) = &mut self.leading {
-                        leading.confirmed(round, index);
+                    if let Some(leadership) = &mut self.leadership {
+                        leadership.confirmed(round, index);
                     }
                 }
                 None => {}
@@ -78,7 +78,7 @@ impl<T, L> Member<T, L> {
         any
     }
 
-    /// Ticks at most once per call: time that passed during a pause is not made up for.
+    /// Ticks at most once per call: ticks missed during a pause are skipped.
     fn tick(&mut self) -> bool {
         if self.now.boot < self.next_tick {
             return false;
@@ -90,14 +90,14 @@ impl<T, L> Member<T, L> {
             Disk::Slow => {}
             Disk::Hung => self.halt(Halt::Hung),
         }
-        self.reading.ask_again(&mut self.replica);
+        self.pending_reads.retry_dropped(&mut self.replica);
         true
     }
 
-    /// Refuses all waiting commands where another replica leads.
+    /// Rejects all queued commands if another replica leads.
     fn refuse(&mut self) -> bool {
         let another = matches!(self.standing.role, Role::Follower { leader: Some(_) });
-        if !another || self.intake.is_empty() {
+        if !another || self.queue.is_empty() {
             return false;
         }
         self.refuse_all();
@@ -105,27 +105,27 @@ impl<T, L> Member<T, L> {
     }
 
     fn refuse_all(&mut self) {
-        let refused: Vec<_> = self.intake.refuse().map(Some).collect();
-        self.drop_all(refused);
+        let refused: Vec<_> = self.queue.refuse().map(Some).collect();
+        self.reply_dropped(refused);
     }
 
     /// Begins a leadership with `LeaderUp`, once everything before its term is applied.
     fn begin(&mut self) -> bool {
-        let Some(leading) = &mut self.leading else { return false };
-        if !leading.may_begin(self.place.index) {
+        let Some(leadership) = &mut self.leadership else { return false };
+        if !leadership.can_start(self.last_applied.index) {
             return false;
         }
         let local_worker = self.local_worker.as_mut().map(|worker| {
-            self.streams_given += 1;
+            self.local_streams += 1;
             // The attempts left by an earlier process are reported once.
             let held = std::mem::take(&mut worker.held);
-            (StreamNo(self.streams_given), WorkerHello { held, ..worker.clone() })
+            (StreamNo(self.local_streams), WorkerHello { held, ..worker.clone() })
         });
-        // Rules never go back: all members know those of the log.
+        // The level never decreases: all members support the level of the log.
         let ruleset = Ruleset::at(self.levels.common.max(self.state.level()));
-        let place = (self.state.log_time(), ruleset);
-        let (first, ready) = leading.begin(self.now.boot, place, local_worker);
-        self.intake.put_first(first);
+        let base = (self.state.log_time(), ruleset);
+        let (first, ready) = leadership.begin(self.now.boot, base, local_worker);
+        self.queue.push_front_all(first);
         let ready = ready.map(|(stream, session)| MemberOutput::BornReady { stream, session });
         self.outputs.extend(ready);
         true
@@ -133,26 +133,26 @@ impl<T, L> Member<T, L> {
 
     /// Feeds worker messages and timers to the leader's sessions.
     fn drive_sessions(&mut self) -> bool {
-        let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_begun()) else {
+        let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.has_started()) else {
             return false;
         };
-        let looks = !self.turn.has_looked && leading.is_due(self.now.boot);
-        if !looks && !leading.has_inputs() {
+        let timers_due = !self.turn.timers_checked && leadership.is_due(self.now.boot);
+        if !timers_due && !leadership.has_inputs() {
             return false;
         }
-        leading.turn(self.now.boot, &self.state);
-        self.turn = Turn { has_looked: true, has_heard: false };
+        leadership.turn(self.now.boot, &self.state);
+        self.turn = Turn { timers_checked: true, workers_polled: false };
         self.route_session_outputs();
         true
     }
 
     /// Routes what the sessions ask for to the intake, the shell or the replica.
     pub(crate) fn route_session_outputs(&mut self) {
-        let Some(leading) = &mut self.leading else { return };
-        for output in leading.outputs.drain(..) {
+        let Some(leadership) = &mut self.leadership else { return };
+        for output in leadership.outputs.drain(..) {
             match output {
                 LeaderOutput::Propose(command) => {
-                    self.intake.put(Proposal { command, ticket: None });
+                    self.queue.put(Proposal { command, ticket: None });
                 }
                 LeaderOutput::Send { stream, message } => {
                     self.outputs.push_back(MemberOutput::ToWorker { stream, message });
@@ -161,18 +161,18 @@ impl<T, L> Member<T, L> {
                     self.outputs.push_back(MemberOutput::CloseWorker { stream, why });
                 }
                 LeaderOutput::Confirm { round } => {
-                    self.reading.ask(&mut self.replica, Reader::Round(round));
+                    self.pending_reads.ask(&mut self.replica, Reader::Round(round));
                 }
             }
         }
     }
 
     fn fetch_worker_messages(&mut self) -> bool {
-        let leads = self.leading.as_ref().is_some_and(Leading::has_begun);
-        if !leads || self.turn.has_heard {
+        let leads = self.leadership.as_ref().is_some_and(Leadership::has_started);
+        if !leads || self.turn.workers_polled {
             return false;
         }
-        self.turn.has_heard = true;
+        self.turn.workers_polled = true;
         self.outputs.push_back(MemberOutput::Hear);
         true
     }
@@ -201,12 +201,11 @@ impl<T, L> Member<T, L> {
         true
     }
 
-    /// Proposes the waiting commands as one entry, if no write is under way. While the agenda is
-    /// long and no task is leased, several agenda turns share the write, as many as are applied
-    /// while one is written. With leased tasks there is one turn: an outcome would have to wait for
-    /// all.
+    /// Proposes the queued commands as one entry, unless a write is in flight. While the agenda is
+    /// long and no task is leased, several agenda turns share the write: as many as can be applied
+    /// during one write. With leased tasks there is only one, since an outcome would wait for all.
     fn propose_next(&mut self) {
-        if self.is_held_up() {
+        if self.is_blocked() {
             return;
         }
         self.refuse_newer();
@@ -217,15 +216,15 @@ impl<T, L> Member<T, L> {
     }
 
     /// Whether proposals wait for something other than the time.
-    pub(crate) fn is_held_up(&self) -> bool {
-        self.writing || self.is_full || self.replica.hands_over()
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.writing || self.is_full || self.replica.is_transferring_leadership()
     }
 
-    /// Refuses the waiting commands that a member of a lower level does not know.
+    /// Rejects queued commands that a member at a lower level does not support.
     fn refuse_newer(&mut self) {
-        let leading = self.leading.as_ref().filter(|leading| leading.has_begun());
-        if let Some(level) = leading.map(Leading::level).filter(|level| *level < self.levels.own) {
-            let refused = self.intake.take_newer(level).into_iter();
+        let leadership = self.leadership.as_ref().filter(|leadership| leadership.has_started());
+        if let Some(level) = leadership.map(Leadership::level).filter(|level| *level < self.levels.own) {
+            let refused = self.queue.take_newer(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
                 let reply = Reply::Refused(Refusal::OldReplicas);
                 MemberOutput::Reply { ticket, reply }
@@ -234,13 +233,13 @@ impl<T, L> Member<T, L> {
     }
 
     fn propose_one(&mut self) -> bool {
-        let Some(leading) = &mut self.leading else { return false };
-        let Some(Next { batch, tickets }) = leading.next(self.now, &self.state, &mut self.intake)
+        let Some(leadership) = &mut self.leadership else { return false };
+        let Some(NextEntry { batch, tickets }) = leadership.next(self.now, &self.state, &mut self.queue)
         else {
             return false;
         };
         let mut bytes = Vec::new();
-        stored::encode_batch_at(leading.level(), &batch, &mut bytes);
+        stored::encode_batch_at(leadership.level(), &batch, &mut bytes);
         match self.replica.propose(bytes) {
             Ok(proposed) => {
                 // The entry reaches the disk with the replica's next work, which is taken right
@@ -251,12 +250,12 @@ impl<T, L> Member<T, L> {
             }
             Err(ProposeError::Full) => {
                 self.is_full = true;
-                self.intake.put_back(Cut { commands: batch.commands, tickets });
+                self.queue.requeue(QueuedBatch { commands: batch.commands, tickets });
                 false
             }
-            // The leadership is lost; the replica's next work says so and ends the sessions.
+            // Leadership is lost; the replica's next work reports that and ends the sessions.
             Err(ProposeError::NotLeader { .. }) => {
-                self.drop_all(tickets);
+                self.reply_dropped(tickets);
                 false
             }
         }
@@ -267,8 +266,8 @@ impl<T, L> Member<T, L> {
         self.gate.started();
         self.pace.writes(self.now.boot);
         if let Some(meta) = &persist.snapshot {
-            let place = self.received_snapshots.iter().position(|received| received.meta == *meta);
-            self.installing = place.map(|place| self.received_snapshots.swap_remove(place));
+            let found = self.received_snapshots.iter().position(|received| received.meta == *meta);
+            self.installing = found.map(|index| self.received_snapshots.swap_remove(index));
             assert!(self.installing.is_some(), "a snapshot that was not received: {}", meta.index);
         }
         self.outputs.push_back(MemberOutput::Persist(persist));
@@ -279,19 +278,19 @@ impl<T, L> Member<T, L> {
             return;
         }
         let leads = standing.role == Role::Leader;
-        let mark = self.replica.status().last;
-        self.leading = leads.then(|| Leading::new(standing.term, mark, self.lost_after));
-        if let Some(leading) = &mut self.leading {
-            self.intake.commands().for_each(|command| leading.is_proposed(command));
+        let first_index = self.replica.status().last;
+        self.leadership = leads.then(|| Leadership::new(standing.term, first_index, self.lost_after));
+        if let Some(leadership) = &mut self.leadership {
+            self.queue.commands().for_each(|command| leadership.is_proposed(command));
         }
         self.is_full = false;
-        self.reading.forget_rounds();
+        self.pending_reads.forget_rounds();
         self.outputs.push_back(MemberOutput::Standing(standing));
         for (_, tickets) in self.waiters.abandon() {
-            self.drop_all(tickets);
+            self.reply_dropped(tickets);
         }
         if leads {
-            self.reading.ask_again(&mut self.replica);
+            self.pending_reads.retry_dropped(&mut self.replica);
         } else {
             self.refuse_all();
         }
@@ -299,7 +298,7 @@ impl<T, L> Member<T, L> {
 
     /// Campaigns before anything reaches the disk, so that the first write of a single replica
     /// holds its vote, its empty first entry and its first commands.
-    fn stand_for_election(&mut self) -> bool {
+    fn start_campaign(&mut self) -> bool {
         if !std::mem::take(&mut self.campaigns) {
             return false;
         }
@@ -312,7 +311,7 @@ impl<T, L> Member<T, L> {
         if !self.snapshots.begin() {
             return false;
         }
-        let (index, term) = (self.place.index, self.place.term);
+        let (index, term) = (self.last_applied.index, self.last_applied.term);
         let meta = SnapshotMeta { index, term, membership: self.membership.clone() };
         self.outputs.push_back(MemberOutput::SnapshotDue(meta));
         true

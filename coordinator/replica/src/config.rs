@@ -1,17 +1,15 @@
-//! The settings of raft-rs that this crate uses, each with its reason.
+//! The raft-rs configuration, with the reason for each setting.
 
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::time::Span;
 use raft::{Config, ReadOnlyOption};
 
-/// The length of one tick, unless the owner of the cluster [sets](ELECT_AFTER) another one; the
-/// driver keeps the time.
+/// The default tick interval: a tenth of the [election timeout](ELECT_AFTER).
 pub const TICK: Span = Span(ELECT_AFTER.0 / ELECTION_TICKS);
-/// The silence of a leader after which the others ask for votes. Members of one cluster may differ:
-/// what is safe depends on no clock.
+/// The default election timeout. Members may use different values: safety does not depend on
+/// clocks.
 pub const ELECT_AFTER: Span = Span::from_secs(1);
-/// The shortest and the longest one that can be set. A member with the shortest still hears a
-/// leader with the default in time.
+/// The allowed election timeouts. The minimum still exceeds the default heartbeat interval.
 pub const ELECT_AFTER_WITHIN: std::ops::RangeInclusive<Span> =
     Span::from_millis(300)..=Span::from_secs(10);
 /// Ticks without a heartbeat after which a follower asks for votes; jitter adds up to as many
@@ -26,7 +24,7 @@ const APPEND_BYTES_MAX: u64 = 64 << 10;
 const APPENDS_IN_FLIGHT_MAX: usize = 256;
 /// Proposed bytes that are not committed; beyond this bound proposals are refused as `Full`.
 const UNCOMMITTED_BYTES_MAX: u64 = 4 << 20;
-/// Committed bytes handed out in one turn; the rest follows in the next.
+/// Committed bytes returned per `Ready`.
 const COMMITTED_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +32,7 @@ pub struct ReplicaConfig {
     pub id: ReplicaId,
     /// The seed of the election jitter; equal seeds give equal histories.
     pub seed: u64,
-    /// A fresh number for every start, so that no two reads of different processes share a context.
+    /// Unique per process start, so that reads of different processes never share a context.
     pub boot_nonce: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The durable parts of a replica: entries, hard state, and the heads of snapshots.
+//! The durable state of a replica: entries, hard state and snapshot metadata.
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
@@ -46,7 +46,7 @@ pub struct HardState {
     pub commit: LogIndex,
 }
 
-/// The index up to which a snapshot holds everything, and the membership there.
+/// The last index that a snapshot covers, and the membership at that index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotMeta {
     pub index: LogIndex,
@@ -54,7 +54,7 @@ pub struct SnapshotMeta {
     pub membership: Membership,
 }
 
-/// The name of one [`Persist`], to be passed to [`persisted`](crate::Replica::persisted).
+/// Identifies one [`Persist`]; pass it to [`persisted`](crate::Replica::persisted).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Token(pub(crate) u64);
 
@@ -75,7 +75,7 @@ pub struct Persist {
     pub hard_state: HardState,
 }
 
-/// The durable parts from which a replica starts.
+/// The durable state from which a replica starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     pub hard_state: HardState,
@@ -85,7 +85,7 @@ pub struct Recovered {
     pub entries: Vec<LogEntry>,
 }
 
-/// Durable parts that do not belong together: damage, or files of different logs.
+/// Inconsistent durable state: corruption, or files from different logs.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the log does not hold together: {why}")]
 pub struct Incoherent {
@@ -93,7 +93,7 @@ pub struct Incoherent {
 }
 
 impl Recovered {
-    /// The parts of a member of a new cluster; every member is given the same voters.
+    /// The initial state of a member of a new cluster; all members must get the same voters.
     pub fn bootstrap(voters: &[ReplicaId]) -> Self {
         let (index, term) = BOOTSTRAP;
         let membership = Membership { voters: voters.to_vec(), learners: Vec::new() };
@@ -104,7 +104,7 @@ impl Recovered {
         }
     }
 
-    /// The parts of an empty member that waits for a leader's snapshot.
+    /// The initial state of an empty member that waits for a leader's snapshot.
     pub fn joining() -> Self {
         Recovered {
             hard_state: HardState::default(),
@@ -117,9 +117,9 @@ impl Recovered {
         self.entries.last().map_or(self.base.index, |entry| entry.index.max(self.base.index))
     }
 
-    /// Completes an install that a crash interrupted between snapshot and log, and refuses every
-    /// other contradiction between the parts.
-    pub fn settled(mut self) -> Result<Self, Incoherent> {
+    /// Completes a snapshot installation that a crash interrupted, and rejects any other
+    /// inconsistency between snapshot, log and hard state.
+    pub fn reconciled(mut self) -> Result<Self, Incoherent> {
         let refuse = |why: String| Err(Incoherent { why });
         for pair in self.entries.windows(2) {
             if pair[1].index.0 != pair[0].index.0 + 1 || pair[1].term < pair[0].term {
@@ -137,8 +137,8 @@ impl Recovered {
             let (term, index) = (entry.term, entry.index);
             return refuse(format!("entry {index} has term {term}, its snapshot {}", base.term));
         }
-        // A crash came after a leader's snapshot was durable and before it replaced the log. The
-        // log ends before the snapshot, or goes on with entries that were never committed.
+        // The process crashed after a leader's snapshot became durable but before it replaced the
+        // log. The log ends before the snapshot, or continues with uncommitted entries.
         let ends_before = self.entries.last().is_some_and(|entry| entry.index < base.index);
         if ends_before || at_base.is_some_and(|entry| entry.term < base.term) {
             self.entries.clear();

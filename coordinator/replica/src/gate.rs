@@ -1,8 +1,8 @@
 //! The disk-progress gate: a replica whose disk hangs must not look alive.
 //!
-//! A leader that sends heartbeats while it cannot commit holds up the whole cluster. So ticks pass
-//! only while the disk makes progress: without them the leader falls silent, the others elect a new
-//! one, and a replica whose disk does not come back aborts.
+//! A leader that sends heartbeats but cannot commit stalls the whole cluster. Ticks are therefore
+//! delivered only while the disk makes progress: otherwise the leader stops sending heartbeats and
+//! the others elect a new one. If the disk never recovers, the replica aborts.
 
 use dagmar_common::time::Span;
 
@@ -15,11 +15,11 @@ const HUNG_AFTER: Span = Span::from_secs(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disk {
-    /// No write is under way, or only a recent one: tick.
+    /// No write is in flight, or only a recent one: tick.
     Fine,
     /// Do not tick.
     Slow,
-    /// Abort: the result of the write is unknown, and another write could not tell.
+    /// Abort: the result of the write is unknown, and retrying would not reveal it.
     Hung,
 }
 
@@ -27,25 +27,25 @@ pub enum Disk {
 /// suspended too.
 #[derive(Clone, Copy, Debug)]
 pub struct Gate {
-    out_for: Option<u64>,
+    in_flight_ticks: Option<u64>,
     hung_after_ticks: u64,
 }
 
 impl Gate {
     pub fn new(tick: Span) -> Self {
-        Gate { out_for: None, hung_after_ticks: HUNG_AFTER.0 / tick.0 }
+        Gate { in_flight_ticks: None, hung_after_ticks: HUNG_AFTER.0 / tick.0 }
     }
 
     pub fn started(&mut self) {
-        self.out_for = Some(0);
+        self.in_flight_ticks = Some(0);
     }
 
     pub fn finished(&mut self) {
-        self.out_for = None;
+        self.in_flight_ticks = None;
     }
 
     pub fn tick(&mut self) -> Disk {
-        let Some(ticks) = &mut self.out_for else { return Disk::Fine };
+        let Some(ticks) = &mut self.in_flight_ticks else { return Disk::Fine };
         *ticks += 1;
         match *ticks {
             hung if hung >= self.hung_after_ticks => Disk::Hung,

@@ -1,4 +1,4 @@
-//! The jitter of election timeouts, from a seed; the library's own takes it from the machine.
+//! Seeded jitter for election timeouts; that of raft-rs is not deterministic.
 
 use crate::config::ELECTION_TICKS;
 

@@ -4,8 +4,8 @@ use dagmar_common::ids::ReplicaId;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 use thiserror::Error;
 
-/// The most entries by which a learner may lag and still be promoted; a voter further behind would
-/// hold up every commit.
+/// The maximum lag, in entries, at which a learner can be promoted; a voter further behind would
+/// delay every commit.
 pub const PROMOTE_WITHIN_ENTRIES: u64 = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -25,7 +25,7 @@ pub enum ReceiveError {
     /// Drop the message and count it.
     #[error("a message that says it is from replica {from} is refused: {why}")]
     Refused { from: ReplicaId, why: &'static str },
-    /// Halt: to go on would forget what this replica has promised.
+    /// Halt: continuing would violate this replica's acknowledgements.
     #[error(
         "this replica lost data it had acknowledged: its log ends at {last}, and the leader was \
          told that {acknowledged} was durable here; remove replica {id} from the cluster and add \
@@ -34,8 +34,8 @@ pub enum ReceiveError {
     LostData { id: ReplicaId, last: LogIndex, acknowledged: LogIndex },
 }
 
-/// The head of the snapshot that a message announces. The chunks must be durable here before the
-/// message is [received](crate::Replica::receive_snapshot).
+/// The metadata of the snapshot that a message announces. The chunks must be durable locally before
+/// the message is [received](crate::Replica::receive_snapshot).
 pub fn announced_snapshot(bytes: &[u8]) -> Option<SnapshotMeta> {
     let message = Message::parse_from_bytes(bytes).ok()?;
     snapshot_meta(&message)
@@ -45,11 +45,11 @@ pub(crate) fn snapshot_meta(message: &Message) -> Option<SnapshotMeta> {
     if message.get_msg_type() != MessageType::MsgSnapshot {
         return None;
     }
-    let head = message.get_snapshot().get_metadata();
-    let membership = Membership::from_raft(head.get_conf_state())?;
-    let (index, term) = (LogIndex(head.index), Term(head.term));
-    let fits = head.index > 0 && head.term > 0 && !membership.voters.is_empty();
-    fits.then_some(SnapshotMeta { index, term, membership })
+    let metadata = message.get_snapshot().get_metadata();
+    let membership = Membership::from_raft(metadata.get_conf_state())?;
+    let (index, term) = (LogIndex(metadata.index), Term(metadata.term));
+    let is_valid = metadata.index > 0 && metadata.term > 0 && !membership.voters.is_empty();
+    is_valid.then_some(SnapshotMeta { index, term, membership })
 }
 
 /// Parses a message from `from` to `to`, and refuses it if no peer may send it.
@@ -61,13 +61,13 @@ pub(crate) fn open(from: ReplicaId, to: ReplicaId, bytes: &[u8]) -> Result<Messa
     let Ok(message) = Message::parse_from_bytes(bytes) else {
         return refuse("not a message");
     };
-    match fault(from, to, &message) {
+    match validate(from, to, &message) {
         Some(why) => refuse(why),
         None => Ok(message),
     }
 }
 
-fn fault(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static str> {
+fn validate(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static str> {
     let kind = message.get_msg_type();
     if message.from != from.0 || message.to != to.0 || from == to {
         return Some("its sender or receiver is another replica");
@@ -79,8 +79,8 @@ fn fault(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static s
     if matches!(kind, MessageType::MsgPropose | MessageType::MsgTransferLeader) {
         return Some("a forwarded proposal");
     }
-    let asks_to_read = kind == MessageType::MsgReadIndex;
-    if message.term > TERM_MAX || (message.term == 0) != asks_to_read {
+    let is_read_index = kind == MessageType::MsgReadIndex;
+    if message.term > TERM_MAX || (message.term == 0) != is_read_index {
         return Some("its term cannot be");
     }
     let numbers = [message.index, message.commit, message.reject_hint];
@@ -88,8 +88,8 @@ fn fault(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static s
         return Some("its index cannot be");
     }
     match kind {
-        MessageType::MsgAppend => entries_fault(message),
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => read_fault(message),
+        MessageType::MsgAppend => validate_entries(message),
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => validate_read(message),
         MessageType::MsgSnapshot if snapshot_meta(message).is_none() => {
             Some("its snapshot has no head")
         }
@@ -101,28 +101,28 @@ fn fault(from: ReplicaId, to: ReplicaId, message: &Message) -> Option<&'static s
     }
 }
 
-fn entries_fault(message: &Message) -> Option<&'static str> {
+fn validate_entries(message: &Message) -> Option<&'static str> {
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
         if entry.index != index + 1 || entry.term < term.max(1) || entry.term > message.term {
             return Some("its entries are not in order");
         }
         (index, term) = (entry.index, entry.term);
-        if !is_ours(entry) {
+        if !is_supported_entry(entry) {
             return Some("an entry of a kind that we do not write");
         }
     }
     None
 }
 
-fn read_fault(message: &Message) -> Option<&'static str> {
+fn validate_read(message: &Message) -> Option<&'static str> {
     let [entry] = message.get_entries() else {
         return Some("a read without its context");
     };
     (entry.data.len() > CONTEXT_BYTES_MAX).then_some("a read with a large context")
 }
 
-fn is_ours(entry: &Entry) -> bool {
+fn is_supported_entry(entry: &Entry) -> bool {
     entry.context.is_empty()
         && match entry.get_entry_type() {
             EntryType::EntryNormal => true,

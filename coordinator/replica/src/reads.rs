@@ -1,4 +1,4 @@
-//! Linearizable reads: each asked with a context of its own, and released when its index is
+//! Linearizable reads (ReadIndex). Each has a unique context and is released once its index is
 //! applied.
 
 use std::collections::BTreeMap;
@@ -7,11 +7,11 @@ use dagmar_common::ids::LogIndex;
 
 use crate::config::ELECTION_TICKS;
 
-/// The most reads that wait at a time; more are dropped, and their clients retry.
+/// The maximum number of pending reads; further ones are dropped, and their clients retry.
 const READS_WAITING_MAX: usize = 4_096;
 
-/// One try at a read. A retry gets a new id: a context used twice could be confirmed by an answer
-/// to the first try.
+/// One read attempt. A retry gets a new id: a reused context could be confirmed by the response to
+/// the first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadId(u64);
 
@@ -23,8 +23,8 @@ pub struct Read {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadFate {
-    /// Everything up to `index` is applied, which includes all that was committed when the read was
-    /// asked.
+    /// Everything up to `index` is applied, including all that was committed when the read was
+    /// requested.
     Released { index: LogIndex },
     /// There was no leader, the leader changed, or the answer was lost: try again.
     Dropped,
@@ -33,7 +33,7 @@ pub enum ReadFate {
 #[derive(Clone, Copy, Debug)]
 enum Waiting {
     /// The read waits for a quorum, for this many ticks so far.
-    Asked {
+    Unconfirmed {
         ticks: u64,
     },
     Confirmed {
@@ -55,7 +55,7 @@ impl Reads {
         Reads { boot_nonce, replica, count: 0, waiting: BTreeMap::new(), dropped: Vec::new() }
     }
 
-    /// Returns a new read and, if there is room for it, the context to ask raft with.
+    /// Registers a read and returns its raft context, or None if too many reads are pending.
     pub(crate) fn ask(&mut self) -> (ReadId, Option<Vec<u8>>) {
         self.count += 1;
         let id = ReadId(self.count);
@@ -63,7 +63,7 @@ impl Reads {
             self.dropped.push(id);
             return (id, None);
         }
-        self.waiting.insert(id, Waiting::Asked { ticks: 0 });
+        self.waiting.insert(id, Waiting::Unconfirmed { ticks: 0 });
         let mut context = Vec::with_capacity(24);
         for number in [self.replica, self.boot_nonce, self.count] {
             context.extend_from_slice(&number.to_le_bytes());
@@ -80,17 +80,17 @@ impl Reads {
     /// Drops reads that no quorum confirmed yet. The index of a confirmed one holds under any
     /// leader.
     pub(crate) fn drop_unconfirmed(&mut self) {
-        self.drop_where(|waiting| matches!(waiting, Waiting::Asked { .. }));
+        self.drop_where(|waiting| matches!(waiting, Waiting::Unconfirmed { .. }));
     }
 
     pub(crate) fn tick(&mut self) {
         for waiting in self.waiting.values_mut() {
-            if let Waiting::Asked { ticks } = waiting {
+            if let Waiting::Unconfirmed { ticks } = waiting {
                 *ticks += 1;
             }
         }
         self.drop_where(
-            |waiting| matches!(waiting, Waiting::Asked { ticks } if *ticks > ELECTION_TICKS),
+            |waiting| matches!(waiting, Waiting::Unconfirmed { ticks } if *ticks > ELECTION_TICKS),
         );
     }
 
@@ -127,11 +127,11 @@ impl Reads {
     fn drop_where(&mut self, condition: impl Fn(&Waiting) -> bool) {
         let dropped = &mut self.dropped;
         self.waiting.retain(|id, waiting| {
-            let goes = condition(waiting);
-            if goes {
+            let should_drop = condition(waiting);
+            if should_drop {
                 dropped.push(*id);
             }
-            !goes
+            !should_drop
         });
     }
 }

@@ -1,4 +1,4 @@
-//! One turn of a replica: raft's `Ready`, handled in the one order that is safe.
+//! Handles raft's `Ready` in the only safe order.
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
@@ -11,7 +11,7 @@ use crate::membership::Membership;
 use crate::message;
 use crate::reads::Read;
 use crate::replica::{Replica, Standing};
-use crate::writes::{Outgoing, Part};
+use crate::writes::{Outgoing, ReadyWrite};
 
 /// Work for the caller, to be done in the order of the fields. No part of it waits for another:
 /// messages that must wait for the disk come out only after [`persisted`](Replica::persisted).
@@ -21,7 +21,7 @@ pub struct Work {
     pub standing: Option<Standing>,
     /// Messages to send, in any order; each may be lost.
     pub send: Vec<Outgoing>,
-    /// A write to make durable in one transaction. No other comes before it is answered.
+    /// A write to make durable in one transaction. At most one is in flight.
     pub persist: Option<Persist>,
     /// Entries to apply, in order. All are committed, and durable here.
     pub committed: Vec<Committed>,
@@ -42,7 +42,7 @@ pub enum Body {
     /// An empty entry, whose index still counts: a new leader's first, or a refused membership
     /// change.
     Nothing,
-    /// The new membership, to be stored in the head of every later snapshot.
+    /// The new membership, to be stored in the metadata of every later snapshot.
     Membership(Membership),
 }
 
@@ -70,22 +70,22 @@ impl Replica {
     /// Handles one `Ready` of raft. The order matters:
     fn turn(&mut self, work: &mut Work) {
         let mut ready = self.node.ready();
-        let mut part = Part {
+        let mut part = ReadyWrite {
             number: ready.number(),
             hard_state: ready.hs().map(hard_state),
             must_sync: ready.must_sync(),
-            ..Part::default()
+            ..ReadyWrite::default()
         };
 
         // 1. A leader's messages leave at once, in parallel with its own write, so that followers
         // write at the same time. The exception is a term that is not durable yet: a single voter
         // elects itself in this very turn, and must not send anything to learners in a term that a
         // crash would let it begin again.
-        let at_once = outgoing(ready.take_messages());
+        let immediate = outgoing(ready.take_messages());
         if self.writes.is_durable_term(self.node.raft.term) {
-            work.send.extend(at_once);
+            work.send.extend(immediate);
         } else {
-            part.messages.extend(at_once);
+            part.messages.extend(immediate);
         }
 
         // 2. A snapshot goes before entries, which follow it. Both go into memory, where raft reads
@@ -123,19 +123,19 @@ impl Replica {
         if !self.writes.installing() {
             self.node.advance_apply();
         }
-        self.settle();
+        self.after_input();
     }
 
-    /// Adds the next write and the messages that no write holds back any longer.
+    /// Adds the next write, and the messages that no longer wait for a write.
     fn finish(&mut self, work: &mut Work) {
-        work.persist = self.writes.hand_out();
+        work.persist = self.writes.start_write();
         if let Some(number) = self.writes.nothing_to_write() {
             self.node.on_persist_ready(number);
         }
         work.send.extend(self.writes.take_released());
         let standing = self.standing();
-        if standing != self.told {
-            self.told = standing;
+        if standing != self.reported {
+            self.reported = standing;
             work.standing = Some(standing);
         }
         work.reads = self.reads.take(self.applied);
@@ -147,7 +147,7 @@ impl Replica {
             EntryType::EntryNormal if entry.data.is_empty() => Body::Nothing,
             EntryType::EntryNormal => Body::Data(entry.data),
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
-                self.change_members(&entry)
+                self.apply_membership_change(&entry)
             }
         };
         Committed { index, term, body }
@@ -155,7 +155,7 @@ impl Replica {
 
     /// Applies a membership change. One that does not fit is refused by all replicas alike, since
     /// it is checked against the membership alone, which is the same everywhere at this index.
-    fn change_members(&mut self, entry: &Entry) -> Body {
+    fn apply_membership_change(&mut self, entry: &Entry) -> Body {
         let Ok(change) = ConfChange::parse_from_bytes(&entry.data) else {
             panic!("entry {} is committed and is no change of the membership", entry.index);
         };

@@ -24,11 +24,11 @@ pub struct Replica {
     /// The current write, and parts gathered for the next.
     pub(crate) writes: Writes,
     pub(crate) reads: Reads,
-    /// The standing that the caller knows.
-    pub(crate) told: Standing,
+    /// The state last reported to the caller.
+    pub(crate) reported: Standing,
     /// The last index that the caller's state machine has applied.
     pub(crate) applied: LogIndex,
-    /// The standing at the time when the election timeout was drawn.
+    /// The state at the time the election timeout was drawn.
     drawn_at: Standing,
     election_ticks: usize,
     jitter: Jitter,
@@ -66,7 +66,7 @@ pub enum ProposeError {
     Full,
 }
 
-/// A summary for metrics and people.
+/// A summary for metrics and status output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     pub standing: Standing,
@@ -78,7 +78,7 @@ pub struct Status {
 
 impl Replica {
     pub fn new(config: ReplicaConfig, recovered: Recovered) -> Result<Self, Incoherent> {
-        let recovered = recovered.settled()?;
+        let recovered = recovered.reconciled()?;
         let applied = recovered.base.index;
         let hard_state = recovered.hard_state;
         let raft_config = raft_config(config.id, applied.0);
@@ -93,13 +93,13 @@ impl Replica {
             node,
             writes: Writes::new(hard_state),
             reads: Reads::new(config.id.0, config.boot_nonce),
-            told: standing,
+            reported: standing,
             applied,
             drawn_at: standing,
             election_ticks,
             jitter,
         };
-        replica.settle();
+        replica.after_input();
         Ok(replica)
     }
 
@@ -113,7 +113,7 @@ impl Replica {
         if !self.leads() && self.node.raft.election_elapsed == 0 {
             self.election_ticks = self.jitter.draw();
         }
-        self.settle();
+        self.after_input();
     }
 
     /// Campaigns at once; a single voter leads right after. Take the [ready](Self::ready) work
@@ -123,7 +123,7 @@ impl Replica {
             // Raft refuses only where a campaign would change nothing, and reports that as success
             // too.
             let _ = self.node.campaign();
-            self.settle();
+            self.after_input();
         }
     }
 
@@ -137,24 +137,24 @@ impl Replica {
         &mut self,
         from: ReplicaId,
         bytes: &[u8],
-        here: &SnapshotMeta,
+        local_snapshot: &SnapshotMeta,
     ) -> Result<(), ReceiveError> {
-        self.receive_with(from, bytes, Some(here))
+        self.receive_with(from, bytes, Some(local_snapshot))
     }
 
     fn receive_with(
         &mut self,
         from: ReplicaId,
         bytes: &[u8],
-        here: Option<&SnapshotMeta>,
+        local_snapshot: Option<&SnapshotMeta>,
     ) -> Result<(), ReceiveError> {
         let message = message::open(from, self.id, bytes)?;
-        if message::snapshot_meta(&message).as_ref() != here {
+        if message::snapshot_meta(&message).as_ref() != local_snapshot {
             let why = "it announces another snapshot than the one that is here";
             return Err(ReceiveError::Refused { from, why });
         }
-        self.refuse_to_forget(&message)?;
-        if self.is_better_lost(&message) {
+        self.detect_data_loss(&message)?;
+        if self.should_drop_message(&message) {
             return Ok(());
         }
         match self.node.step(message) {
@@ -165,7 +165,7 @@ impl Replica {
                 return Err(ReceiveError::Refused { from, why });
             }
         }
-        self.settle();
+        self.after_input();
         Ok(())
     }
 
@@ -183,7 +183,7 @@ impl Replica {
         if !self.may_propose() {
             return Err(ChangeError::NotLeader { hint: self.hint() });
         }
-        self.judge(change)?;
+        self.validate_change(change)?;
         let raw = change.to_raft();
         match self.node.propose_conf_change(Vec::new(), raw) {
             Ok(()) => Ok(self.proposed()),
@@ -191,7 +191,7 @@ impl Replica {
         }
     }
 
-    /// Starts one try at a linearizable read; a later [`ready`](Self::ready) returns the result.
+    /// Starts one linearizable read attempt; a later [`ready`](Self::ready) returns the result.
     pub fn read(&mut self) -> ReadId {
         let (id, context) = self.reads.ask();
         let Some(context) = context else { return id };
@@ -199,14 +199,14 @@ impl Replica {
             self.reads.drop_read(id);
             return id;
         }
-        let asked = |node: &RawNode<LogTail>| {
+        let read_counters = |node: &RawNode<LogTail>| {
             (node.raft.pending_read_count(), node.raft.ready_read_count(), node.raft.msgs.len())
         };
-        let before = asked(&self.node);
+        let before = read_counters(&self.node);
         self.node.read_index(context);
         // Without a leader, or before the leader has committed in its term, raft drops reads
         // silently.
-        if asked(&self.node) == before {
+        if read_counters(&self.node) == before {
             self.reads.drop_read(id);
         }
         id
@@ -216,13 +216,13 @@ impl Replica {
     /// for it.
     pub fn persisted(&mut self, token: Token) {
         let done = self.writes.done(token);
-        // Raft must hear of the write before the messages leave (with the next `ready`): an answer
-        // to one of them may make this replica a leader.
+        // Raft must learn of the write before the messages are sent (with the next `ready`): a
+        // response to one of them may make this replica the leader.
         self.node.on_persist_ready(done.number);
         if done.installed {
             self.node.advance_apply();
         }
-        self.settle();
+        self.after_input();
     }
 
     /// Reports that the state machine has applied everything up to `index`.
@@ -254,8 +254,8 @@ impl Replica {
         }
     }
 
-    /// Whether a transfer of the leadership is under way, so that nothing can be proposed.
-    pub fn hands_over(&self) -> bool {
+    /// Whether a leadership transfer is in progress, which blocks proposals.
+    pub fn is_transferring_leadership(&self) -> bool {
         self.leads() && self.node.raft.lead_transferee.is_some()
     }
 
@@ -282,7 +282,7 @@ impl Replica {
         }
     }
 
-    /// The membership, with all changes that were handed out.
+    /// The membership, including all changes returned by [`ready`](Self::ready).
     pub fn membership(&self) -> Membership {
         let state = self.node.raft.prs().conf().to_conf_state();
         // The membership is never joint: only single steps are written, and `message` refuses
@@ -305,7 +305,7 @@ impl Replica {
         (next != 0 && next != self.id.0).then_some(ReplicaId(next))
     }
 
-    fn judge(&self, change: MembershipChange) -> Result<(), ChangeError> {
+    fn validate_change(&self, change: MembershipChange) -> Result<(), ChangeError> {
         let (raft, members) = (&self.node.raft, self.membership());
         if raft.has_pending_conf() {
             return Err(ChangeError::Pending);
@@ -344,7 +344,7 @@ impl Replica {
 
     /// Refuses a heartbeat that commits entries missing here. A leader commits in a heartbeat only
     /// what its receiver has acknowledged, so this disk has lost data.
-    fn refuse_to_forget(&self, message: &Message) -> Result<(), ReceiveError> {
+    fn detect_data_loss(&self, message: &Message) -> Result<(), ReceiveError> {
         let last = self.node.raft.raft_log.last_index();
         let heartbeat = message.get_msg_type() == MessageType::MsgHeartbeat;
         if heartbeat && message.term >= self.node.raft.term && message.commit > last {
@@ -355,14 +355,14 @@ impl Replica {
     }
 
     /// Whether to treat a message as lost on the network.
-    fn is_better_lost(&self, message: &Message) -> bool {
-        let out_of_season = match message.get_msg_type() {
+    fn should_drop_message(&self, message: &Message) -> bool {
+        let is_untimely = match message.get_msg_type() {
             MessageType::MsgTimeoutNow => self.must_not_campaign(),
             // Raft would forward a read to the current leader in the name of the original sender.
             MessageType::MsgReadIndex => !self.leads(),
             _ => false,
         };
-        out_of_season || self.writes.installing() || self.is_late_rejection(message)
+        is_untimely || self.writes.installing() || self.is_late_rejection(message)
     }
 
     /// Whether a rejection is older than what its sender has acknowledged since. raft-rs 0.7.0
@@ -375,9 +375,9 @@ impl Replica {
             && progress.is_some_and(|progress| message.reject_hint < progress.matched)
     }
 
-    /// Runs after every input: drops unconfirmed reads when the standing changes, and sets the
+    /// Runs after every input: drops unconfirmed reads if the term or role changed, and sets the
     /// election timeout from our own jitter.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn after_input(&mut self) {
         let standing = self.standing();
         if mem::replace(&mut self.drawn_at, standing) != standing {
             self.reads.drop_unconfirmed();

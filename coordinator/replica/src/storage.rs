@@ -9,10 +9,10 @@ use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::durable::{EntryKind, HardState, LogEntry, Recovered, SnapshotMeta};
 
-/// Entries kept in memory behind the last snapshot, so that a follower that was away for a moment
-/// needs no whole snapshot; a replica without followers keeps none.
+/// Entries retained in memory behind the last snapshot, so that a briefly disconnected follower
+/// needs no snapshot. A replica without followers retains none.
 pub(crate) const TAIL_ENTRIES_MAX: u64 = 5_000;
-/// The bound in bytes for the same entries; the lower bound counts.
+/// The byte limit for the same entries; whichever limit is reached first applies.
 pub(crate) const TAIL_BYTES_MAX: usize = 16 << 20;
 
 /// The approximate size of an entry without its data.
@@ -28,7 +28,7 @@ pub(crate) struct LogTail {
 }
 
 impl LogTail {
-    /// Builds the tail from [settled](Recovered::settled) parts.
+    /// Builds the tail from [reconciled](Recovered::reconciled) state.
     pub(crate) fn new(recovered: Recovered) -> Self {
         let Recovered { hard_state, base, entries } = recovered;
         let mut tail = LogTail {
@@ -37,7 +37,7 @@ impl LogTail {
             snapshot: base,
             initial: hard_state,
         };
-        // An entry at or before the snapshot only tells the term before the next one.
+        // An entry at or before the snapshot only provides the term preceding the next one.
         if tail.entries.front().is_some_and(|first| first.index <= tail.before.0)
             && let Some(first) = tail.entries.pop_front()
         {
@@ -81,11 +81,11 @@ impl LogTail {
 
     fn compact(&mut self) {
         let behind = self.snapshot.index.0.saturating_sub(self.before.0) as usize;
-        let alone = self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
+        let member_count = self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
         let (entries_max, bytes_max) =
-            if alone <= 1 { (0, 0) } else { (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX) };
+            if member_count <= 1 { (0, 0) } else { (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX) };
         let mut bytes = 0;
-        let kept = self
+        let retained = self
             .entries
             .iter()
             .take(behind)
@@ -96,7 +96,7 @@ impl LogTail {
                 bytes <= bytes_max
             })
             .count();
-        if let Some(last_dropped) = self.entries.drain(..behind - kept).next_back() {
+        if let Some(last_dropped) = self.entries.drain(..behind - retained).next_back() {
             self.before = (last_dropped.index, last_dropped.term);
         }
     }
@@ -131,16 +131,16 @@ impl Storage for LogTail {
         if high > self.last() + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
-        let place = |index: u64| (index - self.before.0 - 1) as usize;
-        let mut room = max_size.into().unwrap_or(u64::MAX) as usize;
+        let offset = |index: u64| (index - self.before.0 - 1) as usize;
+        let mut budget = max_size.into().unwrap_or(u64::MAX) as usize;
         let mut found = Vec::new();
-        for entry in self.entries.range(place(low)..place(high)) {
+        for entry in self.entries.range(offset(low)..offset(high)) {
             let size = entry.data.len() + ENTRY_OVERHEAD_BYTES;
             // The first entry is always returned, whatever its size, or replication would stop.
-            if size > room && !found.is_empty() {
+            if size > budget && !found.is_empty() {
                 break;
             }
-            room = room.saturating_sub(size);
+            budget = budget.saturating_sub(size);
             found.push(entry.clone());
         }
         Ok(found)
@@ -166,9 +166,8 @@ impl Storage for LogTail {
         Ok(self.last())
     }
 
-    /// Returns only the head; the chunks travel beside raft's messages. A snapshot without its
-    /// receiver in the membership would be dropped there silently, again and again, so the receiver
-    /// waits for a newer one.
+    /// Returns only the metadata; the chunks are sent separately. A receiver that is not in the
+    /// snapshot's membership would silently drop it every time, so it waits for a newer one.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let meta = &self.snapshot;
         if meta.index.0 < request_index || !meta.membership.contains(ReplicaId(to)) {
@@ -222,7 +221,7 @@ mod tests {
         let hard_state = HardState { term: Term(10_000), ..HardState::default() };
         let recovered =
             Recovered { hard_state, base: meta(base, voters), entries: entries(from, to) };
-        LogTail::new(recovered.settled().unwrap())
+        LogTail::new(recovered.reconciled().unwrap())
     }
 
     fn check(tail: &LogTail, before: u64, last: u64) {
@@ -255,8 +254,8 @@ mod tests {
             entry.data = Bytes::from_static(&[0; 100_000]);
         }
         many.snapshot_saved(meta(39_000, 3));
-        let kept = 39_001 - many.first_index().unwrap();
-        assert!((160..=168).contains(&kept), "16 MiB of 100 kB each, not {kept}");
+        let retained = 39_001 - many.first_index().unwrap();
+        assert!((160..=168).contains(&retained), "16 MiB of 100 kB each, not {retained}");
     }
 
     #[test]
@@ -278,27 +277,27 @@ mod tests {
 
     #[test]
     fn contradictory_parts_are_refused() {
-        let settled = |base, entries: Vec<LogEntry>, term, commit| {
+        let reconciled = |base, entries: Vec<LogEntry>, term, commit| {
             let (term, commit) = (Term(term), LogIndex(commit));
             let hard_state = HardState { term, vote: None, commit };
-            Recovered { hard_state, base: meta(base, 3), entries }.settled()
+            Recovered { hard_state, base: meta(base, 3), entries }.reconciled()
         };
-        assert!(settled(20, entries(21, 30), 3, 25).is_ok());
-        assert!(settled(20, entries(22, 30), 3, 25).is_err(), "a gap behind the snapshot");
-        assert!(settled(20, entries(21, 30), 3, 31).is_err(), "committed beyond the end");
-        assert!(settled(20, entries(21, 30), 2, 25).is_err(), "an entry of a later term");
+        assert!(reconciled(20, entries(21, 30), 3, 25).is_ok());
+        assert!(reconciled(20, entries(22, 30), 3, 25).is_err(), "a gap behind the snapshot");
+        assert!(reconciled(20, entries(21, 30), 3, 31).is_err(), "committed beyond the end");
+        assert!(reconciled(20, entries(21, 30), 2, 25).is_err(), "an entry of a later term");
         let mut hole = entries(21, 30);
         hole.remove(4);
-        assert!(settled(20, hole, 3, 25).is_err(), "a hole");
+        assert!(reconciled(20, hole, 3, 25).is_err(), "a hole");
         let mut later = entries(15, 30);
         later.iter_mut().skip(5).for_each(|entry| entry.term = Term(3));
-        assert!(settled(20, later, 3, 25).is_err(), "a later entry where the snapshot ends");
-        let behind = settled(40, entries(21, 30), 3, 25).unwrap();
+        assert!(reconciled(20, later, 3, 25).is_err(), "a later entry where the snapshot ends");
+        let behind = reconciled(40, entries(21, 30), 3, 25).unwrap();
         assert_eq!((behind.entries.len(), behind.hard_state.commit), (0, LogIndex(40)));
         assert_eq!((behind.hard_state.term, behind.hard_state.vote), (Term(4), None));
         let mut overtaken = entries(15, 30);
         overtaken.iter_mut().for_each(|entry| entry.term = Term(1));
-        let overtaken = settled(20, overtaken, 2, 14).unwrap();
+        let overtaken = reconciled(20, overtaken, 2, 14).unwrap();
         assert_eq!((overtaken.entries.len(), overtaken.last_index()), (0, LogIndex(20)));
     }
 }

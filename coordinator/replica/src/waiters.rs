@@ -11,9 +11,9 @@ use crate::replica::Proposed;
 pub enum Fate {
     /// The proposal is committed, and applied now.
     Applied,
-    /// Another entry has its place: the proposal never took effect and never will.
+    /// Another entry has its index: the proposal never took effect and never will.
     Dropped,
-    /// The outcome is not known here; repeating the request finds out.
+    /// The outcome is unknown here; retrying the request reveals it.
     Unknown,
 }
 
@@ -34,13 +34,13 @@ impl<T> Waiters<T> {
         self.waiting.entry(proposed.index).or_default().push((proposed.term, tag));
     }
 
-    /// Returns the clients to answer when an entry is applied. `nothing` means that the entry
-    /// carries no commands, as when raft replaces a refused membership change.
-    pub fn applied(&mut self, term: Term, index: LogIndex, nothing: bool) -> Vec<(Fate, T)> {
+    /// Returns the clients to answer when an entry is applied. `is_empty` means that the entry
+    /// carries no commands, as when raft replaces a rejected membership change.
+    pub fn applied(&mut self, term: Term, index: LogIndex, is_empty: bool) -> Vec<(Fate, T)> {
         let mut answered = self.passed(LogIndex(index.0.saturating_sub(1)));
         let here = self.waiting.remove(&index).unwrap_or_default();
         answered.extend(here.into_iter().map(|(proposed, tag)| {
-            (if proposed == term && !nothing { Fate::Applied } else { Fate::Dropped }, tag)
+            (if proposed == term && !is_empty { Fate::Applied } else { Fate::Dropped }, tag)
         }));
         answered
     }
@@ -70,9 +70,9 @@ fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(Fate, T)> {
 mod tests {
     use super::*;
 
-    fn waiting(places: &[(u64, u64, &'static str)]) -> Waiters<&'static str> {
+    fn waiting(proposals: &[(u64, u64, &'static str)]) -> Waiters<&'static str> {
         let mut waiters = Waiters::default();
-        for (term, index, tag) in places {
+        for (term, index, tag) in proposals {
             let proposed = Proposed { term: Term(*term), index: LogIndex(*index) };
             waiters.wait(proposed, *tag);
         }

@@ -1,9 +1,8 @@
-//! The writes of one replica: one on its way to the disk, and parts gathered for the next.
+//! Write batching: one write in flight, and the next one being collected.
 //!
-//! Raft hands out writes one after another and wants them durable in that order. At most one is
-//! under way here; later ones are merged into the next, so that a slow disk makes few large writes
-//! out of many small ones. A message that promises something durable waits for the write that makes
-//! it so, or for the one before if it needs no write.
+//! Raft requires its writes to become durable in order. At most one is in flight; later ones are
+//! merged, so a slow disk gets few large writes instead of many small ones. A message that promises
+//! durability waits for its own write, or for the previous one if it needs none.
 
 use dagmar_common::ids::ReplicaId;
 
@@ -14,7 +13,7 @@ use crate::durable::{HardState, LogEntry, Persist, SnapshotMeta, Token};
 pub struct Outgoing {
     pub to: ReplicaId,
     pub bytes: Vec<u8>,
-    /// The head of the snapshot that the message announces. Send the chunks first and
+    /// The metadata of the snapshot that the message announces. Send the chunks first and
     /// [report](crate::Replica::report_snapshot) the result, or nothing else is ever sent to that
     /// replica.
     pub snapshot: Option<SnapshotMeta>,
@@ -22,10 +21,10 @@ pub struct Outgoing {
 
 #[derive(Debug)]
 pub(crate) struct Writes {
-    next: Gathering,
-    out: Option<Out>,
+    next: PendingWrite,
+    in_flight: Option<InFlightWrite>,
     released: Vec<Outgoing>,
-    /// The hard state of the last gathered part; a new commit index alone is not worth a write.
+    /// The latest hard state; a new commit index alone does not justify a write.
     hard_state: HardState,
     durable_term: u64,
     tokens: u64,
@@ -33,7 +32,7 @@ pub(crate) struct Writes {
 
 /// The write that one `Ready` asks for, and the messages that must wait for it.
 #[derive(Debug, Default)]
-pub(crate) struct Part {
+pub(crate) struct ReadyWrite {
     /// The number of the `Ready`.
     pub(crate) number: u64,
     pub(crate) snapshot: Option<SnapshotMeta>,
@@ -44,7 +43,7 @@ pub(crate) struct Part {
 }
 
 #[derive(Debug, Default)]
-struct Gathering {
+struct PendingWrite {
     number: u64,
     snapshot: Option<SnapshotMeta>,
     entries: Vec<LogEntry>,
@@ -53,7 +52,7 @@ struct Gathering {
 }
 
 #[derive(Debug)]
-struct Out {
+struct InFlightWrite {
     token: Token,
     number: u64,
     term: u64,
@@ -63,7 +62,7 @@ struct Out {
 
 /// A finished write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Done {
+pub(crate) struct CompletedWrite {
     /// All `Ready`s up to this number are durable.
     pub(crate) number: u64,
     pub(crate) installed: bool,
@@ -72,8 +71,8 @@ pub(crate) struct Done {
 impl Writes {
     pub(crate) fn new(hard_state: HardState) -> Self {
         Writes {
-            next: Gathering::default(),
-            out: None,
+            next: PendingWrite::default(),
+            in_flight: None,
             released: Vec::new(),
             hard_state,
             durable_term: hard_state.term.0,
@@ -81,7 +80,7 @@ impl Writes {
         }
     }
 
-    pub(crate) fn gather(&mut self, part: Part) {
+    pub(crate) fn gather(&mut self, part: ReadyWrite) {
         let next = &mut self.next;
         assert!(part.number > next.number, "raft numbers its readies upwards");
         next.number = part.number;
@@ -103,38 +102,38 @@ impl Writes {
         next.messages.extend(part.messages);
     }
 
-    /// Returns the next write, if none is under way and something must be written.
-    pub(crate) fn hand_out(&mut self) -> Option<Persist> {
-        if self.out.is_some() || !self.next.must_sync {
+    /// Returns the next write, if none is in flight and one is needed.
+    pub(crate) fn start_write(&mut self) -> Option<Persist> {
+        if self.in_flight.is_some() || !self.next.must_sync {
             return None;
         }
-        let Gathering { number, snapshot, entries, messages, .. } = std::mem::take(&mut self.next);
+        let PendingWrite { number, snapshot, entries, messages, .. } = std::mem::take(&mut self.next);
         // The numbers increase over the whole life of the replica.
         self.next.number = number;
         self.tokens += 1;
         let token = Token(self.tokens);
         let installs = snapshot.is_some();
-        self.out = Some(Out { token, number, term: self.hard_state.term.0, installs, messages });
+        self.in_flight = Some(InFlightWrite { token, number, term: self.hard_state.term.0, installs, messages });
         Some(Persist { token, snapshot, entries, hard_state: self.hard_state })
     }
 
-    /// If nothing is under way and nothing must be written, releases the waiting messages and
-    /// returns the number up to which everything is durable.
+    /// If no write is in flight or needed, releases the waiting messages and returns the number up
+    /// to which everything is durable.
     pub(crate) fn nothing_to_write(&mut self) -> Option<u64> {
-        if self.out.is_some() || self.next.must_sync {
+        if self.in_flight.is_some() || self.next.must_sync {
             return None;
         }
         self.released.append(&mut self.next.messages);
         Some(self.next.number)
     }
 
-    pub(crate) fn done(&mut self, token: Token) -> Done {
-        let Some(out) = self.out.take_if(|out| out.token == token) else {
+    pub(crate) fn done(&mut self, token: Token) -> CompletedWrite {
+        let Some(in_flight) = self.in_flight.take_if(|in_flight| in_flight.token == token) else {
             panic!("{token:?} is said to be durable and is not out");
         };
-        self.durable_term = out.term;
-        self.released.extend(out.messages);
-        Done { number: out.number, installed: out.installs }
+        self.durable_term = in_flight.term;
+        self.released.extend(in_flight.messages);
+        CompletedWrite { number: in_flight.number, installed: in_flight.installs }
     }
 
     pub(crate) fn take_released(&mut self) -> Vec<Outgoing> {
@@ -143,7 +142,7 @@ impl Writes {
 
     /// Whether a snapshot from the leader is not yet durable.
     pub(crate) fn installing(&self) -> bool {
-        self.next.snapshot.is_some() || self.out.as_ref().is_some_and(|out| out.installs)
+        self.next.snapshot.is_some() || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs)
     }
 
     pub(crate) fn is_durable_term(&self, term: u64) -> bool {
@@ -164,11 +163,11 @@ mod tests {
         LogEntry { index, term, kind: EntryKind::Data, data: Bytes::new() }
     }
 
-    fn part(number: u64, entries: &[(u64, u64)]) -> Part {
+    fn part(number: u64, entries: &[(u64, u64)]) -> ReadyWrite {
         let entries: Vec<_> = entries.iter().map(|(index, term)| entry(*index, *term)).collect();
         let messages = vec![Outgoing { to: ReplicaId(number), bytes: Vec::new(), snapshot: None }];
         let must_sync = !entries.is_empty();
-        Part { number, entries, must_sync, messages, ..Part::default() }
+        ReadyWrite { number, entries, must_sync, messages, ..ReadyWrite::default() }
     }
 
     fn released(writes: &mut Writes) -> Vec<u64> {
@@ -179,15 +178,15 @@ mod tests {
     fn parts_gathered_during_a_write_form_the_next() {
         let mut writes = Writes::new(HardState::default());
         writes.gather(part(1, &[(2, 1)]));
-        let first = writes.hand_out().unwrap();
+        let first = writes.start_write().unwrap();
         writes.gather(part(2, &[(3, 1), (4, 1)]));
         writes.gather(part(3, &[]));
         writes.gather(part(4, &[(4, 2), (5, 2)]));
-        assert_eq!(writes.hand_out(), None, "one is out");
+        assert_eq!(writes.start_write(), None, "one is out");
         assert!(released(&mut writes).is_empty(), "nothing is durable yet");
         assert_eq!(writes.done(first.token).number, 1);
         assert_eq!(released(&mut writes), [1]);
-        let second = writes.hand_out().unwrap();
+        let second = writes.start_write().unwrap();
         assert_eq!(second.entries, [entry(3, 1), entry(4, 2), entry(5, 2)]);
         assert_eq!(writes.done(second.token).number, 4);
         assert_eq!(released(&mut writes), [2, 3, 4]);
@@ -200,7 +199,7 @@ mod tests {
         assert_eq!(writes.nothing_to_write(), Some(1));
         assert_eq!(released(&mut writes), [1]);
         writes.gather(part(2, &[(2, 1)]));
-        let persist = writes.hand_out().unwrap();
+        let persist = writes.start_write().unwrap();
         writes.gather(part(3, &[]));
         assert_eq!(writes.nothing_to_write(), None);
         writes.done(persist.token);
@@ -214,14 +213,14 @@ mod tests {
         let mut writes = Writes::new(HardState::default());
         writes.gather(part(1, &[(2, 1)]));
         let meta = SnapshotMeta { index: LogIndex(9), term: Term(2), ..Default::default() };
-        writes.gather(Part {
+        writes.gather(ReadyWrite {
             number: 2,
             snapshot: Some(meta.clone()),
             must_sync: true,
-            ..Part::default()
+            ..ReadyWrite::default()
         });
         assert!(writes.installing());
-        let persist = writes.hand_out().unwrap();
+        let persist = writes.start_write().unwrap();
         assert_eq!((persist.snapshot, persist.entries), (Some(meta), vec![]));
         assert!(writes.installing());
         assert!(writes.done(persist.token).installed);
@@ -233,14 +232,14 @@ mod tests {
         let mut writes = Writes::new(HardState::default());
         let vote = |number, term| {
             let hard_state = Some(HardState { term: Term(term), ..HardState::default() });
-            Part { number, hard_state, must_sync: true, ..Part::default() }
+            ReadyWrite { number, hard_state, must_sync: true, ..ReadyWrite::default() }
         };
         writes.gather(vote(1, 2));
-        let first = writes.hand_out().unwrap();
+        let first = writes.start_write().unwrap();
         writes.gather(vote(2, 3));
         writes.done(first.token);
         assert!(writes.is_durable_term(2) && !writes.is_durable_term(3));
-        let second = writes.hand_out().unwrap();
+        let second = writes.start_write().unwrap();
         writes.done(second.token);
         assert!(writes.is_durable_term(3));
     }
@@ -250,7 +249,7 @@ mod tests {
     fn a_token_answers_once() {
         let mut writes = Writes::new(HardState::default());
         writes.gather(part(1, &[(2, 1)]));
-        let persist = writes.hand_out().unwrap();
+        let persist = writes.start_write().unwrap();
         writes.done(persist.token);
         writes.done(persist.token);
     }

@@ -12,8 +12,8 @@ fn nothing_acknowledged_is_lost_and_no_two_replicas_differ() {
     let mut totals = world::Totals::default();
     for seed in 0..200 {
         let mut world = World::new(seed, 3, Disks::Honest);
-        world.run(STEPS).unwrap_or_else(|fault| panic!("seed {seed}: {fault}"));
-        world.heal().unwrap_or_else(|fault| panic!("seed {seed}, healed: {fault}"));
+        world.run(STEPS).unwrap_or_else(|validate| panic!("seed {seed}: {validate}"));
+        world.heal().unwrap_or_else(|validate| panic!("seed {seed}, healed: {validate}"));
         totals.add(&world.totals);
     }
     // The faults must really have happened, or nothing was tested.

@@ -117,7 +117,7 @@ pub struct World {
     cut_until: u64,
     loss_percent: u64,
     delay_max: u64,
-    judge: Judge,
+    validate_change: Judge,
     proposals: u64,
     faults: bool,
     pub totals: Totals,
@@ -137,7 +137,7 @@ impl World {
             cut_until: 0,
             loss_percent: chance.below(20),
             delay_max: 1 + chance.below(15),
-            judge: Judge::default(),
+            validate_change: Judge::default(),
             proposals: 0,
             faults: true,
             totals: Totals::default(),
@@ -149,7 +149,7 @@ impl World {
         for _ in 0..steps {
             self.step()?;
         }
-        self.judge.all_there()
+        self.validate_change.all_there()
     }
 
     /// Stops all faults, and checks that the replicas come to agree and the work goes on.
@@ -160,10 +160,10 @@ impl World {
         for _ in 0..6_000 {
             self.step()?;
             let applied = self.members.iter().map(|member| member.applied().unwrap_or_default());
-            let last = self.judge.applied.keys().next_back().copied();
+            let last = self.validate_change.applied.keys().next_back().copied();
             let agreed = applied.min() >= last;
             if agreed && self.totals.acknowledged >= goal {
-                return self.judge.all_there();
+                return self.validate_change.all_there();
             }
         }
         Err("a minute without faults, and the work does not go on".into())
@@ -171,7 +171,7 @@ impl World {
 
     #[allow(dead_code)]
     pub fn digest(&self) -> String {
-        format!("{} {} {:?}", self.now, self.sent, self.judge.applied.iter().next_back())
+        format!("{} {} {:?}", self.now, self.sent, self.validate_change.applied.iter().next_back())
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -187,7 +187,7 @@ impl World {
                 self.propose(place);
             }
             if self.chance.one_in(10) {
-                let floor = self.judge.acknowledged_up_to;
+                let floor = self.validate_change.acknowledged_up_to;
                 self.members[place].read(floor);
             }
             self.turn(place)?;
@@ -274,20 +274,20 @@ impl World {
         }
         for standing in shown.standings {
             if standing.role == Role::Leader {
-                let new = self.judge.leads(standing.term, self.members[place].id)?;
+                let new = self.validate_change.leads(standing.term, self.members[place].id)?;
                 self.totals.elections += u64::from(new);
             }
         }
         for (index, term, data) in shown.applied {
-            self.judge.applied(index, term, &data)?;
+            self.validate_change.applied(index, term, &data)?;
         }
         for (index, data) in shown.acknowledged {
             self.totals.acknowledged += 1;
-            self.judge.acknowledge(index, &data);
+            self.validate_change.acknowledge(index, &data);
         }
         for data in shown.dropped {
             self.totals.dropped += 1;
-            self.judge.never.insert(data);
+            self.validate_change.never.insert(data);
         }
         self.totals.reads += shown.reads;
         self.totals.installs += shown.installs;

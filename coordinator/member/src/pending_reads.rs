@@ -1,4 +1,4 @@
-//! Linearizable reads that wait for their index; a dropped read is asked again.
+//! Linearizable reads that wait for their index; dropped reads are retried.
 
 use std::collections::BTreeMap;
 
@@ -14,15 +14,15 @@ pub enum Reader<L> {
 }
 
 #[derive(Debug)]
-pub struct Reading<L> {
+pub struct PendingReads<L> {
     waiting: BTreeMap<ReadId, Reader<L>>,
-    /// Reads that were dropped for want of a leader; each retry has a new context.
-    again: Vec<Reader<L>>,
+    /// Reads that were dropped because there was no leader; each retry gets a new context.
+    dropped: Vec<Reader<L>>,
 }
 
-impl<L> Reading<L> {
+impl<L> PendingReads<L> {
     pub fn new() -> Self {
-        Reading { waiting: BTreeMap::new(), again: Vec::new() }
+        PendingReads { waiting: BTreeMap::new(), dropped: Vec::new() }
     }
 
     pub fn ask(&mut self, replica: &mut Replica, reader: Reader<L>) {
@@ -30,8 +30,8 @@ impl<L> Reading<L> {
     }
 
     /// Retries dropped reads: with every tick, every entry, and when this replica becomes leader.
-    pub fn ask_again(&mut self, replica: &mut Replica) {
-        for reader in std::mem::take(&mut self.again) {
+    pub fn retry_dropped(&mut self, replica: &mut Replica) {
+        for reader in std::mem::take(&mut self.dropped) {
             self.ask(replica, reader);
         }
     }
@@ -43,7 +43,7 @@ impl<L> Reading<L> {
         match read.fate {
             ReadFate::Released { index } => Some((reader, index)),
             ReadFate::Dropped => {
-                self.again.push(reader);
+                self.dropped.push(reader);
                 None
             }
         }
@@ -52,13 +52,13 @@ impl<L> Reading<L> {
     /// For each waiting read, whether it belongs to the leader's sessions.
     #[cfg(test)]
     pub fn rounds(&self) -> Vec<bool> {
-        let all = self.waiting.values().chain(&self.again);
+        let all = self.waiting.values().chain(&self.dropped);
         all.map(|reader| matches!(reader, Reader::Round(_))).collect()
     }
 
     /// Drops the confirmations that an ended leadership asked for.
     pub fn forget_rounds(&mut self) {
         self.waiting.retain(|_, reader| matches!(reader, Reader::Look(_)));
-        self.again.retain(|reader| matches!(reader, Reader::Look(_)));
+        self.dropped.retain(|reader| matches!(reader, Reader::Look(_)));
     }
 }

@@ -1,4 +1,4 @@
-//! The duties of a leader: its sessions, its log time, and the entries it forms.
+//! Leader-only state: worker sessions, log time, and the batching of entries.
 
 use dagmar_common::ids::{LogIndex, Session, StreamNo, Term};
 use dagmar_common::lease::{FromWorker, Numbered};
@@ -11,11 +11,11 @@ use dagmar_coordinator_core::leader::{Leader, LeaderInput, LeaderOutput, LeaderT
 use dagmar_coordinator_core::ruleset::Ruleset;
 
 use crate::clock::LogClock;
-use crate::intake::{Cut, Intake};
+use crate::queue::{QueuedBatch, ProposalQueue};
 
-/// The longest pause between entries while a deadline is pending. Without entries a change of
-/// leader would lose the log time of the whole term.
-const DEADLINES_KEPT_EVERY: Span = Span::from_secs(30);
+/// The maximum interval between entries while a deadline is pending. Without entries, a leader
+/// change would lose the log time of the whole term.
+const LOG_TIME_CHECKPOINT_INTERVAL: Span = Span::from_secs(30);
 
 /// An event on a worker's stream.
 #[derive(Debug)]
@@ -36,14 +36,14 @@ impl FromStream {
     }
 }
 
-pub struct Leading {
+pub struct Leadership {
     term: Term,
-    /// The empty entry with which the term begins. Log time goes on from the entries before it, so
-    /// `LeaderUp` is proposed only when all of them are applied.
-    mark: LogIndex,
+    /// The index of the term's initial empty entry. Log time continues from the entries before it,
+    /// so `LeaderUp` is proposed only once they are all applied.
+    first_index: LogIndex,
     leader: Leader,
     clock: Option<LogClock>,
-    /// The level of the rules with which this leader began.
+    /// The ruleset level with which this leader started.
     level: u32,
     proposed_at: BootTime,
     inputs: Vec<LeaderInput>,
@@ -52,16 +52,16 @@ pub struct Leading {
 }
 
 /// An entry to propose, and the ticket of each of its commands.
-pub struct Next<T> {
+pub struct NextEntry<T> {
     pub batch: Batch,
     pub tickets: Vec<Option<T>>,
 }
 
-impl Leading {
-    pub fn new(term: Term, mark: LogIndex, lost_after: Option<Span>) -> Self {
-        Leading {
+impl Leadership {
+    pub fn new(term: Term, first_index: LogIndex, lost_after: Option<Span>) -> Self {
+        Leadership {
             term,
-            mark,
+            first_index,
             leader: Leader::new(term, lost_after),
             clock: None,
             level: 0,
@@ -83,13 +83,13 @@ impl Leading {
         &self.leader
     }
 
-    pub fn has_begun(&self) -> bool {
+    pub fn has_started(&self) -> bool {
         self.clock.is_some()
     }
 
     /// Whether everything before this term is applied, so that log time is known.
-    pub fn may_begin(&self, applied: LogIndex) -> bool {
-        !self.has_begun() && applied.0 + 1 >= self.mark.0
+    pub fn can_start(&self, applied: LogIndex) -> bool {
+        !self.has_started() && applied.0 + 1 >= self.first_index.0
     }
 
     /// Returns the first commands of the first entry, and the session of a worker in this process.
@@ -111,20 +111,20 @@ impl Leading {
         (first, ready)
     }
 
-    /// When the leadership wants to be called again. While a write is under way (`waits`), a due
-    /// deadline waits for the end of that write instead of the clock.
-    pub fn wakes_at(&self, state: &State, now: BootTime, waits: bool) -> BootTime {
+    /// When the leader must next be polled. If proposals are `blocked`, a due deadline waits until
+    /// they are unblocked instead of setting a timer.
+    pub fn wakes_at(&self, state: &State, now: BootTime, blocked: bool) -> BootTime {
         let wakes_at = self.leader.wakes_at();
-        match (state.next_deadline().filter(|_| !waits), &self.clock) {
+        match (state.next_deadline().filter(|_| !blocked), &self.clock) {
             (Some(deadline), Some(clock)) => {
                 let due = now + clock.until(deadline, now);
-                wakes_at.min(due).min(self.proposed_at + DEADLINES_KEPT_EVERY)
+                wakes_at.min(due).min(self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL)
             }
             _ => wakes_at,
         }
     }
 
-    pub fn hears(&mut self, stream: StreamNo, what: FromStream) {
+    pub fn on_stream_event(&mut self, stream: StreamNo, what: FromStream) {
         self.inputs.push(match what {
             FromStream::Opened => LeaderInput::StreamOpened { stream },
             FromStream::Message(message) => LeaderInput::Received { stream, message },
@@ -132,7 +132,7 @@ impl Leading {
         });
     }
 
-    /// Tells the sessions of a client's command, so that they stop acknowledging workers whose
+    /// Notifies the sessions of a client's command, so that they stop acknowledging workers whose
     /// leases it may end.
     pub fn is_proposed(&mut self, command: &Command) {
         self.leader.is_proposed(command);
@@ -158,13 +158,13 @@ impl Leading {
     }
 
     /// Forms the next entry, if there is anything to propose.
-    pub fn next<T>(&mut self, now: Now, state: &State, intake: &mut Intake<T>) -> Option<Next<T>> {
+    pub fn next<T>(&mut self, now: Now, state: &State, queue: &mut ProposalQueue<T>) -> Option<NextEntry<T>> {
         let clock = self.clock.as_mut()?;
         let at = clock.at(now.boot);
-        let Cut { mut commands, mut tickets } = intake.cut();
+        let QueuedBatch { mut commands, mut tickets } = queue.take_batch();
         if commands.is_empty() {
             let deadline = state.next_deadline();
-            let kept = now.boot < self.proposed_at + DEADLINES_KEPT_EVERY;
+            let kept = now.boot < self.proposed_at + LOG_TIME_CHECKPOINT_INTERVAL;
             if !state.has_agenda() && deadline.is_none_or(|deadline| deadline > at && kept) {
                 return None;
             }
@@ -173,10 +173,10 @@ impl Leading {
         }
         self.proposed_at = now.boot;
         let batch = Batch { term: self.term, at, wall: now.wall, commands };
-        Some(Next { batch, tickets })
+        Some(NextEntry { batch, tickets })
     }
 
-    /// Settles what was pending about workers; called before the entry is applied.
+    /// Resolves pending worker commands; called before the entry is applied.
     pub fn committed(&mut self, position: Position, batch: &Batch) {
         self.leader.committed(position, batch);
     }

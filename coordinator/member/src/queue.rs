@@ -1,4 +1,4 @@
-//! Commands that wait to be proposed; all that arrive during one write form the next entry.
+//! The queue of commands to propose; all that arrive during one write form the next entry.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ pub struct Proposal<T> {
 }
 
 #[derive(Debug)]
-pub struct Intake<T> {
+pub struct ProposalQueue<T> {
     waiting: VecDeque<Proposal<T>>,
     /// Staged chunks, which yield to all other traffic.
     paced: VecDeque<Proposal<T>>,
@@ -21,14 +21,14 @@ pub struct Intake<T> {
 
 /// The commands of one entry, and the ticket of each.
 #[derive(Debug)]
-pub struct Cut<T> {
+pub struct QueuedBatch<T> {
     pub commands: Vec<Command>,
     pub tickets: Vec<Option<T>>,
 }
 
-impl<T> Intake<T> {
+impl<T> ProposalQueue<T> {
     pub fn new() -> Self {
-        Intake { waiting: VecDeque::new(), paced: VecDeque::new() }
+        ProposalQueue { waiting: VecDeque::new(), paced: VecDeque::new() }
     }
 
     pub fn put(&mut self, proposal: Proposal<T>) {
@@ -46,42 +46,41 @@ impl<T> Intake<T> {
         self.waiting.iter().chain(&self.paced).map(|proposal| &proposal.command)
     }
 
-    /// Puts commands before all waiting ones, in the given order.
-    pub fn put_first(&mut self, commands: Vec<Command>) {
+    /// Inserts commands at the front, in the given order.
+    pub fn push_front_all(&mut self, commands: Vec<Command>) {
         for command in commands.into_iter().rev() {
             self.waiting.push_front(Proposal { command, ticket: None });
         }
     }
 
-    /// Puts an entry that the log had no room for before all that came since.
-    pub fn put_back(&mut self, cut: Cut<T>) {
-        let Cut { commands, tickets } = cut;
+    /// Returns a batch that the full log rejected to the front of the queue.
+    pub fn requeue(&mut self, batch: QueuedBatch<T>) {
+        let QueuedBatch { commands, tickets } = batch;
         for (command, ticket) in commands.into_iter().zip(tickets).rev() {
             self.waiting.push_front(Proposal { command, ticket });
         }
     }
 
     /// Takes as many commands as one entry holds, in order, with at most one staged chunk.
-    pub fn cut(&mut self) -> Cut<T> {
-        let mut cut = Cut { commands: Vec::new(), tickets: Vec::new() };
+    pub fn take_batch(&mut self) -> QueuedBatch<T> {
+        let mut batch = QueuedBatch { commands: Vec::new(), tickets: Vec::new() };
         let mut bytes = 0;
         while let Some(proposal) = self.waiting.front() {
             bytes += proposal.command.weight();
-            if bytes > ENTRY_BYTES_MAX && !cut.commands.is_empty() {
-                return cut;
+            if bytes > ENTRY_BYTES_MAX && !batch.commands.is_empty() {
+                return batch;
             }
-            cut.take(self.waiting.pop_front());
+            batch.take(self.waiting.pop_front());
         }
         if let Some(proposal) = self.paced.front()
-            && (cut.commands.is_empty() || bytes + proposal.command.weight() <= ENTRY_BYTES_MAX)
+            && (batch.commands.is_empty() || bytes + proposal.command.weight() <= ENTRY_BYTES_MAX)
         {
-            cut.take(self.paced.pop_front());
+            batch.take(self.paced.pop_front());
         }
-        cut
+        batch
     }
 
-    /// Takes the commands out that programs of this level do not know, and returns who waits for
-    /// them.
+    /// Removes the commands that need a level above `level`, and returns their tickets.
     pub fn take_newer(&mut self, level: u32) -> Vec<T> {
         let is_known = |proposal: &Proposal<T>| proposal.command.level() <= level;
         let (known, newer): (_, VecDeque<_>) = self.waiting.drain(..).partition(is_known);
@@ -89,15 +88,14 @@ impl<T> Intake<T> {
         newer.into_iter().filter_map(|proposal| proposal.ticket).collect()
     }
 
-    /// Empties the queue where this replica cannot propose; the clients repeat their requests at
-    /// the leader.
+    /// Empties the queue when this replica cannot propose; the clients retry at the leader.
     pub fn refuse(&mut self) -> impl Iterator<Item = T> {
         let all = self.waiting.drain(..).chain(self.paced.drain(..));
         all.filter_map(|proposal| proposal.ticket)
     }
 }
 
-impl<T> Cut<T> {
+impl<T> QueuedBatch<T> {
     fn take(&mut self, proposal: Option<Proposal<T>>) {
         if let Some(Proposal { command, ticket }) = proposal {
             self.commands.push(command);
@@ -125,35 +123,35 @@ mod tests {
         }
     }
 
-    fn intake(commands: Vec<Command>) -> Intake<usize> {
-        let mut intake = Intake::new();
+    fn queue(commands: Vec<Command>) -> ProposalQueue<usize> {
+        let mut queue = ProposalQueue::new();
         for (number, command) in commands.into_iter().enumerate() {
-            intake.put(Proposal { command, ticket: Some(number) });
+            queue.put(Proposal { command, ticket: Some(number) });
         }
-        intake
+        queue
     }
 
-    fn cut(intake: &mut Intake<usize>) -> Vec<usize> {
-        intake.cut().tickets.into_iter().flatten().collect()
+    fn take_batch(queue: &mut ProposalQueue<usize>) -> Vec<usize> {
+        queue.take_batch().tickets.into_iter().flatten().collect()
     }
 
     #[test]
     fn an_entry_takes_one_staged_chunk_after_all_other_commands() {
-        let mut intake = intake(vec![chunk(0), chunk(1), Command::Continue, Command::Continue]);
-        assert_eq!(cut(&mut intake), [2, 3, 0]);
-        assert_eq!(cut(&mut intake), [1]);
-        assert!(intake.is_empty() && cut(&mut intake).is_empty());
+        let mut queue = queue(vec![chunk(0), chunk(1), Command::Continue, Command::Continue]);
+        assert_eq!(take_batch(&mut queue), [2, 3, 0]);
+        assert_eq!(take_batch(&mut queue), [1]);
+        assert!(queue.is_empty() && take_batch(&mut queue).is_empty());
     }
 
     #[test]
     fn a_refused_entry_is_proposed_next() {
-        let mut intake = intake(vec![Command::Continue, chunk(0)]);
-        let refused = intake.cut();
-        intake.put(Proposal { command: Command::Continue, ticket: Some(2) });
-        intake.put_back(refused);
-        assert_eq!(cut(&mut intake), [0, 1, 2]);
-        intake.put_first(vec![Command::leader_up()]);
-        assert!(!intake.is_empty());
-        assert_eq!(intake.refuse().count(), 0, "nobody waits for a leader's own");
+        let mut queue = queue(vec![Command::Continue, chunk(0)]);
+        let refused = queue.take_batch();
+        queue.put(Proposal { command: Command::Continue, ticket: Some(2) });
+        queue.requeue(refused);
+        assert_eq!(take_batch(&mut queue), [0, 1, 2]);
+        queue.push_front_all(vec![Command::leader_up()]);
+        assert!(!queue.is_empty());
+        assert_eq!(queue.refuse().count(), 0, "nobody waits for a leader's own");
     }
 }
