@@ -1,4 +1,4 @@
-//! The commands of the log: everything that can change the state, as values.
+//! The commands of the log. Nothing else changes the state.
 
 use std::sync::Arc;
 
@@ -17,15 +17,15 @@ use crate::ruleset::Ruleset;
 /// One entry of the log: all commands that arrived while the previous entry was being written.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Batch {
-    /// The term of the leader that proposed the batch; an entry of another term drops it whole.
+    /// The term of the proposing leader. If the entry has another term, the whole batch is dropped.
     pub term: Term,
     pub at: LogTime,
-    /// Wall time, as a label for people.
+    /// Wall time, for display only.
     pub wall: WallTime,
     pub commands: Vec<Command>,
 }
 
-/// The place of a batch in the log.
+/// The position of a batch in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub index: LogIndex,
@@ -59,19 +59,19 @@ pub enum Command {
     Pause {
         request: RequestId,
         run: RunId,
-        /// The user who pauses it; None: it goes on.
+        /// The user who pauses the run; None resumes it.
         by: Option<String>,
     },
     RetryStep(RetryStep),
     /// A worker is new, or its incarnation, capacity, health or fences differ from the state.
     Hello(WorkerHello),
-    /// Void for another incarnation, and for a session older than the worker's latest.
+    /// Ignored for another incarnation, or for a session older than the worker's latest.
     WorkerReady {
         worker: WorkerId,
         incarnation: Incarnation,
         session: Session,
-        /// Fences that the worker still holds although their leases lapsed; a trial that nobody
-        /// else was given is the worker's again.
+        /// Fences that the worker still holds although their leases lapsed. It regains each trial
+        /// that was not granted to another worker.
         regains: Vec<Fence>,
     },
     WorkerSuspended {
@@ -88,7 +88,7 @@ pub enum Command {
         worker: WorkerId,
         outcomes: Vec<Outcome>,
     },
-    /// Void for another incarnation: the newer one may run what the older one returns.
+    /// Ignored for another incarnation: the newer one may be running what the older one returns.
     Returned {
         worker: WorkerId,
         incarnation: Incarnation,
@@ -111,7 +111,7 @@ pub enum Command {
     Restored {
         cluster: ClusterId,
     },
-    /// The answer to the question of a step: the value of its condition, or its section.
+    /// The leader's answer to a node's question: see [`Verdict`].
     Decided {
         run: RunNo,
         /// The row of the node, and the ticket of the question.
@@ -119,13 +119,13 @@ pub enum Command {
         ticket: u64,
         verdict: Verdict,
     },
-    /// A run that begins by itself, by the name of its schedule; None: it begins no more. Only the
-    /// leader's shell reads the text.
+    /// Stores a schedule under its name, or removes it (None). The bytes are opaque to the state
+    /// machine; only the leader's shell reads them.
     Recur {
         name: String,
         kept: Option<Vec<u8>>,
     },
-    /// The certificates of this member that begin no later than `until` are void.
+    /// Revokes this member's certificates whose validity starts no later than `until`.
     Expel {
         member: String,
         until: WallTime,
@@ -134,19 +134,19 @@ pub enum Command {
     TestOnly,
 }
 
-/// The answer of the leader to the question of a node.
+/// The leader's answer to a node's question.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Verdict {
     True,
-    /// The decision of a person on an approval node.
+    /// A user's decision on an approval node.
     Approval(ApprovalDecision),
     False,
-    /// The condition has no value, or the section cannot be compiled; the node fails with this
-    /// reason.
+    /// The condition cannot be evaluated, or the section cannot be compiled; the node fails with
+    /// this reason.
     Fault(Arc<str>),
-    /// The bytes of a graph: the section that a step wrote.
+    /// The encoded graph of a section that a step generated.
     Section(Vec<u8>),
-    /// The text of the list that a map iterates over, as the catalog has it.
+    /// The list that a map iterates over, as stored in the catalog.
     List(Payload),
 }
 
@@ -154,7 +154,7 @@ pub enum Verdict {
 pub struct Submit {
     pub request: RequestId,
     pub run: RunId,
-    /// The run id was generated, not asked for: if it is taken, it gets a suffix.
+    /// Whether the run id was generated; if such an id is taken, it gets a suffix.
     pub generated: bool,
     pub tag: String,
     pub graph: Payload,
@@ -164,19 +164,19 @@ pub struct Submit {
     pub context: Vec<u8>,
 }
 
-/// A run that takes over steps of an archived one: the next generation of a failed run, or a new
-/// run that reuses results.
+/// A run that imports steps of an archived one: the next generation of a failed run, or a new run
+/// that reuses results.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Import {
     pub submit: Submit,
     /// 0 for a new run; otherwise the archived run of the same id is continued.
     pub generation: u32,
-    /// The steps to take over, as [`retry`](crate::retry) encodes them. A step that had ended keeps
-    /// its result; of the others only the attempts are kept.
+    /// The steps to import, as encoded by [`retry`](crate::retry). An ended step keeps its result;
+    /// the others keep only their attempts.
     pub steps: Payload,
 }
 
-/// A failed step or an item of a run that goes on runs again, with all that follows from it.
+/// Retries a failed step or item of a live run, and everything downstream of it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RetryStep {
     pub request: RequestId,
@@ -209,18 +209,18 @@ pub struct WorkerHello {
     pub name: String,
     pub cpu_millis: u32,
     pub labels: Vec<(String, String)>,
-    /// The version of the worker's program, for people.
+    /// The version of the worker's binary, for display.
     pub program: String,
-    /// The version of the lease messages that it speaks.
+    /// The version of its lease protocol.
     pub protocol: u32,
-    /// Resources besides cpus, as `memory` in bytes; sorted by name.
+    /// Resources other than CPUs, such as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
-    /// Fences of earlier leases that the worker knows of. A worker that is born ready lists those
-    /// that the process before it left: `Finished` if the outcome is at hand, `Running` and
-    /// `Queued` if that process crashed while the trial ran, or may have run; else `Gone`.
+    /// Fences of earlier leases that the worker knows of. An in-process worker lists those left by
+    /// the previous process: `Finished` if the outcome is available, `Running` or `Queued` if that
+    /// process crashed while the trial was or may have been running, otherwise `Gone`.
     pub held: Vec<HeldFence>,
-    /// Set for the worker inside the process of its only coordinator: such a worker is ready at
-    /// once, with this session.
+    /// Set for the in-process worker of a standalone coordinator, which is ready immediately, with
+    /// this session.
     pub born_ready: Option<Session>,
     /// Time without contact after which its leases end; at least
     /// [`dagmar_common::limits::LOST_AFTER_MIN`], by default [`dagmar_common::limits::LOST_AFTER`].
@@ -244,7 +244,7 @@ impl Command {
         }
     }
 
-    /// Estimates the bytes that the command takes in an entry; at least half of the true number.
+    /// Estimates the command's encoded size in bytes; at least half of the actual size.
     pub fn weight(&self) -> usize {
         const FIXED: usize = 64;
         const FENCE: usize = 10;
@@ -307,7 +307,7 @@ impl Submit {
 }
 
 impl Payload {
-    /// The digest of the bytes, wherever they are.
+    /// The digest of the bytes, whether inline or staged.
     pub(crate) fn digest(&self) -> Digest {
         match self {
             Payload::Inline(bytes) => Digest::of(bytes),

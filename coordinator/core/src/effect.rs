@@ -33,9 +33,9 @@ impl Applied {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Done,
-    /// A deposed leader proposed the batch, or the command was void: ask again.
+    /// A deposed leader proposed the batch, or the command was obsolete: retry.
     Dropped,
-    /// The staged graph is still being checked, or the run has work to do first: ask again soon.
+    /// The staged graph is still being validated, or the run has pending work: retry soon.
     Later,
     Submitted {
         run: RunId,
@@ -44,8 +44,7 @@ pub enum Reply {
     Refused(Refusal),
 }
 
-/// The reason why a command changed nothing. The services turn each into a stable code and a
-/// sentence.
+/// Why a command was rejected. The services map each reason to a stable code and a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     RunIdTaken {
@@ -68,7 +67,7 @@ pub enum Refusal {
     BadSteps {
         why: String,
     },
-    /// The step of a run that goes on cannot run again now.
+    /// The step of a live run cannot be retried now.
     StepStays {
         path: String,
         why: String,
@@ -110,7 +109,7 @@ pub enum Effect {
         worker: WorkerNo,
         fence: Fence,
     },
-    /// A newer incarnation of the worker exists; every stream of the older one is told so.
+    /// A newer incarnation of the worker exists; all streams of the older one are notified.
     Stale {
         worker: WorkerNo,
     },
@@ -127,7 +126,7 @@ pub enum Effect {
 }
 
 impl Effect {
-    /// None for events, which only tell of other changes.
+    /// None for events, which only report other changes.
     fn numbers(&self) -> Option<[u64; 3]> {
         Some(match self {
             Effect::Start { worker, fence } => [1, worker.0.into(), fence.0],
@@ -144,12 +143,11 @@ impl Effect {
     }
 }
 
-/// Mixes a number into a hash.
 pub(crate) fn mix(hash: u64, number: u64) -> u64 {
     Fence(hash ^ number).hash()
 }
 
-/// A change of a run, for those who watch it.
+/// A change of a run, for watchers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RunEvent {
     RunStarted {

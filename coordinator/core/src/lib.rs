@@ -1,4 +1,4 @@
-//! The brain: the replicated state, the commands that change it, and the effects they leave.
+//! The coordinator's state machine: the replicated state, its commands, and their effects.
 
 mod apply;
 pub mod ask;

@@ -1,9 +1,8 @@
 //! The rule set of a log: the level of `apply`, and the value of every constant that it reads.
 //!
-//! Which leases are granted follows from both, and an outcome in the log names nothing but its
-//! lease. Replayed with other rules, a log would grant other leases, and steps that had finished
-//! would run again. So every leader writes its rule set into the log with `LeaderUp`, and replay
-//! uses the one that it finds there.
+//! Both determine which leases are granted, and an outcome in the log refers only to its lease.
+//! Replaying a log with other rules would grant other leases and rerun finished steps. So every
+//! leader writes its rule set into the log with `LeaderUp`, and replay uses that one.
 
 use dagmar_common::level::{self, LEVEL, LEVEL_MIN, TEST_LEVEL};
 use dagmar_common::limits;
@@ -45,9 +44,9 @@ fn checked<T: Constant>(number: u64) -> Option<T> {
     (1..=T::MAX).contains(&number).then(|| T::from_number(number))
 }
 
-/// Declares the constants: the number of each in the log, which is never given twice, its value in
-/// this build, and its value in logs that do not name it. The latter never changes. For a constant
-/// that is new it is the value with which `apply` does what it did before.
+/// Declares the constants: each one's id in the log (never reused), its value in this build, and
+/// its baseline for logs that omit it. The baseline never changes; for a new constant it is the
+/// value that preserves the previous behaviour of `apply`.
 macro_rules! constants {
     ($(
         $(#[$doc:meta])*
@@ -70,7 +69,7 @@ macro_rules! constants {
                 Ruleset { level: 1, $( $name: $baseline, )* }
             }
 
-            /// The constants that a log has to name, by their numbers.
+            /// The constants that differ from their baseline, by id.
             pub(crate) fn named(&self) -> Vec<(u8, u64)> {
                 let (baseline, mut named) = (Ruleset::baseline(), Vec::new());
                 $( if self.$name != baseline.$name {
@@ -79,7 +78,7 @@ macro_rules! constants {
                 named
             }
 
-            /// Sets a constant; None if its number is unknown or the value is out of range.
+            /// Sets a constant; None if its id is unknown or the value is out of range.
             fn set(&mut self, place: u8, number: u64) -> Option<()> {
                 match place {
                     $( $place => self.$name = checked(number)?, )*
@@ -96,9 +95,9 @@ constants! {
     1 edges_per_unit: u32 = limits::EDGES_PER_UNIT, baseline 64;
     /// Results of map items that are merged for one unit.
     2 merged_per_unit: u32 = 8, baseline 8;
-    /// Units of one run's turn on the agenda while other runs wait for theirs.
+    /// Units of one run's turn on the agenda while other runs are waiting.
     3 turn_units: u32 = 64, baseline 64;
-    /// While runs have an agenda, verifying staged graphs gets one part in so many of it.
+    /// While runs have an agenda, validating staged graphs gets 1/n of the units.
     4 staged_share: u32 = 4, baseline 4;
     5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, baseline 512 << 10;
     6 request_memory: Span = limits::REQUEST_MEMORY, baseline Span::from_secs(24 * 3_600);
@@ -111,7 +110,7 @@ constants! {
     13 ahead: u32 = limits::AHEAD_MAX, baseline 2_048;
     14 ahead_span: Span = limits::AHEAD_SPAN, baseline Span::from_millis(100);
     15 ahead_trial: Span = limits::AHEAD_TRIAL_MAX, baseline Span::from_secs(1);
-    /// A new sample weighs one part in so many of a class's mean time.
+    /// A new sample has weight 1/n in a class's mean run time.
     16 mean_weight: u32 = 8, baseline 8;
     17 reserve_after: Span = limits::RESERVE_AFTER, baseline Span::from_secs(60);
     18 lost_after: Span = limits::LOST_AFTER, baseline Span::from_secs(300);
@@ -137,7 +136,7 @@ impl Ruleset {
         setting.unwrap_or(self.lost_after).max(self.lost_after_min)
     }
 
-    /// The rule set that a log names; None if this build does not know it.
+    /// The rule set recorded in a log; None if this build does not support it.
     pub(crate) fn from_named(level: u32, named: &[(u8, u64)]) -> Option<Self> {
         let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
         named.iter().try_for_each(|(place, number)| ruleset.set(*place, *number))?;

@@ -1,4 +1,4 @@
-//! A step or an item that runs again while its run goes on, planned like the retry of an ended run.
+//! Retrying a step or item of a live run, planned like the retry of an ended run.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl State {
                 Ok(slot) => slot,
                 Err(refusal) => return Reply::Refused(refusal),
             };
-            // Only the consequences of decided ends can be taken back.
+            // An end can be undone only once all its consequences are applied.
             if !state.runs.get(slot).agenda.is_empty() {
                 return Reply::Later;
             }
@@ -48,7 +48,7 @@ impl State {
         })
     }
 
-    /// Finds the part of the run to begin anew, and the records of what is kept in it.
+    /// Finds the part of the run to restart, and the records to reuse in it.
     fn plan_again(&self, slot: u32, path: &str) -> Result<(Part, Plan), String> {
         let run = self.runs.get(slot);
         let part = run.part_around(path)?;

@@ -1,4 +1,4 @@
-//! The agenda: runs with something left to do take short turns, round robin, within one budget.
+//! The agenda: runs with pending work take short turns, round robin, within one budget.
 
 use crate::effect::Applied;
 use crate::rules::EntryContext;

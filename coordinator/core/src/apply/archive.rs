@@ -21,7 +21,7 @@ impl State {
         }
     }
 
-    /// Takes the run out of every scheduling class.
+    /// Removes the run from every scheduling class.
     pub(super) fn leave_classes(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         for queue in &mut run.queues {

@@ -1,4 +1,4 @@
-//! Stopping a run: for good with a cancel, which also ends running trials, or for a while.
+//! Cancelling, pausing and resuming runs.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ impl State {
             if !is_second {
                 state.stop(slot, StopReason::Cancelled { reason: reason.into() });
             } else if !row.graph.closings.is_empty() && !row.ends_now {
-                // Closing steps go on after the first cancel, and end with the second.
+                // Closing steps survive the first cancel and end with the second.
                 state.runs.get_mut(slot).ends_now = true;
                 state.sweep(slot);
             }
@@ -73,14 +73,14 @@ impl State {
         self.sweep(slot);
     }
 
-    /// Ends what waits, and cancels what runs.
+    /// Queues a sweep, which ends waiting nodes and cancels running ones.
     fn sweep(&mut self, slot: u32) {
         self.runs.get_mut(slot).agenda.push(AgendaItem::Sweep { row: 0 });
         self.touch(slot);
         self.enter_round(slot);
     }
 
-    /// Lets the scheduler look at the queues of a run again.
+    /// Makes the scheduler re-examine the run's queues.
     fn touch(&mut self, slot: u32) {
         let run = self.runs.get_mut(slot);
         if !run.is_touched {

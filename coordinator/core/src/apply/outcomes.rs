@@ -14,7 +14,7 @@ use crate::state::lease::LeaseRow;
 use crate::state::run::{Larger, ReadyQueue};
 use crate::state::worker::Readiness;
 
-/// The memory that a trial asks for after it ran out of memory and had asked for none.
+/// The memory request after an out-of-memory failure of a trial that had requested none.
 const FIRST_MEMORY_BYTES: u64 = 1 << 30;
 
 impl State {
@@ -61,8 +61,8 @@ impl State {
         self.enter_round(lease.slot);
     }
 
-    /// Makes the queue in which a trial that had too little memory waits for more, up to what a
-    /// worker has; None if it had the most.
+    /// Prepares the queue for retrying an out-of-memory trial with more memory, up to the largest
+    /// worker's; None if it already had that much.
     fn prepare_larger(&mut self, entry: EntryContext, lease: &LeaseRow) -> Option<Larger> {
         let class = &self.schedule.classes[lease.class as usize];
         let asked = amount_of(&class.placement.amounts, MEMORY);
@@ -115,7 +115,7 @@ impl State {
         self.enter_round(lease.slot);
     }
 
-    /// Makes the queue in which the trial waits if this crash is one after which it runs alone.
+    /// Creates the isolation queue if the trial must run in isolation after this crash.
     fn prepare_alone(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse<'_>) {
         let run = self.runs.get_mut(lease.slot);
         let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(lapse.counts());
@@ -149,7 +149,7 @@ impl State {
         for Returned { fence, started, staging_failure } in returned {
             let its_own = self.leases.live(fence).filter(|row| row.worker == worker);
             if let Some(lease) = its_own {
-                // The worker returned it unasked and unstarted, so it cannot start this trial now.
+                // The worker returned it unstarted without a recall, so it cannot start it now.
                 let waits = !started && !lease.is_recalled;
                 let counts = started && had_cpus.contains(&fence);
                 let lapse = match staging_failure.as_deref() {
@@ -164,8 +164,8 @@ impl State {
         Reply::Done
     }
 
-    /// The leases of `worker` that had its cpus. A supervisor is handed more than it can run, and
-    /// all of that comes back as started when it dies, but only these may be to blame.
+    /// The leases of `worker` that occupied CPUs. A supervisor is sent more than it can run, and
+    /// all are returned as started when it dies, but only these can have caused the crash.
     fn with_cpus(&self, worker: WorkerNo, returned: &[Returned]) -> BTreeSet<Fence> {
         if !returned.iter().any(|one| one.started) {
             return BTreeSet::new();

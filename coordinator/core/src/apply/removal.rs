@@ -1,4 +1,4 @@
-//! Ending a worker on request: drain, removal, and the workers left behind by a restore.
+//! Draining and removing workers, including those left over after a restore.
 
 use dagmar_common::ids::{ClusterId, Fence, WorkerId, WorkerNo};
 use dagmar_common::time::WallTime;
@@ -69,7 +69,7 @@ impl State {
         out.effects.push(Effect::Stale { worker });
     }
 
-    /// Remembers a removed member for ever: there are few, and a certificate can be old.
+    /// Revocations are kept forever: there are few, and certificates can be long-lived.
     pub(super) fn expel(&mut self, member: &str, until: WallTime) -> Reply {
         let latest = self.revocations.entry(member.into()).or_default();
         *latest = until.max(*latest);

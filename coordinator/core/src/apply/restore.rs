@@ -1,4 +1,5 @@
-//! A restored state before its log begins: what the old cluster did, or may have done, since.
+//! Adjusts a restored state, before its log starts, for what the old cluster may have done since
+//! the backup.
 
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, RunNo};
@@ -8,19 +9,19 @@ use dagmar_common::time::WallTime;
 use crate::state::timer::Due;
 use crate::state::{RunPlace, State, Summary};
 
-/// More leases than a cluster grants in an average second.
+/// An upper bound on the average number of leases that a cluster grants per second.
 const FENCES_A_SECOND: u64 = 1 << 16;
 
 impl State {
-    /// Leaves out the fences that an earlier restore of the same backup may have granted: that one
-    /// began the same epoch. Only for a state that no other replica has yet.
+    /// Skips the fences that an earlier restore of the same backup may have granted, since it
+    /// started the same epoch. Only for a state that is not replicated yet.
     pub fn skip_fences_until(&mut self, now: WallTime) {
         self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_A_SECOND;
     }
 
-    /// Notes that the old cluster has archived this generation of a run: nothing of it runs again,
-    /// and its name is taken. Only for a state that `Restored` has just left without live leases,
-    /// and that no other replica has yet.
+    /// Records that the old cluster archived this generation of a run: it does not run again, and
+    /// its id is taken. Only for a state that is not replicated yet and whose leases `Restored` has
+    /// just ended.
     pub fn has_ended_since(
         &mut self,
         (run, generation): (&RunId, u32),
@@ -44,7 +45,7 @@ impl State {
         }
     }
 
-    /// Takes a run out of the state, with everything that points to the run.
+    /// Removes a run and all references to it from the state.
     fn abandon(&mut self, slot: u32) {
         let number = self.runs.get(slot).number;
         assert_eq!(self.runs.get(slot).leases, 0, "a restore has ended all leases");
@@ -64,8 +65,8 @@ impl State {
         self.runs.archive(slot);
     }
 
-    /// The runs that may yet start a step with `idempotent: false`, each with the outermost steps
-    /// that are such a step or may hold one.
+    /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
+    /// that are or may contain such a step.
     pub fn unrepeatable_steps(&self) -> Vec<(RunId, Vec<String>)> {
         let going_on = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
         let steps = going_on.map(|(_, run)| {
@@ -82,7 +83,7 @@ impl State {
 fn runs_once(graph: &Graph, kind: NodeKind) -> bool {
     match kind {
         NodeKind::Task(task) => graph.task(task).care.once,
-        // A step may have written anything since.
+        // A generated section may contain anything.
         NodeKind::Composite(number) if graph.composite(number).is_written() => true,
         NodeKind::Composite(number) => graph.composite(number).sections().into_iter().any(|body| {
             let body = graph.section(body);

@@ -1,4 +1,4 @@
-//! Submitting a run: once for each request, under a free run id.
+//! Submitting a run: deduplicated by request id, under an unused run id.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::state::{RunPlace, State};
 use crate::stored;
 
 impl State {
-    /// Keeps a run that begins by itself.
+    /// Stores or removes a schedule.
     pub(super) fn recur(&mut self, name: &str, kept: Option<Vec<u8>>) -> Reply {
         match kept {
             Some(kept) => drop(self.recurring.insert(name.into(), kept.into())),
@@ -37,7 +37,7 @@ impl State {
         self.once(entry, submit.request, content, |state| state.begin_run(entry, submit, None, out))
     }
 
-    /// Begins the run, unless its staged graph is still being checked. `imported` has the
+    /// Starts the run, unless its staged graph is still being validated. `imported` has the
     /// generation and the steps of an import.
     pub(super) fn begin_run(
         &mut self,
@@ -55,7 +55,8 @@ impl State {
         }
     }
 
-    /// Answers a known request with its first reply; acts on a new one and remembers the reply.
+    /// Returns the original reply for a repeated request; otherwise runs `act` and stores its
+    /// reply.
     pub(super) fn once(
         &mut self,
         entry: EntryContext,
@@ -143,7 +144,7 @@ impl State {
         if !submit.generated {
             return Err(Refusal::RunIdTaken { run: wanted.clone() });
         }
-        // The run's own number is free unless somebody asked for that very name.
+        // The run's own number is free unless somebody explicitly chose that id.
         let suffixes =
             (2..2 + u64::from(self.ruleset.run_id_suffixes)).chain([self.last_run.0 + 1]);
         let suffixed = suffixes.map(|number| RunId::new(&format!("{wanted}-{number}")));
@@ -153,15 +154,15 @@ impl State {
         free.next().ok_or_else(|| Refusal::RunIdTaken { run: wanted.clone() })
     }
 
-    /// Returns the graph, shared with live runs of the same graph. The payload is always decoded
-    /// and judged before a shared graph is looked up. Whether a shared graph is still in memory is
-    /// not part of the state: a snapshot being written may hold it on one replica alone.
+    /// Returns the graph, shared with live runs that use the same one. A staged payload is always
+    /// validated and consumed before the lookup, because whether a shared graph is still in memory
+    /// is not replicated state: a snapshot being written may hold it on one replica only.
     fn shared_graph(&mut self, payload: Payload) -> Result<Arc<SharedGraph>, Refusal> {
         let shared = |state: &State, digest: Digest| {
             state.runs.graphs.get(&digest).and_then(std::sync::Weak::upgrade)
         };
         let (digest, graph) = match payload {
-            // The same bytes as a running graph's need no second check.
+            // Bytes identical to those of a graph in memory need no second validation.
             Payload::Inline(bytes) => {
                 let digest = Digest::of(&bytes);
                 if let Some(shared) = shared(self, digest) {
@@ -178,7 +179,7 @@ impl State {
         Ok(shared(self, digest).unwrap_or_else(|| Arc::new(SharedGraph::new(graph, digest))))
     }
 
-    /// Checked for both payloads first, so that neither leaves the staging alone.
+    /// Checked for all payloads up front, so that none is consumed unless all are available.
     fn is_there(&self, payload: &Payload, part: StagedPart) -> Result<(), Refusal> {
         match payload {
             Payload::Staged(digest) if !self.staging.is_ready(*digest, part) => {
@@ -270,7 +271,7 @@ fn new_run(
     }
 }
 
-/// Digest of the request's content, so that a request id cannot return with other content.
+/// Digest of the request's content, to detect a request id reused with other content.
 pub(super) fn content_of(submit: &Submit) -> Digest {
     let mut bytes = b"submit\0".to_vec();
     bytes.extend_from_slice(&submit.graph.digest().0);

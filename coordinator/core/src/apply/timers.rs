@@ -8,8 +8,8 @@ use crate::state::run::StopReason;
 use crate::state::timer::Due;
 
 impl State {
-    /// Fires due timers within the units that the commands left, but always some: full entries must
-    /// not hold up all timers. Timers left over stay due, so the next deadline is now.
+    /// Fires due timers within the units that the commands left, but always some, so that full
+    /// entries cannot starve them. The rest stay due, so the next deadline is now.
     pub(super) fn due_timers(&mut self, entry: EntryContext, units: &mut u32, out: &mut Applied) {
         let entry_units = self.ruleset.entry_units;
         let end = entry_units.max(*units + entry_units / 4);

@@ -1,4 +1,4 @@
-//! The life of a worker in the state: hello, ready, suspended, lost.
+//! The lifecycle of a worker: hello, ready, suspended, lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::state::State;
 use crate::state::worker::{Readiness, Reign, WorkerRow};
 
 impl State {
-    /// Suspends every worker until it is ready under this leader, and repeats the effects that no
-    /// hello would repeat.
+    /// Suspends every worker until it is ready under this leader, and re-emits the effects that
+    /// hellos do not restore.
     pub(super) fn leader_is_up(
         &mut self,
         entry: EntryContext,
@@ -74,7 +74,7 @@ impl State {
         let before = row.leaves_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
         for (_, time) in resources.iter_mut().filter(|(name, _)| name == STAY) {
-            // A worker that connects again says once more what was left at its start.
+            // A reconnecting worker repeats the lifetime that it had left at its start.
             *time = before.map_or(entry.now + Span(*time), |before| before).0;
         }
         row.resources = resources.into();
@@ -93,7 +93,7 @@ impl State {
                     (Some(_), Some(HeldAs::Finished)) => continue,
                     (Some(_), held) => died_with_its_coordinator(held.copied(), is_charged),
                     (None, Some(_)) => continue,
-                    // The worker would list the trial if that had begun.
+                    // The worker would list the trial if it had started.
                     (None, None) if remembers => {
                         Loss { started: false, counts: false, may_run_for: None }
                     }
@@ -143,8 +143,7 @@ impl State {
         worker
     }
 
-    /// Makes the worker ready. Lapsed leases that it still holds become its own again, or are
-    /// killed.
+    /// Marks the worker as ready. Lapsed leases that it still holds are regained or killed.
     pub(super) fn worker_ready(
         &mut self,
         entry: EntryContext,
@@ -188,7 +187,7 @@ impl State {
         let may_share =
             class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
         let has_cpus = row.ahead == 0 && class.is_some_and(|class| class.room(row) > 0);
-        // Only cpus are handed on at a worker, from the oldest lease to the next.
+        // A queued lease can wait only for CPUs, not for other resources.
         let may_wait = class.is_some_and(|class| class.placement.amounts.is_empty());
         if !has_room || !may_share || !(has_cpus || may_wait) || !self.waits_under(worker, fence) {
             return false;
@@ -238,9 +237,9 @@ impl State {
         }
     }
 
-    /// Ends the leases whose worker has been away for their `lost_after` of log time; with the last
-    /// one the worker is lost. Dropped if it is too early, or if the entry has no room for all of
-    /// the leases: the leader asks again, and the command comes first in a later entry.
+    /// Ends the leases whose worker has been disconnected for their `lost_after` of log time; with
+    /// the last one the worker is lost. Dropped if it is too early or the entry lacks the units for
+    /// all leases: the leader retries, and the command comes first in a later entry.
     pub(super) fn worker_lost(
         &mut self,
         entry: EntryContext,
@@ -290,8 +289,8 @@ impl State {
     }
 }
 
-/// A lease of a worker that lives in the process of its only coordinator. That process died and all
-/// that ran was killed before this one began, so there is nothing to wait for.
+/// The loss of a lease of the in-process worker. The previous process died and its trials were
+/// killed before this one started, so there is nothing to wait for.
 fn died_with_its_coordinator(held: Option<HeldAs>, had_cpus: bool) -> Loss {
     let (started, counts) = match held {
         Some(HeldAs::Running) => (true, true),

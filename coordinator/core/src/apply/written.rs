@@ -1,5 +1,5 @@
-//! Answers of the leader: sections that steps wrote, which become part of the run's graph, and long
-//! lists.
+//! Applies the leader's answers, including generated sections, which extend the run's graph, and
+//! long lists.
 
 use std::sync::Arc;
 
@@ -14,8 +14,7 @@ use crate::state::State;
 use crate::state::run::SharedGraph;
 
 impl State {
-    /// Takes the answer to the question of the node at `row`. A late one, to a question that is not
-    /// open any more, is dropped.
+    /// Applies the answer to the question of the node at `row`; dropped if the question is closed.
     pub(super) fn decided(
         &mut self,
         entry: EntryContext,
@@ -31,7 +30,7 @@ impl State {
         }
         let verdict = match verdict {
             Verdict::List(payload) => {
-                // The leader sends a payload again that was lost in a change of leader.
+                // If a leader change lost the payload, the leader sends it again.
                 let Ok(text) = self.payload(payload) else { return Reply::Dropped };
                 let digest = Digest::of(&text);
                 match String::from_utf8(text) {
@@ -54,7 +53,7 @@ impl State {
         Reply::Done
     }
 
-    /// Gives the run a graph in which the composite at `row` can run the section.
+    /// Extends the run's graph with the section for the composite at `row`.
     fn add_section(
         &mut self,
         entry: EntryContext,

@@ -1,4 +1,4 @@
-//! Steps that wait until somebody approves them.
+//! Steps that wait for an approval.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ impl RunRow {
         Some(words::asks(&path_of(self, *first), self.awaiting_approval.len()))
     }
 
-    /// The question to people with the command that answers it; empty for other nodes.
+    /// The approval prompt and the command that answers it; empty for other nodes.
     pub(super) fn asks_for_approval(&self, row: u32) -> String {
         let Some(message) = self.approval(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", shown(message)) };
@@ -63,7 +63,7 @@ impl RunRow {
         format!("waits for `dagmar approve {step}`{message}")
     }
 
-    /// The question to people for which the node at `row` waits.
+    /// The prompt of the approval for which the node at `row` waits.
     pub(crate) fn approval(&self, row: u32) -> Option<&str> {
         if !self.awaiting_approval.contains(&row) {
             return None;

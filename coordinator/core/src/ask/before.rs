@@ -1,4 +1,4 @@
-//! How the steps before a handler or a closing step have ended, for the step itself.
+//! The results of preceding steps, as passed to a failure handler or a closing step.
 
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
@@ -14,7 +14,7 @@ use crate::state::group::GroupRow;
 use crate::state::node::{NONE, NodeMarks, PastNode};
 use crate::state::run::{Context, RunRow, StopReason};
 
-/// The longest list in which items are looked for.
+/// The size in bytes of the longest list that is searched for an item.
 const SEARCHED_MAX: usize = 64 << 10;
 
 /// Failed steps, found depth first.
@@ -55,7 +55,7 @@ impl RunRow {
         for no in rows.nodes().filter(|no| closes || is_handled(*no)) {
             failures.node(source, section, no, &frame.indices);
         }
-        // A later step of a handler's chain follows no failure itself.
+        // A later step in a handler's chain does not directly follow a failure.
         if !closes && failures.told.is_empty() {
             return None;
         }
@@ -71,7 +71,7 @@ impl RunRow {
 }
 
 impl Context {
-    /// The steps before one that runs alone, as they had ended in another run.
+    /// The preceding steps of a step that runs on its own, as they ended in another run.
     fn before(&self) -> Option<Before> {
         let steps = self.fields.preceding_steps.as_ref()?;
         Some(Before {
@@ -92,7 +92,7 @@ impl Failures<'_> {
         if matches!(kind, NodeKind::Composite(_)) && facts.group != NONE {
             self.group(facts.group);
         }
-        // A composite is only told by itself if nothing in it has failed.
+        // A composite itself is reported only if nothing in it failed.
         if self.told.len() == before {
             self.tell(source, section, no, &facts, indices);
         }
@@ -100,7 +100,7 @@ impl Failures<'_> {
 
     fn group(&mut self, group: u32) {
         let row = self.run.groups.get(group);
-        // In the order of items, not in that in which they have ended.
+        // In item order, not in order of completion.
         for place in row.order.iter().filter(|place| **place != NONE) {
             let past = row.past.get(*place);
             if self.told.len() == FAILURES_TOLD_MAX {
@@ -132,7 +132,7 @@ impl Failures<'_> {
     ) {
         let path = self.run.graph.graph.path(section, no, indices);
         let trial = (facts.trials != NONE).then(|| self.run.trials.get(facts.trials));
-        // Attempts of earlier generations. The last of them is the failure that a retry has kept.
+        // Attempts of earlier generations. The last one is the failure that a retry reused.
         let earlier = self.run.imported(section, no, indices);
         let earlier = earlier.and_then(|mut earlier| earlier.attempts.pop());
         let mut number = earlier.as_ref().map_or(0, |earlier| earlier.number);
@@ -172,7 +172,7 @@ impl RunRow {
     }
 }
 
-/// The text of an item; None if the list is so long that a search would take time.
+/// The text of an item; None if the list is too long to search.
 fn item(row: &GroupRow, frame: u32) -> Option<String> {
     let list = row.items.spelled();
     if list.len() > SEARCHED_MAX {

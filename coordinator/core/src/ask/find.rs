@@ -1,4 +1,4 @@
-//! Lookup of the place in a run that a path such as `map.3.step` names.
+//! Resolves a path such as `map.3.step` within a run.
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::SectionNo;
@@ -12,7 +12,7 @@ pub(crate) enum Found {
     Row(u32),
     /// A node of a frame that has ended.
     Past { status: NodeStatus },
-    /// A node of a frame that has no frame yet.
+    /// A node of a frame that is not open yet.
     Unopened { group: u32 },
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn find(run: &RunRow, path: &str) -> Option<Found> {
             return None;
         }
         let row = run.groups.get(group);
-        // A composite runs one of the sections that were written for it.
+        // A composite runs only one of the sections that were generated for it.
         let mut frames = composite.frames(key).into_iter();
         let (item, body) = frames.find(|(_, body)| !composite.is_written() || *body == row.body)?;
         let item = match composite.reducer() == Some(body) {

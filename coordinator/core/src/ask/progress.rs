@@ -1,4 +1,4 @@
-//! Progress of a run's root steps, as one screen shows them.
+//! Progress of a run's top-level steps.
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Fence, NodeNo, SectionNo};

@@ -21,7 +21,7 @@ use crate::state::run::{RunRow, StopReason};
 pub struct Question {
     pub run: RunNo,
     pub node: u32,
-    /// Names this question in the answer: rows are used again.
+    /// Identifies this question in the answer, since rows are reused.
     pub ticket: u64,
     pub asked: Asked,
 }
@@ -37,11 +37,11 @@ pub enum Asked {
         /// The value of `failure()`.
         fails: bool,
     },
-    /// The decision of a person, whom the leader only notifies.
+    /// A user's decision; the leader only sends notifications.
     Approval { message: String },
     /// The text of the list that a map iterates over.
     List { text: Digest },
-    /// The graph of a section that a step wrote.
+    /// The graph of a section that a step generated.
     Section {
         value: Value,
         /// Where the secrets of the section are looked up.
@@ -87,7 +87,7 @@ impl State {
         let state =
             |no: &NodeNo| (section.name(*no).to_owned(), row.nodes.get(frame.row(*no)).status);
         let when = condition.when.clone()?;
-        // The search goes over the whole section.
+        // The search covers the whole section, so skip it unless needed.
         let needs_failure = when.contains("failure");
         Some(question(Asked::Condition {
             parameters: scope::of(row, node),
@@ -101,7 +101,7 @@ impl State {
     }
 }
 
-/// Whether the section of a node failed, closing steps aside.
+/// Whether the section of a node failed, ignoring closing steps.
 fn fails(run: &RunRow, node: u32) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
     frame.marks.has(FrameMarks::FAILED_BEFORE_END) || run.stop == Some(StopReason::TimeLimit)

@@ -1,4 +1,4 @@
-//! The queue of the whole cluster: steps that wait for a worker, by what they ask for.
+//! The cluster-wide queue: steps that wait for a worker, grouped by their requirements.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,25 +13,25 @@ use crate::state::lease::LeaseRow;
 use crate::state::run::RunRow;
 use crate::state::worker::Readiness;
 
-/// Steps with equal requirements that would start at once if there were workers enough.
+/// Steps with equal requirements that would start immediately if there were enough workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     pub cpu_millis: u32,
-    /// The priority counts for nothing here, and is 0.
+    /// The priority is ignored here, and is 0.
     pub placement: Placement,
     pub steps: u64,
     /// The longest time limit among them; None if a step has none.
     pub time_limit: Option<Span>,
-    /// The workers that take none of these steps now, by the reason.
+    /// Why no worker takes these steps now.
     pub workers: Passed,
 }
 
-/// Numbers of workers.
+/// Numbers of unavailable workers, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Passed {
-    /// Workers with other steps, which take these when there is room.
+    /// Workers that take these steps once they have capacity.
     pub busy: u32,
-    /// Workers that do not have so much, even when idle.
+    /// Workers that are too small even when idle.
     pub too_small: u32,
     /// Workers that lack a label.
     pub unlabelled: u32,
@@ -46,7 +46,7 @@ impl State {
         self.demand_by(false)
     }
 
-    /// The same; with `by_time_limit`, steps with different time limits are counted apart.
+    /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
     pub fn demand_by(&self, by_time_limit: bool) -> Vec<Demand> {
         let mut kinds: BTreeMap<(u32, Placement, Option<Span>), Demand> = BTreeMap::new();
         for ((slot, place), steps) in self.waiting() {
@@ -72,12 +72,12 @@ impl State {
         kinds
     }
 
-    /// The number of waiting trials in each queue, by the slot of the run and the queue's place.
+    /// The number of waiting trials in each queue, by run slot and queue index.
     fn waiting(&self) -> BTreeMap<(u32, usize), u64> {
         let mut waiting = BTreeMap::new();
         let mut mutexes = BTreeSet::new();
         for (slot, run) in self.runs.live() {
-            // Queues of a run that stops have no key.
+            // Queues of a stopping run have no key.
             let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
             for (place, queue) in queues {
                 let steps = match self.schedule.classes[queue.class as usize].mutex {
@@ -132,7 +132,7 @@ impl State {
 
 /// The longest time limit of the tasks of a queue; None if one has none.
 fn time_limit(run: &RunRow, queue: usize) -> Option<Span> {
-    // Trials that run alone have a queue of their own, and tasks name the usual one.
+    // Isolated trials have their own queue, but tasks refer to the regular one.
     let usual = run.queues.iter().position(|usual| usual.alone == Some(queue as u32));
     let usual = usual.unwrap_or(queue) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);

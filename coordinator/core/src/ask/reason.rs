@@ -1,4 +1,4 @@
-//! The reason why a step ended as it did, in a few words.
+//! A short description of why a step ended.
 
 use dagmar_common::error::shown;
 use dagmar_common::graph::{CompositeMode, Given, NodeKind};
@@ -13,7 +13,7 @@ use crate::state::node::{NONE, PastNode, Why};
 use crate::state::run::RunRow;
 
 impl RunRow {
-    /// Empty if the trials of the step tell it.
+    /// Empty if the step's trials show the reason.
     pub(super) fn reason(
         &self,
         source: Source,
@@ -72,7 +72,7 @@ impl RunRow {
             Why::BadCondition => format!("its condition has no value: {}", fault()),
             Why::BadSection => format!("its section cannot run: {}", fault()),
             Why::TooLate => "it had no time left after the stop".into(),
-            // The reason stands in the imported record.
+            // The reason is in the imported record.
             Why::Kept => String::new(),
             Why::Unknown => "it may have run, and may not be started twice".into(),
         }
@@ -88,7 +88,7 @@ impl RunRow {
         self.approvals.get(&*self.graph.graph.path(section, no, indices))
     }
 
-    /// The parameter that a composite looks at before it opens a frame.
+    /// The parameter that a composite reads before it opens a frame.
     fn parameter_of(&self, kind: NodeKind) -> Option<&str> {
         let NodeKind::Composite(composite) = kind else { return None };
         match &self.graph.graph.composite(composite).mode {
@@ -140,7 +140,7 @@ impl RunRow {
     }
 }
 
-/// The parameters whose values a section is used with.
+/// The parameters that a section's `with` refers to.
 fn taken_from(with: &[Given]) -> Vec<String> {
     let from = with.iter().filter_map(|given| match given {
         Given::Parameter { from, .. } => Some(format!("`{from}`")),

@@ -53,7 +53,7 @@ struct Block {
     section: SectionNo,
     next: u32,
     indices: Arc<[u32]>,
-    /// Views of the composites around this frame, the outermost first.
+    /// Views of the enclosing composites, outermost first.
     around: Arc<[View]>,
     seen: Seen,
 }
@@ -72,11 +72,11 @@ struct Items {
     next: u32,
     /// Offset of item `next` in the text of the list.
     cursor: u32,
-    /// The current range of items that ended alike, and its end.
+    /// The current range of identically ended items, and its end.
     range: Option<(Source, u32)>,
     /// Open frames by item.
     open: BTreeMap<u32, u32>,
-    /// Views of the composites around the items, the outermost first.
+    /// Views of the enclosing composites, outermost first.
     around: Arc<[View]>,
 }
 
@@ -198,7 +198,7 @@ impl Items {
         Next::Frame(frame, block)
     }
 
-    /// Items that ended alike, as one record; the rest of a long range follows in the next one.
+    /// One record for identically ended items; a long range continues in the next record.
     fn alike(
         &mut self,
         state: &State,
@@ -353,7 +353,7 @@ impl RunRow {
             });
         } else if matches!(facts.status, NodeStatus::Succeeded | NodeStatus::Failed) {
             let rest = trials.first().and_then(|trial| trial.rest.as_deref());
-            // A failed step hands on files alone.
+            // The parameters of a failed step are discarded.
             let counts = |name: &str| {
                 let is_success = facts.status == NodeStatus::Succeeded;
                 is_success || OutputKind::of(name).survives_failure()
@@ -404,7 +404,7 @@ impl RunRow {
         }
     }
 
-    /// The patterns of the files that a task gets.
+    /// The patterns of a task's input files.
     fn got(&self, kind: NodeKind) -> Vec<Pattern> {
         let NodeKind::Task(task) = kind else { return Vec::new() };
         let patterns = self.graph.tasks[task.0 as usize].catalog.got();
@@ -430,7 +430,7 @@ impl RunRow {
             began: WallTime::default(),
             took: Span::default(),
             worker: worker_name(state, lease.worker),
-            // The fence alone: the place of the output is known when the attempt has ended.
+            // Only the fence: the location of the output is known once the attempt has ended.
             log: Some(LogPlace { fence: Fence(node.fence), ..LogPlace::default() }),
             last_lines: Arc::default(),
             parameters,

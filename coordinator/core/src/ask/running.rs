@@ -14,13 +14,13 @@ use crate::state::run::RunRow;
 pub struct RunningTrials {
     /// Trials that have started and were not reported, with their start time if it was reported.
     trials: BTreeMap<Fence, Option<WallTime>>,
-    /// The leader's clock. The time of the state stands still while nothing enters the log.
+    /// The leader's clock. The state's time advances only with log entries.
     pub now: LogTime,
 }
 
 impl RunningTrials {
-    /// Takes trials for running that were granted cpus and whose worker is away: a new leader has
-    /// not heard of their starts, and a step that runs must not look idle.
+    /// Assumes that trials with CPUs on a disconnected worker are running: a new leader has not
+    /// been told of their starts, and a running step must not look idle.
     pub fn presume(&mut self, state: &State) {
         let numbered = (0..).map(WorkerNo).zip(&state.workers.rows);
         let away =

@@ -1,5 +1,5 @@
-//! The values that a node sees: outputs of its ancestors, over what its frame gives, over the view
-//! of the composites around it.
+//! The values that a node sees, by precedence: outputs of its ancestors, the values of its frame,
+//! and the views of the enclosing composites.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) fn find(run: &RunRow, row: u32, name: &str) -> Option<Value> {
     }
 }
 
-/// Finds one value as a step behind all others of the frame would see it.
+/// Finds one value as a step after all others of the frame would see it.
 pub(crate) fn find_at_end(run: &RunRow, frame: u32, name: &str) -> Option<Value> {
     let frame = run.frames.get(frame);
     match frame.result.get(name) {
@@ -59,7 +59,7 @@ fn told(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<
     given.get(name).map(|(_, value)| value.clone())
 }
 
-/// The whole scope of the node at `row`, as a chain that shares what it can.
+/// The full scope of the node at `row`, as a chain that shares its outer parts.
 pub(crate) fn of(run: &RunRow, row: u32) -> Scope {
     let node = run.nodes.get(row);
     Scope { overlay: node.view.clone(), base: Some(base(run, node.frame)) }
@@ -76,8 +76,8 @@ fn base(run: &RunRow, frame: u32) -> Arc<Scope> {
     Arc::new(Scope { overlay: own(run, frame), base: Some(shared.clone()) })
 }
 
-/// The values that a frame gives to its steps: an item with its index, what earlier iterations
-/// wrote, or what a section is used with.
+/// The values that a frame provides to its steps: an item and its index, the outputs of earlier
+/// iterations, or the arguments of a section.
 pub(crate) fn own(run: &RunRow, frame: &FrameRow) -> View {
     let group = run.groups.get(frame.group);
     let (item_name, index_name) = names(run, group, frame);

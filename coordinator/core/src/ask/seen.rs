@@ -1,4 +1,4 @@
-//! The values that an attempt saw, for its record: parameters that steps wrote, and files it got.
+//! The inputs recorded for an attempt: parameters written by steps, and input files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,28 +9,27 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, View};
 
-/// The memory of the records of one frame.
+/// Deduplication state for the records of one frame.
 #[derive(Default)]
 pub(super) struct Seen {
     /// Parameters already written to a record of this frame: name, and rank of the writer.
     told: BTreeSet<(Arc<str>, Rank)>,
     /// Subtrees of views already written whole, by identity; they are skipped.
     passed: BTreeSet<usize>,
-    /// No other record of this frame is asked for. A watcher gets one at each change, so its cost
-    /// must not grow with the number of parameters.
+    /// Whether only one record of this frame is requested. Watchers get one on every change, so its
+    /// cost must not grow with the number of parameters.
     pub is_alone: bool,
 }
 
 impl Seen {
-    /// Notes the outputs that a record of this frame names.
+    /// Marks the outputs of a record of this frame as emitted.
     pub fn wrote<'a>(&mut self, outputs: impl Iterator<Item = (&'a Arc<str>, Rank)>) {
         self.told.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
     }
 
-    /// All that a step saw beyond the run's initial values. Where that is too much, only what no
-    /// earlier record of this frame has written: a long chain would otherwise repeat it at every
-    /// link. A record that stands alone has nothing of it then. Of files, only those that the
-    /// patterns in `got` choose.
+    /// Everything a step saw beyond the run's initial values. If that is too large, only what no
+    /// earlier record of this frame contains, or a long chain would repeat it at every step; a
+    /// single record then gets none of it. Files are included only if they match `input_patterns`.
     pub fn by(&mut self, around: &[View], view: &View, got: &[Pattern]) -> Vec<(Arc<str>, Value)> {
         let (mut all, mut room) = (BTreeMap::new(), ATTEMPT_SEEN_BYTES_MAX);
         let mut views = around.iter().chain([view]);
@@ -71,7 +70,7 @@ impl Seen {
     }
 }
 
-/// Overlays the parameters of `view` on `all`; false if they exceed the room left.
+/// Overlays the parameters of `view` on `all`; false if they exceed the remaining budget.
 fn gather(view: &View, all: &mut BTreeMap<Arc<str>, Value>, room: &mut usize) -> bool {
     let Some((name, _, value, left, right)) = view.parts() else { return true };
     if !OutputKind::File.matches(name) {

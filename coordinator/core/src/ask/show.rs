@@ -93,7 +93,7 @@ impl<'a> RunView<'a> {
         self.run.status
     }
 
-    /// The run was cancelled or its time limit passed: nothing more of it is started.
+    /// Whether the run was cancelled or exceeded its time limit.
     pub fn is_stopping(&self) -> bool {
         self.run.stop.is_some()
     }
@@ -113,12 +113,12 @@ impl<'a> RunView<'a> {
         NodeRecords::new(self.state, self.run, self.begun)
     }
 
-    /// The root's steps in order of declaration, as one screen shows them.
+    /// The top-level steps in order of declaration.
     pub fn root_steps(&self) -> impl Iterator<Item = StepProgress> + use<'a> {
         self.run.root_steps(self.begun)
     }
 
-    /// The number of the root's steps.
+    /// The number of top-level steps.
     pub fn root_len(&self) -> u64 {
         self.run.root_len()
     }
@@ -138,8 +138,8 @@ impl<'a> RunView<'a> {
         matches!(self.run.source_of(section, indices), Some(Source::Past { .. }))
     }
 
-    /// The text of the innermost map item around a frame; None if there is none, or if the list is
-    /// so long that a search would take time.
+    /// The text of the innermost map item that encloses a frame; None if there is none, or if the
+    /// list is too long to search.
     pub fn item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
         self.run.item_around(section, indices)
     }

@@ -1,4 +1,4 @@
-//! Totals over the whole state, for the figures that a monitoring system draws.
+//! Totals over the whole state, for metrics.
 
 use dagmar_common::record::RunStatus;
 
@@ -10,10 +10,10 @@ pub struct Totals {
     pub runs: u64,
     /// Trials that wait for a worker.
     pub ready: u64,
-    /// Trials that a worker has.
+    /// Trials that are leased to a worker.
     pub leased: u64,
     pub workers: u64,
-    /// Workers that are connected; the others are away.
+    /// Workers that are connected.
     pub workers_ready: u64,
     /// The capacity of the connected workers, and the part of it that trials occupy.
     pub cpu_millis: u64,

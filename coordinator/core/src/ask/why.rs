@@ -15,10 +15,10 @@ use crate::state::node::{NONE, NodeMarks};
 use crate::state::run::{RunRow, StopReason};
 use crate::state::worker::{Readiness, WorkerRow};
 
-/// Most steps that an answer about a whole run names; the rest are counted.
+/// The maximum number of steps listed for a whole run; the rest are only counted.
 const STEPS_NAMED_MAX: usize = 10;
 
-/// One reason why a run or a step does not go on, or what it is doing.
+/// One reason why a run or a step is not progressing, or what it is doing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
     NoSuchRun,
@@ -60,10 +60,10 @@ pub enum Reason {
         is_once: bool,
         /// Bytes of its inputs that the worker had already, as far as is known.
         near: u64,
-        /// Set while nothing is heard of the worker.
+        /// Set while the worker is disconnected.
         away_since: Option<LogTime>,
     },
-    /// The step waits until somebody approves it.
+    /// The step waits for an approval.
     Approval {
         /// The question, and the command that answers it.
         question: Arc<str>,
@@ -98,7 +98,7 @@ pub enum Reason {
     BehindRuns {
         runs: u32,
     },
-    /// The agenda has not reached the step yet; the next entry goes on with it.
+    /// The agenda has not reached the step yet; the next entry continues it.
     Agenda,
     /// A reason of one step, in an answer about a whole run.
     Step {
@@ -134,12 +134,12 @@ pub enum Lack {
     Busy {
         free: u64,
     },
-    /// The worker does not have so much of a resource, even when idle.
+    /// The worker has too little of a resource, even when idle.
     TooLittle {
         name: String,
         amount: u64,
     },
-    /// Other trials have the resource.
+    /// Other trials occupy the resource.
     Taken {
         name: String,
         free: u64,
@@ -149,7 +149,7 @@ pub enum Lack {
         key: String,
         value: Option<String>,
     },
-    /// Another scheduler ends the worker before the trial could reach its time limit.
+    /// An external scheduler terminates the worker before the trial's time limit.
     Leaves {
         left: Span,
     },
@@ -162,8 +162,8 @@ pub enum Lack {
 /// The replicated state, and the trials that one leader knows to be running.
 type Facts<'a> = (&'a State, &'a RunningTrials);
 
-/// The reasons why `run`, or the step at `path` in it, does not go on. Whether a trial has started
-/// is as fresh as `begun`.
+/// The reasons why `run`, or its step at `path`, is not progressing. Whether a trial has started is
+/// only as current as `begun`.
 pub fn why(state: &State, begun: &RunningTrials, run: RunNo, path: Option<&str>) -> Vec<Reason> {
     let Some(slot) = state.runs.slot(run) else { return vec![Reason::NoSuchRun] };
     let row = state.runs.get(slot);
@@ -385,7 +385,7 @@ pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
     }
 }
 
-/// Why a worker can never run a trial of this class, however idle; None if it can.
+/// Why a worker cannot run a trial of this class even when idle; None if it can.
 fn never(class: &Class, worker: &WorkerRow) -> Option<Lack> {
     let Placement { amounts, requires, .. } = &class.placement;
     if class.need() > worker.cpu_millis {
@@ -412,8 +412,8 @@ impl Lack {
     }
 }
 
-/// The tasks of a run that no worker of today can ever run: one step of each requirement, and what
-/// it needs as [`Reason::Needs`].
+/// The tasks of a run that no current worker can ever run: one step per requirement, with what it
+/// needs as [`Reason::Needs`].
 pub fn misfits(state: &State, run: RunNo) -> Vec<(Arc<str>, Reason)> {
     let Some(slot) = state.runs.slot(run) else { return Vec::new() };
     let run = state.runs.get(slot);

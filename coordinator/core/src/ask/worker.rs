@@ -48,7 +48,7 @@ pub struct LeaseView {
     pub run: RunNo,
     /// The run was cancelled or timed out, so the worker has to stop this trial.
     pub is_cancelled: bool,
-    /// Workers died under this trial again and again, so it shares its worker with no other.
+    /// Whether the trial runs in isolation, because its workers were lost repeatedly.
     pub is_alone: bool,
 }
 
@@ -119,9 +119,9 @@ impl State {
         careful.map(|(fence, _)| fence).collect()
     }
 
-    /// Whether the lease was taken from this worker while its trial still waits under that fence: a
-    /// worker that runs it may have the lease back. Never true for `exclusive` trials, which have
-    /// stopped by then, nor for `idempotent: false` ones, which do not wait.
+    /// Whether the lease was taken from this worker while its trial still waits under that fence,
+    /// so that the worker can regain it. Never true for `exclusive` trials, which have stopped by
+    /// then, nor for `idempotent: false` ones, which do not wait.
     pub fn waits_under(&self, worker: WorkerNo, fence: Fence) -> bool {
         let lease = self.leases.get(fence).filter(|row| !row.is_live && row.worker == worker);
         lease.is_some_and(|lease| {

@@ -1,4 +1,4 @@
-//! The leader's read access to the state; a leader changes the state by commands alone.
+//! The leader's read access to the state, which it changes only through commands.
 
 use dagmar_common::graph::STAY;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
@@ -72,7 +72,7 @@ impl Facts for State {
 
     fn offers_the_same(&self, hello: &Hello) -> bool {
         let worker = self.worker_no(hello.worker).and_then(|number| self.worker(number));
-        // The state has the end of a worker in place of the time that was left.
+        // The state stores a worker's termination time instead of its remaining lifetime.
         let is_same = |(one, other): (&(String, u64), &(String, u64))| {
             one.0 == other.0 && (one.1 == other.1 || one.0 == STAY)
         };
@@ -96,7 +96,7 @@ impl Facts for State {
 
     fn is_of_another(&self, fence: Fence, worker: WorkerId) -> bool {
         let holder = self.leases.get(fence).map(|lease| self.workers.get(lease.worker).id);
-        // A worker has another upper half in each restored cluster, and what it finished counts.
+        // The upper half of a worker's id changes with each restore, but its outcomes still count.
         holder.is_some_and(|holder| holder.0 as u64 != worker.0 as u64)
     }
 

@@ -1,4 +1,4 @@
-//! The answer to a hello: a worker's trials compared with its leases, and then its readiness.
+//! The hello handshake: reconciles a worker's trials with its leases, then makes it ready.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::{Command, WorkerHello};
 
 impl Leader {
-    /// Takes a hello. Older streams of the same incarnation close: their worker no longer reads
-    /// them.
+    /// Accepts a hello. Older streams of the same incarnation are closed, since the worker no
+    /// longer reads them.
     pub(super) fn greet(
         &mut self,
         stream: StreamNo,
@@ -166,8 +166,8 @@ fn is_known(hello: &Hello, worker: &WorkerFacts, state: &impl Facts) -> bool {
     hello.incarnation == worker.incarnation && state.offers_the_same(hello)
 }
 
-/// Says what a worker does with a trial it knows. Ended trials are always reported, leased or not:
-/// the log decides whether the outcome counts.
+/// Decides what a worker must do with a trial that it holds. Ended trials are always reported,
+/// leased or not: the log decides whether the outcome counts.
 fn verdict(
     held: &HeldFence,
     worker: WorkerNo,

@@ -1,4 +1,4 @@
-//! A leader's own notes on one worker: pending commands, streams, and trials that started.
+//! The leader's volatile state for one worker: pending commands, streams and started trials.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ pub(crate) struct KnownWorker {
 }
 
 impl KnownWorker {
-    /// Whether a command about this worker is on its way into the log.
+    /// Whether a command about this worker is pending.
     pub fn is_busy(&self) -> bool {
         self.proposed > 0 || !self.outcomes.is_empty() || !self.returned.is_empty()
     }

@@ -1,7 +1,7 @@
-//! The leader's end of every worker session: a value that exists only while this replica leads.
+//! The leader's side of all worker sessions; it exists only while this replica leads.
 //!
-//! Effects are the fast path and hellos the source of truth. A message that a leader lost, forgot
-//! or never sent is made up for when the worker says hello again, so nothing here is durable.
+//! Effects are the fast path and hellos the source of truth. Any message that was lost or never
+//! sent is recovered by the worker's next hello, so nothing here is durable.
 
 mod facts;
 mod hello;
@@ -30,7 +30,7 @@ use known::KnownWorker;
 use quorum::{Rounds, Urgency};
 use session::{Phase, Session};
 
-/// Most bytes of reports in one command, so that an entry has room for its batch around them.
+/// The maximum size of the reports in one command; the rest of an entry is left for its batch.
 const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - (4 << 10);
 
 /// An event from outside the leader; the time comes with every turn.
@@ -46,13 +46,13 @@ pub enum LeaderInput {
         stream: StreamNo,
         message: Numbered<FromWorker>,
     },
-    /// A quorum confirmed in this round that this replica leads; every entry committed before the
-    /// round stands at or below `index`.
+    /// A quorum confirmed this leadership in this round; every entry committed before the round is
+    /// at or below `index`.
     Confirmed {
         round: u64,
         index: LogIndex,
     },
-    /// The log refused this command for good.
+    /// The log permanently rejected this command.
     NotProposed(Command),
 }
 
@@ -74,19 +74,20 @@ pub enum LeaderOutput {
     },
 }
 
-/// Why a leader closes a stream; the worker says hello again over a new one.
+/// Why a leader closes a stream; the worker reconnects with a new hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// A message number was left out, or a hello is not the first message.
+    /// A message number was skipped, or the first message is not a hello.
     OutOfOrder,
     /// The two ends disagree on which trials have started.
     Disagrees,
-    /// The same worker said hello over a newer stream.
+    /// The same worker sent a hello on a newer stream.
     Superseded,
-    /// A worker sent a heartbeat that is not ready, and no pending command will make it ready.
+    /// A heartbeat came from a worker that is not ready and has no pending command to make it
+    /// ready.
     NotReady,
     Silent,
-    /// An outcome, or the number of messages behind a hello, is over its bound.
+    /// An outcome is too large, or too many messages follow an unanswered hello.
     TooMuch,
     /// The state refused the worker's hello.
     NotWelcome,
@@ -189,7 +190,7 @@ impl Leader {
         self.settle(state, out);
     }
 
-    /// Notes a command about a worker that a client proposes here: it may end the readiness.
+    /// Records a proposed command about a worker, which may end its readiness.
     pub fn is_proposed(&mut self, command: &Command) {
         if let Some((worker, ends)) = known::about(command) {
             let known = self.workers.entry(worker).or_default();
@@ -198,7 +199,7 @@ impl Leader {
         }
     }
 
-    /// Settles what was pending about the workers of an entry. Called before the entry is applied.
+    /// Clears the pending commands that an entry contains. Called before the entry is applied.
     pub fn committed(&mut self, position: Position, batch: &Batch) {
         if position.term == self.term && batch.term == self.term {
             batch.commands.iter().for_each(|command| self.command_applied(command));
@@ -228,8 +229,8 @@ impl Leader {
         begun
     }
 
-    /// When the next turn is due without an event. Before this leader's `LeaderUp` is applied no
-    /// turn is: there is no worker to watch, and the entry itself causes the next turn.
+    /// When the next turn is due without an event. Never before this leader's `LeaderUp` is
+    /// applied: there is no worker to monitor yet, and that entry triggers the next turn.
     pub fn wakes_at(&self) -> BootTime {
         if !self.is_up {
             return BootTime(u64::MAX);
@@ -237,7 +238,7 @@ impl Leader {
         self.rounds.begins_at().map_or(self.next_check, |begins| begins.min(self.next_check))
     }
 
-    /// How many quorum rounds were begun, and how many are settled; read by the simulator.
+    /// The numbers of started and settled quorum rounds; for the simulator.
     pub fn rounds(&self) -> (u64, u64) {
         self.rounds.counts()
     }
@@ -368,12 +369,12 @@ impl Leader {
             session.beats.push((number, self.rounds.want(Urgency::Soon)));
             self.heartbeats.insert(stream);
         } else {
-            // No pending command will make this worker ready, so it has to say hello again.
+            // No pending command will make this worker ready, so it must send a new hello.
             self.close(stream, CloseReason::NotReady, out);
         }
     }
 
-    /// Acts on all that is known now; each step goes through the streams in order.
+    /// Performs all pending work; each step visits the streams in order.
     fn settle(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
         self.propose_reports(state, out);
         self.answer_hellos(state, out);
@@ -399,7 +400,7 @@ impl Leader {
         for worker in std::mem::take(&mut self.with_reports) {
             let Some(known) = self.workers.get_mut(&worker) else { continue };
             let mut outcomes = std::mem::take(&mut known.outcomes);
-            // A worker that reports for another one lies, and gets no answer.
+            // Outcomes for another worker's leases are forged, and get no answer.
             outcomes.retain(|one| !state.is_of_another(one.fence, worker));
             let returned = std::mem::take(&mut known.returned);
             let incarnation = known.returned_in;

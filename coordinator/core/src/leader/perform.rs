@@ -9,7 +9,7 @@ use crate::effect::Effect;
 
 impl Leader {
     pub(super) fn perform(&mut self, effects: &[Effect], state: &impl Facts) {
-        // Effects come in long runs for one worker, which is looked up once a run.
+        // Consecutive effects usually concern the same worker, so cache the last lookup.
         let mut last: Option<(WorkerNo, WorkerId)> = None;
         let mut find = |number: WorkerNo| match last {
             Some((known, id)) if known == number => Some(id),

@@ -1,4 +1,4 @@
-//! The rounds in which a quorum confirms that this leader still leads, shared by all who wait.
+//! Quorum rounds that confirm the leadership, each shared by all waiting requests.
 
 use std::collections::VecDeque;
 
@@ -78,7 +78,7 @@ impl Rounds {
         }
     }
 
-    /// How many rounds were begun, and how many of them are settled.
+    /// The numbers of started and settled rounds.
     pub fn counts(&self) -> (u64, u64) {
         (self.begun, self.settled)
     }

@@ -39,7 +39,7 @@ pub(crate) struct PendingHello {
     pub round: u64,
     /// `Command::Hello` was proposed once; if the state still differs, it was refused.
     pub is_proposed: bool,
-    /// Messages that came behind the hello and are read after its answer.
+    /// Messages that followed the hello; they are processed once it is answered.
     pub behind: Vec<Numbered<FromWorker>>,
 }
 
@@ -100,7 +100,7 @@ impl Session {
         self.answered().is_some_and(|answered| !answered.is_stale)
     }
 
-    /// Counts a message; false if it cannot be the next one of a sound stream.
+    /// Counts a message; false if it is out of sequence.
     pub fn receives(&mut self, message: &Numbered<FromWorker>) -> bool {
         let is_hello = matches!(message.message, FromWorker::Hello(_));
         let is_open = matches!(self.phase, Phase::Open);
@@ -115,8 +115,8 @@ impl Session {
         }
     }
 
-    /// Adds the trials to show as running. Reported ones stay among them until the log has their
-    /// end, or a step would seem to wait again.
+    /// Adds the trials to show as running. Reported ones are included until their end is in the
+    /// log; otherwise the step would briefly appear to be waiting.
     pub fn add_running(&self, begun: &mut ask::RunningTrials) {
         begun.extend(&self.begun);
         begun.extend(&self.unanswered);
@@ -160,7 +160,7 @@ impl Session {
         }
     }
 
-    /// Answers a report: the log has recorded it, or refused it for good.
+    /// Answers a report that the log has recorded or permanently refused.
     pub fn answers(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
         self.unanswered.remove(fence);
         self.say_fence(kind, fence);

@@ -1,4 +1,5 @@
-//! The watch over workers: heartbeats acknowledged, workers suspended or lost, streams closed.
+//! Worker liveness: acknowledges heartbeats, suspends workers or declares them lost, and closes
+//! streams.
 //!
 //! Level-triggered: the readiness in the state is compared with the live streams after every entry
 //! that may have changed it, whenever a stream ends, and every few seconds.
@@ -14,8 +15,8 @@ use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::Command;
 
 impl Leader {
-    /// Acknowledges a heartbeat once its quorum round is settled, on the ready session alone, and
-    /// only while no pending command ends this readiness. Of several heartbeats the last is
+    /// Acknowledges a heartbeat once its quorum round is settled, only on the ready session, and
+    /// only while no pending command ends that readiness. Of several heartbeats, the last is
     /// answered.
     pub(super) fn acknowledge(&mut self, state: &impl Facts) {
         let heartbeats: Vec<StreamNo> = self.heartbeats.iter().copied().collect();
@@ -78,7 +79,7 @@ impl Leader {
         }
     }
 
-    /// Takes back what was granted after the stream had broken: the worker never heard of it.
+    /// Returns the leases granted after the stream broke, which the worker never received.
     fn return_unsent(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
         let Some(known) = self.workers.get_mut(&worker.id) else { return };
         let unsent = std::mem::take(&mut known.unsent).into_iter();

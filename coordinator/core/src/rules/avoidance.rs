@@ -1,4 +1,4 @@
-//! The failures of a step on a worker: staging failures, and the workers that its retry avoids.
+//! Staging failures, and the workers that a step's retry avoids.
 
 use std::sync::Arc;
 
@@ -15,12 +15,12 @@ use crate::state::trial::{TrialRest, TrialRow};
 
 /// The errno of a step that could not be staged; its last lines have the reason.
 const EIO: i32 = 5;
-/// Each staging failure multiplies the wait for a busy worker by this, so that a broken, idle
-/// worker does not use up all tries while a healthy one is at work.
+/// Each staging failure multiplies the wait for a busy worker by this factor, so that a broken idle
+/// worker does not use up all retries while a healthy one is busy.
 const PATIENCE_GROWTH: u64 = 4;
 
 impl RunTurn<'_> {
-    /// Notes a failed attempt; the next one is ready after `backoff`.
+    /// Records a failed attempt; the next one is ready after `backoff`.
     pub(super) fn attempt_failed_on(&mut self, row: u32, worker: WorkerNo, backoff: Span) {
         self.avoid(row, worker, Span(backoff.0.saturating_add(self.ruleset.other_worker_waits.0)));
     }

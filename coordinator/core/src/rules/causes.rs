@@ -1,4 +1,4 @@
-//! Causes of a failure that was handled, where its handler led to `fail` all the same.
+//! Finds the failures whose handlers still led to `fail`.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use dagmar_common::graph::{EdgeKind, NodeKind, Section};
 use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 
-/// The nearest failed nodes behind each `fail`, back over the edges that were taken. A node that
-/// was passed over has taken its edges too; such ways count only if there is no other.
+/// The nearest failed nodes upstream of each `fail`, following taken edges backwards. Paths through
+/// bypassed nodes count only if there is no other.
 pub(crate) fn behind_fail(
     section: &Section,
     status: impl Fn(NodeNo) -> NodeStatus,

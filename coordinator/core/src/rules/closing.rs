@@ -13,8 +13,8 @@ use crate::state::run::{AgendaItem, RunRow, StopReason};
 use crate::state::timer::Due;
 
 impl RunRow {
-    /// Whether ready trials may get workers: not in a pause. After a stop these are closing steps,
-    /// once the sweep has ended all others.
+    /// Whether ready trials may be scheduled: never while paused. After a stop, only closing steps
+    /// remain, and they may start once the sweep has ended all others.
     pub fn may_start(&self) -> bool {
         let is_sweep = |item: &AgendaItem| matches!(item, AgendaItem::Sweep { .. });
         match self.stop {
@@ -38,7 +38,7 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    /// Counts a step that has ended; the last one lets the closing steps of its frame begin.
+    /// Counts an ended step; the last one triggers the closing steps of its frame.
     pub(super) fn count_towards_end(&mut self, row: u32) {
         if self.run.counts_towards_end(row) {
             let frame = self.run.nodes.get(row).frame;
@@ -50,14 +50,13 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Starts closing steps once nothing else is left to do: until then an edge to `fail` may still
-    /// have to end.
+    /// Queues the closing steps last on the agenda, because an edge to `fail` may still be pending.
     pub(super) fn close(&mut self, frame: u32) {
         self.run.agenda.insert(0, AgendaItem::Close { frame, from: 0 });
     }
 
-    /// Starts the closing steps one by one. All of them see what the section had come to before the
-    /// first: whether it fails, and what it wrote.
+    /// Starts the closing steps one by one. All of them see the section as it was before the first:
+    /// whether it fails, and its outputs.
     pub(super) fn close_next(&mut self, frame: u32, from: u32) {
         let section = self.run.frames.get(frame).section;
         let graph = self.run.graph.clone();
@@ -69,7 +68,7 @@ impl RunTurn<'_> {
                 row.marks.set(FrameMarks::FAILED_BEFORE_END);
             }
             let (first, mut result) = (row.first, row.result.clone());
-            // Files of failed steps are seen here as by their handlers.
+            // Like failure handlers, closing steps see the files of failed steps.
             for no in graph.graph.section(section).nodes() {
                 let node = self.run.nodes.get(first + no.0);
                 if node.status == NodeStatus::Failed {
@@ -86,7 +85,7 @@ impl RunTurn<'_> {
         self.run.agenda.push(AgendaItem::Close { frame, from: from + 1 });
         let row = self.run.frames.get(frame).row(*node);
         let waiting = self.run.nodes.get(row);
-        // The last edge can have come from a closing step before it, and started it already.
+        // An earlier closing step may have ended the last edge and already started it.
         let is_asked =
             waiting.status != NodeStatus::Waiting || waiting.marks.has(NodeMarks::DECIDING);
         let is_due = waiting.arrived == graph.graph.section(section).incoming(*node);
@@ -95,8 +94,8 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Whether the steps that are not closing make the frame fail. Its mark does not tell, because
-    /// a closing step that has ended already may have set it.
+    /// Whether the non-closing steps make the frame fail. The `FAILED` mark is not enough, because
+    /// an ended closing step may have set it.
     fn fails_before_end(&mut self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
         let section = self.run.graph.graph.section(row.section);
@@ -119,21 +118,21 @@ impl RunTurn<'_> {
         section.nodes().any(|no| !section.kind(no).is_terminal() && !closes(no) && fails(no))
     }
 
-    /// Whether all edges of a node with a condition of its own let it ask: a closing step may also
-    /// have to wait for its section.
+    /// Whether a node whose edges have all ended may proceed; a closing step may also have to wait
+    /// for its section.
     pub(super) fn may_ask(&self, row: u32) -> bool {
         let ends_section = self.run.condition(row).is_some_and(|condition| condition.ends_section);
         !ends_section || self.run.nodes.get(row).marks.has(NodeMarks::TAKEN)
     }
 
-    /// Whether the node is a closing step, or inside of one.
+    /// Whether the node is a closing step or nested in one.
     pub(super) fn is_closing(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
         let is_inside = self.run.frames.get(frame).marks.has(FrameMarks::CLOSING);
         is_inside || self.run.closing(row).is_some()
     }
 
-    /// Whether a stop lets this node run all the same.
+    /// Whether this node runs even after a stop.
     pub(super) fn closes_after_stop(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
         let around = self.run.frames.get(frame);
@@ -163,7 +162,7 @@ impl RunTurn<'_> {
         section.nodes().any(begun)
     }
 
-    /// Limits the time that a closing step of a stopped run has, its wait for a worker included.
+    /// Sets the time limit of a closing step of a stopped run, including its wait for a worker.
     pub(super) fn limit_closing(&mut self, row: u32) {
         if self.run.closing(row).is_none() || self.run.closing_timers.contains_key(&row) {
             return;
@@ -175,7 +174,8 @@ impl RunTurn<'_> {
         self.run.closing_timers.insert(row, timer);
     }
 
-    /// The time of a closing step is over: it ends if it waits, and is cancelled if it runs.
+    /// Handles a closing step's timeout: it ends if it is waiting, and is cancelled if it is
+    /// running.
     pub fn closing_over(&mut self, row: u32) {
         self.run.closing_timers.remove(&row);
         match self.run.nodes.get(row).status {

@@ -1,8 +1,8 @@
 //! Questions to the leader: a node waits until its `when` is evaluated, its section compiled, or
 //! its approval decided.
 //!
-//! All of that happens outside of `apply`, so the answer enters the log as a command. A new leader
-//! asks again for everything that is open.
+//! All of that happens outside `apply`, so the answer enters the log as a command. A new leader is
+//! asked all open questions again.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    /// Asks for the node's condition; without one the node starts.
+    /// Requests the evaluation of the node's condition, or starts the node if it has none.
     pub(super) fn ask(&mut self, row: u32) {
         let Some(condition) = self.run.condition(row) else { return self.start_node(row) };
         if condition.when.is_none() {
@@ -36,14 +36,14 @@ impl RunTurn<'_> {
         self.ask_leader(row);
     }
 
-    /// Makes an approval node wait for a person. The question lets the leader notify people.
+    /// Makes an approval node wait for a user. The question lets the leader send notifications.
     pub(super) fn await_approval(&mut self, row: u32) {
         self.run.awaiting_approval.insert(row);
         self.ask_leader(row);
         self.report(row, NodeStatus::Waiting, NodeStatus::Waiting);
     }
 
-    /// Asks for the section that a step wrote for the composite at `row`, or for its list.
+    /// Requests the generated section or the list of the composite at `row`.
     pub(super) fn ask_for_text(&mut self, row: u32) {
         self.run.unread.insert(row);
         self.ask_leader(row);
@@ -58,7 +58,7 @@ impl RunTurn<'_> {
         self.out.effects.push(Effect::Decide { run: self.run.number, node: row });
     }
 
-    /// Takes the answer to an open question.
+    /// Applies the answer to an open question.
     pub fn decided(&mut self, row: u32, verdict: Verdict) {
         let is_section = self.run.unread.contains(&row);
         self.leave_deciding(row);
@@ -93,8 +93,8 @@ impl RunTurn<'_> {
         self.run.graph.graph.path(section, node, indices).into()
     }
 
-    /// Whether the chain goes on behind a node whose condition is false. One that decides alone may
-    /// not have been reached at all.
+    /// Whether the chain continues after a node whose condition is false. A node whose condition
+    /// overrides its join may not have been reached at all.
     fn passes_over(&self, row: u32) -> bool {
         let (section, node) = self.run.place(row);
         let Some(condition) = self.run.condition(row) else { return true };

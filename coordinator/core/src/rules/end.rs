@@ -18,16 +18,16 @@ use crate::state::run::{AgendaItem, Larger};
 use crate::state::timer::Due;
 use crate::state::trial::{TrialRest, TrialRow};
 
-/// A step that keeps its progress may lose so many times more workers than others: each attempt
-/// gets further. Changing this needs a new rule level.
+/// Multiplies the crash limit of a step with checkpoints, since each attempt makes progress.
+/// Changing this needs a new rule level.
 const KEPT_CRASHES: u32 = 20;
 
-/// The way in which a lease ended without an outcome.
+/// How a lease ended without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lapse<'a> {
-    /// The worker returned the lease and runs nothing of it. `started`: the process had started and
-    /// was lost. `counts`: the trial may be to blame for that. `waits`: the trial backs off,
-    /// because the worker would return it again at once.
+    /// The worker returned the lease and is not running it. `started`: the process had started and
+    /// was lost. `counts`: the trial may have caused that. `waits`: the trial backs off, because
+    /// the worker would immediately return it again.
     Returned {
         started: bool,
         counts: bool,
@@ -151,7 +151,7 @@ impl RunTurn<'_> {
             let own = self.own_view(row, outputs);
             self.write(row, own);
         } else if matches!(ending, Ending::Failed(_)) && !outputs.is_empty() {
-            // The next attempt begins as this one did.
+            // The next attempt must see the same inputs as this one.
             if u32::from(number) >= self.attempts_of(row) && larger.is_none() {
                 self.hand_on_files(row, outputs);
             }
@@ -185,7 +185,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Retries with more memory. That is the remedy, so the trial waits for no busy worker.
+    /// Retries with more memory. That should fix it, so the trial does not wait for another worker.
     fn retry_larger(&mut self, row: u32, larger: Larger, worker: WorkerNo) {
         self.run.larger.insert(row, larger);
         self.count_failure(row);
@@ -193,12 +193,12 @@ impl RunTurn<'_> {
         self.make_ready(row);
     }
 
-    /// Whether the task of a row may run again without being asked for.
+    /// Whether the node's task may be retried automatically.
     fn may_repeat(&self, row: u32) -> bool {
         !self.is_stopped(row) && self.task(row).is_some_and(|task| !task.care.once)
     }
 
-    /// The attempts that a task has in all.
+    /// The total number of attempts that the task may use.
     fn attempts_of(&self, row: u32) -> u32 {
         let allowed = self.task(row).map_or(1, |task| task.max_attempts);
         allowed + self.run.larger.get(&row).map_or(0, |larger| larger.free)
@@ -221,8 +221,8 @@ impl RunTurn<'_> {
         node.trials = self.run.trials.push(trial);
     }
 
-    /// Keeps an attempt that ended without an outcome. Repeated losses under one attempt number are
-    /// bounded: beyond the limit the newest replaces the one before.
+    /// Records an attempt that ended without an outcome. Repeated losses under one attempt number
+    /// are bounded: beyond the limit, the newest replaces the previous one.
     fn add_lost(&mut self, row: u32, fence: Fence, lease: &LeaseRow, status: AttemptStatus) {
         let node = self.run.nodes.get(row);
         let lost = TrialRow {
@@ -236,7 +236,7 @@ impl RunTurn<'_> {
             granted: lease.granted,
             recorded: self.entry.index.0,
             seen: node.view.clone(),
-            // The place of the output is unknown, but the fence leads to it.
+            // The location of the output is unknown, but it can be found by its fence.
             rest: Some(Arc::new(TrialRest {
                 outputs: Vec::new(),
                 log: Some(LogPlace { fence, ..LogPlace::default() }),
@@ -387,20 +387,20 @@ impl RunTurn<'_> {
     pub fn stop_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         match node.status {
-            // Items without a frame may have results to keep, so they are opened all the same.
+            // Unopened items may have results to reuse, so they are still opened.
             NodeStatus::Leased if node.link != NONE && self.run.imported.is_some() => {}
             NodeStatus::Leased if node.link != NONE => {
                 let group = node.link;
                 self.cancel_unopened(group);
             }
             NodeStatus::Leased => self.cancel_trial(row),
-            // A composite whose condition is being decided may have results to keep, too.
+            // A composite whose condition is pending may also have results to reuse.
             _ if self.may_open(row) => {}
             _ => self.end_waiting(row, NodeStatus::Cancelled, Why::RunStopped),
         }
     }
 
-    /// Whether the answer to an open question can open a composite with results to keep.
+    /// Whether the answer to an open question can open a composite with results to reuse.
     fn may_open(&self, row: u32) -> bool {
         self.run.imported.is_some()
             && self.run.composite_at(row).is_some()
@@ -454,8 +454,8 @@ impl RunTurn<'_> {
         frame.result = frame.result.join(&own);
     }
 
-    /// Lets the handler of a failed step see the files that the step handed on. Parameters of a
-    /// failure count nowhere.
+    /// Makes the files that a failed step produced visible to its handler. Its parameters are
+    /// discarded.
     pub(super) fn hand_on_files(&mut self, row: u32, outputs: &[OutputValue]) {
         let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.name));
         let own = self.own_view(row, &files.cloned().collect::<Vec<_>>());
@@ -473,7 +473,7 @@ pub(crate) fn rank_of(rank: Rank, way: OutputWay) -> Rank {
     rank << 1 | Rank::from(way == OutputWay::File)
 }
 
-/// The way that a rank of [`rank_of`] holds.
+/// The [`OutputWay`] encoded by [`rank_of`].
 pub(crate) fn way_of(rank: Rank) -> OutputWay {
     if rank & 1 == 1 { OutputWay::File } else { OutputWay::Variable }
 }

@@ -1,4 +1,4 @@
-//! The beginning and end of frames, including the root frame and with it the run.
+//! Opening and ending frames. The end of the root frame ends the run.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Composites: frames open lazily from a cursor, and frames that ended alike are kept as a range.
+//! Composites: frames open lazily from a cursor, and frames that ended identically are stored as a
+//! range.
 
 use std::sync::Arc;
 
@@ -69,7 +70,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Opens the next frame, if there is one and room for it.
+    /// Opens the next frame, if there is one and the concurrency limit allows it.
     pub(super) fn open_frame_of(&mut self, group: u32) {
         if self.keep_alike(group) {
             return self.run.agenda.push(AgendaItem::Open { group });
@@ -164,7 +165,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Adds one frame behind the last one.
+    /// Appends one frame.
     pub(super) fn add_frame(&mut self, group: u32) {
         self.run.groups.get_mut(group).count += 1;
         let row = self.run.groups.get(group);
@@ -215,7 +216,7 @@ impl RunTurn<'_> {
         group.note(item, place);
     }
 
-    /// Stops a composite: what has no frame yet is cancelled.
+    /// Cancels the frames of a composite that are not open yet.
     pub(super) fn cancel_unopened(&mut self, group: u32) {
         self.cut(group, |counts, steps| counts.cancelled += steps);
         let row = self.run.groups.get(group);
@@ -224,7 +225,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Drops all frames that are not open yet; `count` tells how their steps ended.
+    /// Drops all frames that are not open yet; `count` adds their steps to the right counter.
     pub(super) fn cut(&mut self, group: u32, count: impl Fn(&mut Counts, u64)) {
         let steps = self.run.steps_ahead(self.run.groups.get(group));
         let row = self.run.groups.get_mut(group);
@@ -234,7 +235,7 @@ impl RunTurn<'_> {
         }
         row.cancelled += dropped;
         row.ended += dropped;
-        // `next` stays where the composite was cut; the frames behind it are never opened.
+        // `next` stays where the composite was cut; later frames are never opened.
         row.cursor = NONE;
         self.recount(group, |counts| {
             counts.waiting -= steps;
@@ -253,7 +254,7 @@ impl RunTurn<'_> {
         let makes_lists = self.run.makes_lists(row);
         let has_values =
             row.has_results || (makes_lists && !self.declared_lists(row.composite).is_empty());
-        // The values of the iterations before a failed one count.
+        // A failed loop keeps the values of its earlier iterations.
         let hands_on = match status {
             NodeStatus::Succeeded => true,
             NodeStatus::Failed => is_loop,
@@ -263,7 +264,7 @@ impl RunTurn<'_> {
             let row = self.run.groups.get_mut(group);
             row.phase = Phase::Merging;
             if is_loop || row.reduces {
-                // The last iteration holds what all of them left; a reducer comes after the items.
+                // The last frame has the combined result: the last iteration, or the reducer.
                 row.merge.next = row.count - 1;
             }
             self.run.agenda.push(AgendaItem::Merge { group });

@@ -1,7 +1,7 @@
-//! `fail_fast`: a section or a composite that is certain to fail stops what it has begun.
+//! `fail_fast`: a section or composite that is certain to fail stops its remaining steps.
 //!
-//! Steps that handle a failure are spared once their chain has begun, so that a clean-up is never
-//! torn. The composite ends when the last of its trials has ended.
+//! Failure handlers are spared once their chain has started, so that a cleanup is never
+//! interrupted. The composite ends when its last trial has ended.
 
 use dagmar_common::record::NodeStatus;
 
@@ -12,7 +12,7 @@ use crate::state::node::{NONE, NodeMarks, Why};
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
-    /// Notes that a frame will fail whatever else happens in it.
+    /// Marks a frame as certain to fail.
     pub(super) fn will_fail(&mut self, frame: u32) {
         let row = self.run.frames.get_mut(frame);
         row.marks.set(FrameMarks::FAILED);
@@ -27,19 +27,19 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Whether nothing more begins at this node: its run was stopped, or a section around it.
+    /// Whether this node must not start, because its run or an enclosing section was stopped.
     pub(super) fn is_stopped(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
         let is_halted = self.run.frames.get(frame).marks.has(FrameMarks::STOPPED);
         (self.run.stop.is_some() || is_halted) && !self.is_spared(row)
     }
 
-    /// Why a node ends that [`RunTurn::is_stopped`] holds back.
+    /// The end reason of a node for which [`RunTurn::is_stopped`] holds.
     pub(super) fn why_stopped(&self) -> Why {
         if self.run.stop.is_some() { Why::RunStopped } else { Why::FailFast }
     }
 
-    /// Whether the node goes on after a stop: it handles a failure, or closes its section.
+    /// Whether the node continues after a stop: it handles a failure, or closes its section.
     pub(super) fn is_spared(&self, row: u32) -> bool {
         let handles = self.run.nodes.get(row).marks.has(NodeMarks::HANDLES);
         (handles && self.run.stop.is_none()) || self.closes_after_stop(row)
@@ -47,7 +47,7 @@ impl RunTurn<'_> {
 
     pub(super) fn halt_group(&mut self, group: u32) {
         let node = self.run.groups.get(group).node;
-        // The composite was stopped with its run, which tells how it ends.
+        // The composite was stopped with its run, which determines how it ends.
         if self.run.stop.is_some() && !self.is_spared(node) {
             return;
         }
@@ -55,7 +55,7 @@ impl RunTurn<'_> {
         if std::mem::replace(&mut row.is_halted, true) {
             return;
         }
-        // Frames may have results of an earlier generation to keep, and are opened all the same.
+        // Frames may have results of an earlier generation to reuse, so they are still opened.
         if self.run.imported.is_none() {
             self.cut(group, |counts, steps| counts.skipped += steps);
         }
@@ -93,7 +93,7 @@ impl RunTurn<'_> {
     pub(super) fn halt(&mut self, frame: u32, from: u32, end: u32) {
         let row = self.run.frames.get(frame);
         let (first, length, marks) = (row.first, self.run.section(frame).len(), row.marks);
-        // The rows can belong to a later frame by now.
+        // The rows may have been reused by a later frame.
         if marks.has(FrameMarks::FREE) || !marks.has(FrameMarks::STOPPED) {
             return;
         }
@@ -123,7 +123,7 @@ impl RunTurn<'_> {
         match node.status {
             NodeStatus::Leased if self.run.task_of(row).is_none() => self.halt_group(node.link),
             NodeStatus::Leased => self.cancel_trial(row),
-            // A node with a failed attempt was begun.
+            // A node with a failed attempt counts as started.
             _ if node.trials != NONE => {
                 self.end_waiting(row, NodeStatus::Cancelled, Why::FailFast);
             }

@@ -16,7 +16,7 @@ pub(crate) fn begin(list: &str) -> Option<u32> {
     list.starts_with('[').then_some(1)
 }
 
-/// Start and end of the item at `cursor`, and the cursor behind it; None at the end of the list.
+/// Start and end of the item at `cursor`, and the next cursor; None at the end of the list.
 pub(crate) fn next(list: &str, cursor: u32) -> Option<(u32, u32, u32)> {
     let bytes = list.as_bytes();
     let mut at = cursor as usize;

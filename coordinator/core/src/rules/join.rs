@@ -1,4 +1,4 @@
-//! Edges and joins: how the end of a node decides which nodes behind it run.
+//! Edges and joins: how the end of a node decides which successors run.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use crate::state::frame::FrameMarks;
 use crate::state::node::{NONE, NodeMarks, NodeRow, Why};
 use crate::state::run::AgendaItem;
 
-/// The end of a node, as those behind it learn of it.
+/// An ended node, as its successors see it.
 struct Source {
     no: NodeNo,
     status: NodeStatus,
     view: View,
-    /// The chain goes on behind a node that was passed over.
+    /// Whether the node was bypassed, so that its chain continues.
     passes: bool,
-    /// The kind of edge, if any, that hands on that a failure is being handled.
+    /// The kind of edge, if any, that marks its target as part of a failure handler.
     handles: Option<EdgeKind>,
 }
 
@@ -92,8 +92,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// Tells nodes that begin anew what has ended before them: the edges into `rows` from all
-    /// other nodes of the frame.
+    /// Replays the edges from all other ended nodes of the frame into the restarted `rows`.
     pub(super) fn tell_again(&mut self, frame: u32, rows: &BTreeSet<u32>) {
         let graph = self.run.graph.clone();
         let (first, section) = {
@@ -110,7 +109,7 @@ impl RunTurn<'_> {
         }
     }
 
-    /// The answer of the join of a node once all of its edges have ended.
+    /// Evaluates the join of a node once all of its edges have ended.
     fn decision(&mut self, row: u32) -> Decision {
         let decides_alone = self
             .run
@@ -120,7 +119,7 @@ impl RunTurn<'_> {
         if decides_alone { Decision::Run } else { decision }
     }
 
-    /// The kind of edge, if any, on which an ended node hands on that a failure is being handled.
+    /// The kind of edge, if any, along which an ended node propagates [`NodeMarks::HANDLES`].
     fn handles(&self, row: u32) -> Option<EdgeKind> {
         let node = self.run.nodes.get(row);
         let is_halted = self.run.frames.get(node.frame).marks.has(FrameMarks::STOPPED);
@@ -144,7 +143,7 @@ impl RunTurn<'_> {
         if let Some(record) = self.kept(row) {
             return self.keep(row, &record);
         }
-        // A composite of a retried run may have results to keep inside.
+        // A composite of a retried run may contain results to reuse.
         let may_keep = self.run.imported.is_some()
             && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Approval(_));
         if self.is_stopped(row) && !may_keep {
@@ -210,14 +209,14 @@ impl Source {
 }
 
 impl NodeRow {
-    /// Notes how the source of one incoming edge ended.
+    /// Records how the source of one incoming edge ended.
     fn edge_ended(&mut self, kind: EdgeKind, source: NodeStatus, no: NodeNo) {
         match (kind, source) {
             (EdgeKind::Next | EdgeKind::Needs, NodeStatus::Succeeded)
             | (EdgeKind::OnFailure, NodeStatus::Failed) => self.marks.set(NodeMarks::TAKEN),
             (EdgeKind::Next | EdgeKind::OnFailure | EdgeKind::State, _) => {}
             (EdgeKind::Needs, NodeStatus::Failed) => {
-                // The earliest declared source is named, whichever ended first.
+                // Report the source that was declared first, regardless of which ended first.
                 let is_first = !self.marks.has(NodeMarks::NEEDS_FAILED);
                 self.other = if is_first { no.0 } else { self.other.min(no.0) };
                 self.marks.set(NodeMarks::NEEDS_FAILED);

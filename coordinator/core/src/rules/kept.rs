@@ -1,4 +1,4 @@
-//! Steps that keep the result of an earlier generation: they end without a trial.
+//! Steps that reuse the result of an earlier generation, and so end without a trial.
 
 use dagmar_common::graph::NodeKind;
 use dagmar_common::lease::OutputValue;
@@ -10,7 +10,7 @@ use crate::state::group::PastItems;
 use crate::state::node::{NONE, PastNode, Why};
 
 impl RunTurn<'_> {
-    /// The imported record of a task that keeps its result, or of one for which a stub stands.
+    /// The imported record whose result a task, approval or stub reuses.
     pub(super) fn kept(&self, row: u32) -> Option<NodeRecord> {
         let may_keep: fn(NodeStatus) -> bool = match self.run.kind(row) {
             NodeKind::Task(_) => NodeStatus::has_ended,
@@ -20,8 +20,8 @@ impl RunTurn<'_> {
         self.run.imported_at(row).filter(|record| may_keep(record.status))
     }
 
-    /// Takes over the next items of a map at once, if they ended alike in an earlier generation and
-    /// keep their results. False if the next item has to be opened.
+    /// Reuses the next items of a map as one range, if they ended identically in an earlier
+    /// generation. Returns false if the next item must be opened.
     pub(super) fn keep_alike(&mut self, group: u32) -> bool {
         let row = self.run.groups.get(group);
         let Some(imported) = &self.run.imported else { return false };
@@ -66,8 +66,8 @@ impl RunTurn<'_> {
         true
     }
 
-    /// Ends the node as its record says. All that follows from it is computed anew, so joins,
-    /// views and the results of maps need no import.
+    /// Ends the node according to its record. Everything downstream is recomputed, so joins, views
+    /// and map results need not be imported.
     pub(super) fn keep(&mut self, row: u32, record: &NodeRecord) {
         let outputs = record.outputs.iter().map(|(name, value)| OutputValue {
             name: name.clone(),

@@ -1,5 +1,4 @@
-//! Merging the results of a composite's frames: a map makes lists, in all others the later frame
-//! wins.
+//! Merging the results of a composite's frames: a map builds lists; otherwise the later frame wins.
 
 use std::sync::Arc;
 
@@ -41,7 +40,7 @@ impl RunTurn<'_> {
         let mut names = std::mem::take(&mut row.merge.names);
         for name in declared {
             let merged = names.entry(name).or_insert_with(MergedName::no_values);
-            // Whatever has run, the value is of one type.
+            // The value has the same type regardless of which items ran.
             merged.is_list = true;
         }
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
@@ -67,7 +66,7 @@ impl RunTurn<'_> {
         lists.into_iter().flatten().cloned().collect()
     }
 
-    /// Opens one more frame, in which the reducer gets the lists. Its results take their place.
+    /// Opens one more frame, in which the reducer gets the lists. Its results replace them.
     fn reduce(&mut self, group: u32, lists: View) {
         let row = self.run.groups.get_mut(group);
         lists.each(&mut |name, rank, value| {
@@ -133,14 +132,14 @@ impl MergedName {
         MergedName { values: String::new(), last: Value::from_spelled("null"), is_list: true }
     }
 
-    /// The merged value. No function can reduce no values, so the result of that is null.
+    /// The merged value. Reducing an empty list gives null.
     fn finish(self, makes_lists: bool, is_reduced: bool) -> (OutputWay, Value) {
         match (self.is_list, makes_lists) {
             (true, true) if is_reduced && self.values.is_empty() => {
                 (OutputWay::File, Value::from_spelled("null"))
             }
             (true, true) => (OutputWay::File, Value::from_spelled(format!("[{}]", self.values))),
-            // A map around this composite still makes a list of it.
+            // An enclosing map still turns it into a list.
             (true, false) => (OutputWay::File, self.last),
             (false, _) => (OutputWay::Variable, self.last),
         }

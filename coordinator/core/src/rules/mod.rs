@@ -107,7 +107,7 @@ impl RunTurn<'_> {
             }
         }
         if !self.run.graph.closings.is_empty() {
-            // Closing steps can have workers from now on.
+            // Closing steps may be scheduled from now on.
             self.touch();
         }
     }

@@ -1,5 +1,5 @@
-//! The questions that the engine asks the mode of a composite: which frames it begins with, whether
-//! another follows, and what the frames hand on.
+//! What depends on a composite's mode: its initial frames, whether another frame follows, and the
+//! results of its frames.
 
 use dagmar_common::graph::{Branch, Composite, CompositeMode, Given, NodeKind};
 use dagmar_common::ids::{Digest, SectionNo};
@@ -16,17 +16,17 @@ use crate::state::group::GroupRow;
 use crate::state::node::Why;
 use crate::state::run::RunRow;
 
-/// The frames that a composite begins with.
+/// The initial frames of a composite.
 pub(super) struct Frames {
     pub first: u32,
-    /// The number behind the last frame.
+    /// One past the last frame.
     pub end: u32,
-    /// The list of a map, or the value that a conditional looked at.
+    /// The list of a map, or the value on which a conditional branches.
     pub items: Value,
     pub cursor: u32,
-    /// The values that a nested section is used with.
+    /// The arguments of a nested section.
     pub given: View,
-    /// The composite fails without a frame.
+    /// Why the composite fails without opening a frame.
     pub fault: Option<Why>,
 }
 
@@ -37,8 +37,8 @@ impl Frames {
     }
 }
 
-/// Chooses the frames of the composite at `row`, or names the reason why there can be none. None:
-/// the leader has to compile its section first, or to read its list.
+/// Chooses the frames of the composite at `row`, or returns why it fails. None if the leader must
+/// first compile its section or load its list.
 pub(super) fn frames(run: &RunRow, row: u32, composite: &Composite) -> Result<Option<Frames>, Why> {
     let frames = match &composite.mode {
         CompositeMode::Map { iterate_on, .. } => {
@@ -79,7 +79,7 @@ pub(super) fn frames(run: &RunRow, row: u32, composite: &Composite) -> Result<Op
     Ok(Some(frames))
 }
 
-/// The values that a section is used with.
+/// Resolves the arguments (`with`) of a section.
 fn given(run: &RunRow, row: u32, with: &[Given]) -> Result<View, Why> {
     let mut given = View::default();
     for one in with {
@@ -92,7 +92,7 @@ fn given(run: &RunRow, row: u32, with: &[Given]) -> Result<View, Why> {
     Ok(given)
 }
 
-/// The branch named like the value, as JSON or as Python writes it; else the default.
+/// The branch whose name is the value in JSON or Python notation; otherwise the default.
 fn chosen(value: &Value, branches: &[Branch], has_default: bool) -> Option<u32> {
     let last = branches.len() - usize::from(has_default);
     let (json, bare) = (value.spelled(), value.bare());
@@ -125,9 +125,9 @@ impl RunTurn<'_> {
             && !break_on.as_ref().is_some_and(is_over)
     }
 
-    /// Whether a loop that `fail_fast` has halted opens its next iteration all the same. A kept
-    /// failure halts it before the kept iterations are taken over, which may have run earlier. The
-    /// first iteration that lacks a result ends the loop as cancelled.
+    /// Whether a loop halted by `fail_fast` still opens its next iteration. A reused failure can
+    /// halt it before its own reused iterations, which may have run earlier, are imported. The
+    /// first iteration without a result ends the loop as cancelled.
     fn goes_on_halted(&self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
         let Some(imported) = &self.run.imported else { return false };
@@ -136,8 +136,8 @@ impl RunTurn<'_> {
             && (!row.marks.has(FrameMarks::CANCELLED) || imported.has_result_in(&next()))
     }
 
-    /// The values that an ended frame leaves: its own, and in a loop those of the iterations before
-    /// it, where they were not written again.
+    /// The results of an ended frame: its own values and, in a loop, those of earlier iterations
+    /// that it did not overwrite.
     pub(super) fn left_by(&self, frame: u32) -> View {
         let row = self.run.frames.get(frame);
         let group = self.run.groups.get(row.group);
@@ -146,7 +146,7 @@ impl RunTurn<'_> {
         }
         let mut left = group.given_to(row.item, true);
         row.result.each(&mut |name, rank, value| {
-            // A name that makes a list once makes one for the whole loop.
+            // A name that is list-valued in one iteration is list-valued for the whole loop.
             let ways = [left.get(name).map(|(rank, _)| way_of(rank)), Some(way_of(rank))];
             let way = if ways.contains(&Some(OutputWay::File)) {
                 OutputWay::File

@@ -1,4 +1,4 @@
-//! The choice of a worker for a retry: it prefers those on which its step has not failed.
+//! Worker selection for retries, which prefer workers on which the step has not failed.
 
 use dagmar_common::ids::WorkerNo;
 use dagmar_common::time::LogTime;
@@ -6,8 +6,8 @@ use dagmar_common::time::LogTime;
 use crate::state::State;
 use crate::state::run::RunRow;
 
-/// Waiting trials that are looked at for one worker; if all of them avoid it, it stays idle. A change
-/// needs a new rule level.
+/// The number of waiting trials examined per worker; if all of them avoid it, it stays idle.
+/// Changing this needs a new rule level.
 const LOOKAHEAD: usize = 256;
 
 /// A ready node, and the slot of its run.
@@ -17,7 +17,7 @@ pub(super) struct ReadyTrial {
     pub row: u32,
 }
 
-/// A worker with room that the waiting trials of a class avoid.
+/// A worker with free capacity that the waiting trials of a class avoid.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Avoided {
     class: u32,
@@ -42,8 +42,8 @@ impl State {
         Err(Avoided { class, worker, until })
     }
 
-    /// Whether a trial passes over this worker for a better one: one on which its step has not
-    /// failed, or failed earlier. Returns the time until which it waits for one that is busy.
+    /// Whether a trial skips this worker for a better one: one on which its step has not failed, or
+    /// failed longer ago. Returns the time until which it waits for a busy one.
     pub(crate) fn avoids(
         &self,
         run: &RunRow,
@@ -65,8 +65,8 @@ impl State {
         has_better.then_some(avoidance.until)
     }
 
-    /// Keeps avoided workers among those that the next entry looks at: other trials may come, and
-    /// the better worker may leave.
+    /// Keeps avoided workers as candidates for the next entry: other trials may arrive, and the
+    /// better worker may leave.
     pub(super) fn keep_avoided(&mut self, avoided: &[Avoided]) {
         self.schedule.recheck_at = None;
         for Avoided { class, worker, until } in avoided {

@@ -9,7 +9,7 @@ use dagmar_common::time::{LogTime, Span};
 use crate::ruleset::Ruleset;
 use crate::state::worker::WorkerRow;
 
-/// The mean is kept in fractions of a microsecond: this many parts.
+/// The fixed-point scale of the mean, in parts per microsecond.
 const MEAN_PARTS: u64 = 16;
 
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ pub(crate) struct Class {
     /// Requirements besides cpus. Tasks of different priority are in different classes.
     pub placement: Placement,
     pub care: Care,
-    /// Workers were lost under these trials again and again: each runs alone on its worker.
+    /// Whether each trial runs alone on its worker, because its workers were lost repeatedly.
     pub is_alone: bool,
     /// The hash of the name of its mutex; 0: none.
     pub mutex: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Class {
     pub waiting: BTreeSet<Head>,
     /// Log time since which no trial of the class could be placed.
     pub stuck_since: LogTime,
-    /// New runs wait, so every worker has to be looked at.
+    /// Whether new runs are waiting, so that every worker must be examined.
     pub is_new: bool,
     /// The worker at which an unfinished search continues.
     pub cursor: WorkerNo,
@@ -70,7 +70,7 @@ impl Class {
         self.need() <= worker.cpu_millis && self.placement.fits(&worker.resources, &worker.labels)
     }
 
-    /// Whether a worker stays until a trial that begins now has reached its time limit.
+    /// Whether the worker's remaining lifetime covers the time limit of a trial that starts now.
     pub fn has_time(&self, worker: &WorkerRow, now: LogTime) -> bool {
         let end = worker.leaves_at();
         end.zip(self.placement.stay()).is_none_or(|(end, stay)| now + stay <= end)
@@ -93,9 +93,10 @@ impl Class {
         });
     }
 
-    /// The number of leases a worker may hold ahead of its capacity. Zero for tasks that need care:
-    /// if their worker is lost, trials that were only queued on it would be blocked or end as
-    /// unknown. Zero too if they need more than cpus, which alone are handed on at a worker.
+    /// The number of leases a worker may hold ahead of its capacity. Zero for exclusive and
+    /// non-idempotent tasks: if their worker is lost, trials that were only queued on it would be
+    /// blocked or end as unknown. Also zero for tasks that need other resources, since a queued
+    /// lease can wait only for CPUs.
     pub fn ahead(&self, cpu_millis: u32, ruleset: &Ruleset) -> u32 {
         if self.is_alone || !self.care.is_none() || !self.placement.amounts.is_empty() {
             return 0;

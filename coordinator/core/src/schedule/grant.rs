@@ -1,4 +1,4 @@
-//! Granting leases: the waiting trial with the smallest key goes to the next worker with room.
+//! Granting leases: the waiting trial with the smallest key goes to the next worker with capacity.
 
 use std::cmp::Reverse;
 
@@ -18,9 +18,9 @@ use crate::state::worker::WorkerRow;
 /// A class that may still place trials in this entry.
 struct OpenClass {
     class: u32,
-    /// The worker to look at next: among all workers if the class is new, else among fresh ones.
+    /// The next worker to examine: among all workers if the class is new, else among candidates.
     at: WorkerNo,
-    /// Workers left to look at in this pass.
+    /// Workers left to examine in this pass.
     left: u32,
     /// The second pass, which grants leases ahead of capacity.
     is_ahead: bool,
@@ -75,7 +75,7 @@ impl State {
         self.recall(out);
     }
 
-    /// Moves runs whose queues or leases changed to their new place in their classes.
+    /// Re-sorts runs whose queues or leases changed within their classes.
     fn settle_touched(&mut self, entry: EntryContext) {
         for place in 0..self.touched.len() {
             let slot = self.touched[place];
@@ -268,7 +268,7 @@ impl State {
         let before = Fence(std::mem::replace(&mut node.fence, fence.0));
         node.status = NodeStatus::Leased;
         if before.0 != 0 {
-            // An outcome under the older fence comes too late from now on.
+            // From now on, an outcome under the older fence is refused.
             self.leases.remove(before);
         }
         self.leases.insert(
@@ -316,7 +316,7 @@ impl State {
             let class = &self.schedule.classes[number as usize];
             let reign = self.reign;
             let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(no, worker)| {
-                // One that leaves soon might leave before it has room.
+                // A worker with a limited lifetime might leave before it has capacity.
                 let stays = worker.leaves_at().is_none() || class.placement.stay().is_none();
                 let is_free = worker.takes_work(reign) && worker.reserved_for.is_none();
                 is_free && stays && class.fits(worker) && self.next_trial(number, *no).is_ok()
@@ -336,8 +336,7 @@ impl State {
         }
     }
 
-    /// Ends the reservation. Other classes passed over the reserved worker, so scheduling runs
-    /// again.
+    /// Ends the reservation. Other classes skipped the reserved worker, so scheduling runs again.
     fn unreserve(&mut self, class: u32) {
         let Some(worker) = self.schedule.classes[class as usize].reserved.take() else { return };
         self.workers.get_mut(worker).reserved_for = None;

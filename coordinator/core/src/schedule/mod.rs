@@ -19,7 +19,7 @@ pub(crate) use class::{Class, Head};
 pub(crate) struct Schedule {
     /// Classes are never removed: each keeps its number and its mean.
     pub classes: Vec<Class>,
-    /// Workers that may have got room since they were last looked at.
+    /// Workers that may have gained capacity since they were last examined.
     pub fresh: BTreeSet<WorkerNo>,
     /// The last entry reached its limit of (class, worker) pairs or grants.
     pub is_unfinished: bool,
@@ -38,7 +38,7 @@ impl Schedule {
         self.intern_like(Class { mutex, placement, ..Class::new(task.resources, task.care, now) })
     }
 
-    /// The class of the same requirement whose trials run alone.
+    /// The class with the same requirements whose trials run in isolation.
     pub fn intern_alone(&mut self, class: u32, now: LogTime) -> u32 {
         let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.clone());
@@ -46,7 +46,7 @@ impl Schedule {
         self.intern_like(Class { is_alone: true, mutex, placement, ..bare })
     }
 
-    /// The class of the same requirement, but for more memory.
+    /// The class with the same requirements, but more memory.
     pub fn intern_larger(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
         let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.with_memory(memory));
@@ -73,7 +73,7 @@ impl Schedule {
         self.mutexes.get(&mutex).is_none_or(|until| *until <= now)
     }
 
-    /// Keeps the mutex of a class from others until this log time.
+    /// Holds the mutex of a class until this log time.
     pub fn hold_mutex(&mut self, class: u32, until: LogTime) {
         let mutex = self.classes[class as usize].mutex;
         if mutex != 0 {
@@ -108,7 +108,7 @@ impl Schedule {
         }
     }
 
-    /// Asks for another round of scheduling, at this time at the latest.
+    /// Requests another round of scheduling no later than `at`.
     pub fn recheck(&mut self, at: LogTime) {
         self.recheck_at = Some(self.recheck_at.map_or(at, |before| before.min(at)));
     }
@@ -118,7 +118,7 @@ impl Schedule {
     }
 }
 
-/// Hashes the name of a mutex. Two names with one hash would only exclude each other.
+/// Hashes the name of a mutex. A collision would only make two mutexes exclude each other.
 fn hash_of(name: &str) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = Digest::of(name.as_bytes()).0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)

@@ -1,7 +1,7 @@
-//! Large files and the workers that have them: a step goes where most bytes of its inputs lie.
+//! Data locality: a step goes to the worker that already has the most bytes of its inputs.
 //!
-//! Only a choice among workers with room: no step waits for its files. Changing the numbers below
-//! needs a new rule level.
+//! This only chooses among workers with capacity; no step waits for locality. Changing the
+//! constants below needs a new rule level.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,23 +16,23 @@ use crate::ask::scope;
 use crate::state::State;
 use crate::state::run::RunRow;
 
-/// A smaller file is fetched sooner than its place would matter.
+/// Smaller files are too quick to fetch for locality to matter.
 const BYTES_MIN: u64 = 1 << 20;
-/// Files that are known; beyond them the one that was moved longest ago is forgotten.
+/// The number of files tracked; beyond that, the least recently transferred one is evicted.
 const FILES_MAX: usize = 4_096;
-/// Workers that are known to have a file.
+/// The number of workers tracked per file.
 const HOLDERS_MAX: usize = 4;
-/// Files that are looked at for one pattern of a step.
+/// The number of files examined per input pattern.
 const FILES_READ_MAX: u32 = 256;
 
-/// The workers that made or fetched large files, by the beginning of each file's hash.
+/// The workers that produced or fetched large files, by the prefix of each file's hash.
 pub(crate) type Holders = BTreeMap<u64, Vec<(WorkerNo, LogIndex)>>;
 
 /// A large file that a step reads, and its size.
 type Input = (u64, u64);
 
 impl State {
-    /// Notes large files that a worker has made.
+    /// Records the large files that a worker produced.
     pub(crate) fn note_made(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
         if !self.has_choice()
             || !outputs.iter().any(|output| OutputKind::File.matches(&output.name))
@@ -44,8 +44,8 @@ impl State {
         self.note_holder(worker, &files, self.last_applied);
     }
 
-    /// Chooses a worker for a trial, among those with room that it does not avoid: the one that
-    /// has most bytes of its inputs. None if no worker has any.
+    /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
+    /// bytes of its inputs. None if no worker has any.
     pub(super) fn nearest(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
         if !self.has_choice() || self.holders.is_empty() {
             return None;
@@ -111,8 +111,8 @@ impl State {
     }
 }
 
-/// The large files that the step of a row gets. A pattern stands for all files that begin as it
-/// does before its first wildcard.
+/// The large input files of a step. A pattern is approximated by its prefix before the first
+/// wildcard.
 fn inputs(run: &RunRow, row: u32) -> Vec<Input> {
     let task = run.task_of(row).map(|task| run.graph.graph.task(task));
     let mut patterns = task.into_iter().flat_map(|task| task.catalog.got()).peekable();

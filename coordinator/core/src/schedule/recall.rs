@@ -6,10 +6,10 @@ use crate::effect::{Applied, Effect};
 use crate::state::State;
 
 impl State {
-    /// Recalls the latest leases that the fullest worker was granted ahead, as many as the emptiest
-    /// worker could run. Nothing is reserved, and only one batch per worker is under way. A
-    /// reserved worker does not count as empty: the trials could not go there and would be granted
-    /// ahead again.
+    /// Recalls the latest leases that the most loaded worker was granted ahead, as many as the
+    /// least loaded one could run. Nothing is reserved, and only one batch per worker is in flight.
+    /// Reserved workers are no targets: the trials could not go there and would be granted ahead
+    /// again.
     pub(crate) fn recall(&mut self, out: &mut Applied) {
         let reign = self.reign;
         let numbered = || (0..).map(WorkerNo).zip(&self.workers.rows);

@@ -1,5 +1,5 @@
-//! Tables in copy-on-write pages: freezing a long one costs one pointer a page, and rows cost
-//! nothing before they are written.
+//! Tables of copy-on-write pages: freezing costs one pointer per page, and rows cost nothing until
+//! they are written.
 
 use std::sync::Arc;
 

@@ -22,7 +22,7 @@ pub(crate) struct FrameRow {
     pub first: u32,
     /// Nodes that have not ended.
     pub left: u32,
-    /// Steps that have not ended and are not closing; counted only where there are closing steps.
+    /// Non-closing steps that have not ended; counted only in sections with closing steps.
     pub steps_left: u32,
     pub marks: FrameMarks,
     /// Values written by its succeeded nodes, by rank.
@@ -43,9 +43,9 @@ impl FrameMarks {
     pub const SPECIAL: FrameMarks = FrameMarks(4);
     /// The frame has ended and its rows can be reused.
     pub const FREE: FrameMarks = FrameMarks(8);
-    /// `fail_fast` has stopped it: nothing more begins here, handlers aside.
+    /// Stopped by `fail_fast`: only failure handlers still start here.
     pub const STOPPED: FrameMarks = FrameMarks(16);
-    /// Inside of a closing step, which runs after a stop as well.
+    /// Inside a closing step, which also runs after a stop.
     pub const CLOSING: FrameMarks = FrameMarks(32);
     /// Failure was certain when the closing steps began.
     pub const FAILED_BEFORE_END: FrameMarks = FrameMarks(64);

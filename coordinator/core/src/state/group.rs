@@ -1,4 +1,4 @@
-//! The row of a composite that runs: a cursor over its frames, and a record of those that ended.
+//! The row of a running composite: a cursor over its frames, and records of the ended ones.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -23,16 +23,16 @@ pub(crate) struct GroupRow {
     /// Map: the list; the text of item `next` begins at `cursor`. Conditional: the value that chose
     /// the branch.
     pub items: Value,
-    /// The values that a nested section is used with, or that a reducer gets.
+    /// The arguments of a nested section, or the inputs of a reducer.
     pub given: View,
     /// `NONE`: the composite was cut, and opens no more frames.
     pub cursor: u32,
     /// The number of its first frame, which is not 0 for a branch that was chosen.
     pub first: u32,
-    /// The number behind its last frame, as far as that is known.
+    /// One past its last frame, as far as known.
     pub count: u32,
     pub next: u32,
-    /// Frames that have ended and wait to be opened once more.
+    /// Ended frames that wait to be reopened for a retry.
     pub again: Vec<u32>,
     /// Open frames.
     pub open: u32,
@@ -42,7 +42,7 @@ pub(crate) struct GroupRow {
     pub phase: Phase,
     /// An `Open` item is on the agenda.
     pub is_opening: bool,
-    /// `fail_fast` stopped what was inside.
+    /// Whether `fail_fast` stopped its frames.
     pub is_halted: bool,
     /// The last frame is that of a reducer.
     pub reduces: bool,
@@ -63,8 +63,8 @@ pub(crate) struct GroupRow {
     pub written: View,
 }
 
-/// The scope that all items of a map share. One object for all of them, so that a worker builds its
-/// part of their environment once. Built when the first item starts, and never stored.
+/// The scope shared by all items of a map, so that a worker builds that part of their environment
+/// only once. Built when the first item starts, and never stored.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ItemsScope(pub OnceLock<Arc<Scope>>);
 
@@ -75,11 +75,11 @@ pub(crate) enum Phase {
     Ended,
 }
 
-/// A range of items that ended alike.
+/// A range of items that ended identically.
 #[derive(Clone, Debug)]
 pub(crate) struct PastItems {
     pub first: u32,
-    /// 0 if they run again.
+    /// 0 if they are being retried.
     pub count: u32,
     /// The first of their nodes in the run's past nodes.
     pub block: u32,
@@ -90,7 +90,7 @@ pub(crate) struct PastItems {
     pub result: View,
 }
 
-/// The merge of the items' values as far as it has come.
+/// The progress of merging the items' values.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Merge {
     /// The next item to merge.
@@ -100,7 +100,7 @@ pub(crate) struct Merge {
 
 #[derive(Clone, Debug)]
 pub(crate) struct MergedName {
-    /// Every value in item order, as the inside of a JSON list.
+    /// All values in item order, as a JSON list without its brackets.
     pub values: String,
     pub last: Value,
     /// At least one item wrote the value in a way that makes a list.
@@ -121,7 +121,7 @@ impl GroupRow {
         self.ended == self.count - self.first
     }
 
-    /// The number of frames, as far as it is known. People do not count that of a reducer.
+    /// The number of frames known so far, excluding a reducer's frame.
     pub fn frames(&self) -> u32 {
         self.count - self.first - u32::from(self.reduces)
     }
@@ -135,19 +135,19 @@ impl GroupRow {
         self.cursor == NONE
     }
 
-    /// Values that a frame begins with, its item aside: in a loop those that the iterations
-    /// before it have left.
+    /// The initial values of a frame, excluding its item; in a loop, the results of earlier
+    /// iterations.
     pub fn given_to(&self, frame: u32, is_loop: bool) -> View {
         let before = frame.checked_sub(1).filter(|_| is_loop);
         match before.and_then(|before| self.past_from(before)) {
             Some(past) => past.result.clone(),
-            // The items of a map do not see the lists that they make.
+            // The items of a map do not see the lists that they produce.
             None if self.reduces && !self.is_reducer(frame) => View::default(),
             None => self.given.clone(),
         }
     }
 
-    /// Notes that row `row` of `past` begins with `item`.
+    /// Records that row `row` of `past` starts with `item`.
     pub fn note(&mut self, item: u32, row: u32) {
         let missing = (item as usize + 1).saturating_sub(self.order.len());
         self.order.extend(missing as u32, &NONE);

@@ -1,5 +1,5 @@
-//! Steps that began before: results that are kept, and earlier attempts. They come from an archived
-//! run, or from a part of this one that runs again.
+//! Reused results and earlier attempts of steps. They come from an archived run, or from a part of
+//! this run that is being retried.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,8 +8,8 @@ use std::sync::Arc;
 use dagmar_common::record::segment::decode_entry;
 use dagmar_common::record::{Alike, NodeRecord, RunLogEntry};
 
-/// Records by dot path, in the form in which archives store them: decoding all of them at once
-/// would make one long entry. Items that ended alike share one, under the key of the first.
+/// Records by dot path, still in their archive encoding: decoding all at once would make one entry
+/// slow. Items that ended identically share one record, keyed by the first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ImportedSteps {
     pub records: BTreeMap<Arc<str>, Box<[u8]>>,
@@ -24,7 +24,7 @@ impl ImportedSteps {
         }
     }
 
-    /// Whether a step keeps its result whose path begins with `prefix`.
+    /// Whether any step whose path starts with `prefix` has a reusable result.
     pub fn has_result_in(&self, prefix: &str) -> bool {
         let behind = self.records.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let mut inside = behind.take_while(|(path, _)| path.starts_with(prefix));
@@ -39,12 +39,12 @@ impl ImportedSteps {
         Some(NodeRecord { path: path.into(), ..node })
     }
 
-    /// The items around this one that ended alike, and keep their results.
+    /// The range of identically ended items with reusable results that contains `item`.
     pub fn alike(&self, composite: &str, item: u32) -> Option<Alike> {
         let key = alike_key(composite, item);
         let up_to = (Bound::Unbounded, Bound::Included(&*key));
         let (first, record) = self.records.range::<str, _>(up_to).next_back()?;
-        // Most steps have no such record before them, and theirs is not decoded for nothing.
+        // For most steps the preceding record is no such range; avoid decoding it.
         if !first.starts_with(&key[..key.len() - DIGITS]) {
             return None;
         }
@@ -60,7 +60,7 @@ impl ImportedSteps {
 /// Digits of an item in a key, so that keys are in the order of the items.
 const DIGITS: usize = 10;
 
-/// The key of items that ended alike. No step has such a path.
+/// The key of a range of identically ended items. It cannot collide with a step's path.
 pub(crate) fn alike_key(composite: &str, first: u32) -> String {
     format!("{composite}.#{first:0DIGITS$}")
 }

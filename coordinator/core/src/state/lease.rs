@@ -12,8 +12,8 @@ const EPOCH_SHIFT: u32 = 48;
 const BLOCK_FENCES: u64 = 64;
 /// Blocks in one page: the unit that is frozen, and copied by the first write after that.
 const PAGE_BLOCKS: u64 = 64;
-/// The number of recorded outcomes that are recognised when they are repeated. An outcome repeated
-/// later than this many grants is refused; its worker forgets it all the same.
+/// The number of outcomes remembered for deduplication. An outcome repeated more than this many
+/// grants later is refused; its worker discards it either way.
 pub(crate) const RECORDED_OUTCOMES_MAX: u64 = 1 << 16;
 
 /// A lease: live, or *lapsed*, which means that its worker lost it while the trial waits to be
@@ -25,7 +25,7 @@ pub(crate) struct LeaseRow {
     pub class: u32,
     pub worker: WorkerNo,
     pub is_live: bool,
-    /// Occupies cpus of its worker; otherwise it was granted ahead.
+    /// Whether it occupies CPUs of its worker; otherwise it was granted ahead of capacity.
     pub is_charged: bool,
     pub is_recalled: bool,
     /// The index of the entry that granted it.
@@ -45,7 +45,7 @@ pub(crate) struct Leases {
     pub recorded: Column<Recorded, 512>,
 }
 
-/// A recorded outcome, as far as is needed to recognise a repeat.
+/// The part of a recorded outcome needed to detect a duplicate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recorded {
     /// 0: none.

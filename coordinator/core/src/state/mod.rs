@@ -55,11 +55,11 @@ pub struct State {
     pub(crate) requests: Requests,
     pub(crate) staging: Staging,
     pub(crate) schedule: Schedule,
-    /// Removed members by name; their certificates up to a time are void.
+    /// Removed members by name; their certificates issued up to this time are revoked.
     pub(crate) revocations: BTreeMap<Arc<str>, WallTime>,
-    /// Runs that begin by themselves, by the names of their schedules.
+    /// Schedules by name.
     pub(crate) recurring: BTreeMap<Arc<str>, Arc<[u8]>>,
-    /// Where large files are.
+    /// The workers that have local copies of large files.
     pub(crate) holders: Holders,
     /// Runs with an agenda; the next turn belongs to the first.
     pub(crate) round: VecDeque<u32>,
@@ -77,22 +77,22 @@ pub(crate) struct RunTable {
     pub by_number: BTreeMap<RunNo, u32>,
     pub by_id: BTreeMap<RunId, RunPlace>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
-    /// Archived runs, no longer part of the state. Dropping a large one at once would be a pause,
-    /// so each entry drops a piece.
+    /// Archived runs that are no longer part of the state. They are freed incrementally, a little
+    /// per entry, to avoid a pause.
     pub leaving: Vec<RunRow>,
 }
 
 /// Pages of each column that one entry drops.
 const DROPPED_PAGES: usize = 64;
 
-/// The place of a run by its id.
+/// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RunPlace {
     Live(u32),
     Archived(u32),
 }
 
-/// The facts that the state keeps of an archived run.
+/// What the state retains of an archived run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub number: RunNo,
@@ -130,8 +130,8 @@ impl State {
         }
     }
 
-    /// The id under which this cluster knows a worker. A restored one trusts no worker that the old
-    /// cluster knew, so there each of them is a new one. The lower half of the id stays.
+    /// The id under which this cluster knows a worker. A restored cluster trusts no worker of the
+    /// old one, so each gets a new id. The lower half of the id is unchanged.
     pub fn id_here(&self, worker: WorkerId) -> WorkerId {
         WorkerId(worker.0 ^ (self.cluster.0 >> 64 << 64))
     }
@@ -155,8 +155,8 @@ impl State {
         self.last_applied
     }
 
-    /// The next deadline in log time. This includes the time at which an absent worker may be given
-    /// up, although the leader decides that, not a timer.
+    /// The next deadline in log time. This includes the time at which a disconnected worker may be
+    /// declared lost, although the leader decides that, not a timer.
     pub fn next_deadline(&self) -> Option<LogTime> {
         let workers = (0..self.workers.rows.len() as u32).map(WorkerNo);
         let away = workers.filter_map(|worker| self.lost_at(worker)).filter(|at| *at > self.time);
@@ -173,12 +173,12 @@ impl State {
         !self.leases.is_empty()
     }
 
-    /// The members that were removed, each with the time up to which its certificates are void.
+    /// The removed members, each with the time up to which its certificates are revoked.
     pub fn revocations(&self) -> impl Iterator<Item = (&str, WallTime)> {
         self.revocations.iter().map(|(member, until)| (&**member, *until))
     }
 
-    /// Runs that begin by themselves: the names of their schedules, and the texts that were kept.
+    /// The schedules: their names and stored definitions.
     pub fn recurring(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<[u8]>)> {
         self.recurring.iter()
     }
@@ -255,7 +255,7 @@ impl RunTable {
         self.leaving.push(*run);
     }
 
-    /// Drops a piece of the archived runs.
+    /// Frees the next part of the archived runs.
     pub fn drop_archived(&mut self) {
         let Some(run) = self.leaving.last_mut() else { return };
         if run.drop_pages(DROPPED_PAGES) {

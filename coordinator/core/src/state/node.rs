@@ -37,7 +37,7 @@ pub(crate) struct NodeRow {
     pub view: View,
 }
 
-/// Flags: what the ended edges decided, and details of the status.
+/// Flags for the results of incoming edges, and details of the status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeMarks(pub u8);
 
@@ -49,9 +49,9 @@ impl NodeMarks {
     pub const BACKOFF: NodeMarks = NodeMarks(8);
     /// The worker was told to stop the trial.
     pub const CANCELLING: NodeMarks = NodeMarks(16);
-    /// Workers were lost under it again and again: its trial runs alone.
+    /// Its workers were lost repeatedly, so its trial runs in isolation.
     pub const ALONE: NodeMarks = NodeMarks(32);
-    /// Part of a chain that handles a failure: `fail_fast` does not stop it once it has begun.
+    /// Part of a failure handler's chain: once started, `fail_fast` does not stop it.
     pub const HANDLES: NodeMarks = NodeMarks(64);
     /// Waits for the value of its condition, for its section, or for an approval.
     pub const DECIDING: NodeMarks = NodeMarks(128);
@@ -69,7 +69,7 @@ impl NodeMarks {
     }
 }
 
-/// The reason for a node's end where its trials do not tell.
+/// Why a node ended, if its trials do not show it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Why {
     #[default]
@@ -85,7 +85,7 @@ pub(crate) enum Why {
     ItemsFailed,
     /// The task may have run, and must not run twice.
     Unknown,
-    /// The step keeps the result of an earlier generation; its imported record has the reason.
+    /// The step reuses the result of an earlier generation; its imported record has the reason.
     Kept,
     /// No branch of a conditional has the name that was looked for.
     NoBranch,
@@ -101,14 +101,14 @@ pub(crate) enum Why {
     BadCondition,
     /// A closing step of a stopped run found no worker in time, or ran too long.
     TooLate,
-    /// The section that a step wrote could not be compiled.
+    /// The section that a step generated could not be compiled.
     BadSection,
-    /// A person approved or refused the node.
+    /// A user approved or rejected the node.
     Decided,
 }
 
 impl Why {
-    /// Whether the chain of a skipped node goes on behind it.
+    /// Whether the chain continues after this skipped node.
     pub fn is_passed(self) -> bool {
         matches!(self, Why::SwitchedOff | Why::PassedOver)
     }
@@ -136,8 +136,8 @@ impl NodeRow {
 
 impl Freeze for NodeRow {}
 
-/// A node of an ended frame whose rows were freed. Frames that ended alike share these rows if they
-/// have no trials.
+/// A node of an ended frame whose rows were freed. Frames that ended identically and have no trials
+/// share these rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PastNode {
     pub status: NodeStatus,
@@ -160,12 +160,12 @@ impl PastNode {
         }
     }
 
-    /// Whether status and reason are all there is to tell: no trials, no frames.
+    /// Whether it has neither trials nor frames.
     pub fn is_plain(&self) -> bool {
         self.trials == NONE && self.group == NONE
     }
 
-    /// Whether both are plain and equal, the time of their end aside.
+    /// Whether both are plain and equal, ignoring their end time.
     pub fn is_like(&self, other: &PastNode) -> bool {
         self.is_plain()
             && other.is_plain()

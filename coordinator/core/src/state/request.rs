@@ -1,4 +1,4 @@
-//! Requests of the last day with their replies, so that a repeated request gets its first reply.
+//! Recent requests and their replies, so that a repeated request gets the original reply.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub(crate) struct Requests {
     pub known: Memory,
 }
 
-/// Remembered requests by id, and in the order in which they came.
+/// Remembered requests, by id and in order of arrival.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memory {
     pub rows: Fifo<AnsweredRequest, 256>,
@@ -57,7 +57,7 @@ impl Requests {
         *places = rows.iter().map(|(place, row)| (row.request, place)).collect();
     }
 
-    /// Whether every request is found by its id.
+    /// Whether the index by id matches the rows.
     pub fn is_true(&self) -> bool {
         let Memory { rows, places } = &self.known;
         let found =

@@ -30,7 +30,7 @@ pub(crate) struct SharedGraph {
     pub kinds: Arc<ParameterKinds>,
     /// Steps in one frame of each section.
     pub steps: Vec<u64>,
-    /// A section or a composite has `fail_fast`.
+    /// Whether any section or composite has `fail_fast`.
     pub may_halt: bool,
     /// For each map, the names that tasks in it declare in `returns`: they become lists.
     pub lists: BTreeMap<CompositeNo, BTreeSet<Arc<str>>>,
@@ -70,28 +70,29 @@ pub(crate) struct RunRow {
     pub stop: Option<StopReason>,
     pub submitted: WallTime,
     pub ended: Option<WallTime>,
-    /// The number of times that the run was retried.
+    /// The number of times the run was retried.
     pub generation: u32,
     pub imported: Option<Arc<ImportedSteps>>,
     /// Nodes that wait for an answer of the leader.
     pub deciding: BTreeSet<u32>,
-    /// Those of them whose condition holds, and whose section has to be compiled first.
+    /// The subset of `deciding` whose condition holds, and whose section must be compiled or whose
+    /// list must be loaded.
     pub unread: BTreeSet<u32>,
-    /// Those of them that are approvals whose condition holds: a person has to decide.
+    /// The subset of `deciding` that are approvals whose condition holds.
     pub awaiting_approval: BTreeSet<u32>,
     /// The decisions on approvals, by the path of their step.
     pub approvals: BTreeMap<Arc<str>, ApprovalDecision>,
-    /// The lists that maps iterate over and that the catalog has, by their hashes.
+    /// Lists that maps iterate over, loaded from the catalog, by digest.
     pub lists: BTreeMap<Digest, Value>,
-    /// Why a condition could not be evaluated, by the path of its step.
+    /// Errors from evaluating a condition or compiling a section, by step path.
     pub faults: BTreeMap<Arc<str>, Arc<str>>,
     /// Time limits of closing steps after a stop: the timer of each node.
     pub closing_timers: BTreeMap<u32, u32>,
-    /// A second cancel came: closing steps are ended, too.
+    /// Set by a second cancel, which also ends closing steps.
     pub ends_now: bool,
     /// The user who has paused the run.
     pub paused: Option<Arc<str>>,
-    /// Nodes that ask for more memory than their task.
+    /// Nodes that request more memory than their task declares.
     pub larger: BTreeMap<u32, Larger>,
     /// Nodes whose next trial prefers other workers.
     pub avoidances: BTreeMap<u32, Avoidance>,
@@ -110,20 +111,20 @@ pub(crate) struct RunRow {
     pub free: BTreeMap<u32, Vec<u32>>,
     /// Work left to do; the next item is the last.
     pub agenda: Vec<AgendaItem>,
-    /// The run stands in the state's round.
+    /// Whether the run is in the state's round-robin queue.
     pub is_in_round: bool,
-    /// The run stands in the state's list of touched runs.
+    /// Whether the run is in the state's list of touched runs.
     pub is_touched: bool,
 }
 
-/// A request for memory that has grown: the trial before it ran out of memory.
+/// An increased memory request, after the previous trial ran out of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Larger {
     /// The queue of such trials.
     pub queue: u32,
     /// In bytes.
     pub memory: u64,
-    /// Attempts that ran out of memory and spent none of those that the pipeline allows.
+    /// Out-of-memory attempts that do not count towards `max_attempts`.
     pub free: u32,
 }
 
@@ -138,7 +139,7 @@ pub(crate) struct Avoidance {
     pub staging_failures: u32,
 }
 
-/// The reason why nothing more of a run is started.
+/// Why a run was stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
     Cancelled { reason: Arc<str> },
@@ -154,7 +155,7 @@ pub(crate) struct ReadyQueue {
     pub length: u32,
     /// The run's lease count as its class knows it. Derived between entries.
     pub key: Option<u32>,
-    /// The queue for trials of this class that run alone, once there was one.
+    /// The queue for this class's isolated trials, once one was needed.
     pub alone: Option<u32>,
 }
 
@@ -228,7 +229,7 @@ impl RunRow {
         (frame.section, frame.node(row))
     }
 
-    /// The rank of what a node writes. A closing step comes after all steps of its section.
+    /// The rank of a node's outputs. A closing step ranks after all other steps of its section.
     pub fn rank(&self, section: SectionNo, node: NodeNo) -> Rank {
         let graph = &self.graph.graph;
         let rows = graph.section(section);
@@ -370,7 +371,7 @@ fn lists(graph: &Graph) -> BTreeMap<CompositeNo, BTreeSet<Arc<str>>> {
         return lists;
     }
     let mut declared: Vec<BTreeSet<Arc<str>>> = vec![BTreeSet::new(); graph.sections.len()];
-    // A section stands behind the one that holds it.
+    // A nested section has a higher number than its parent.
     for (number, section) in graph.sections.iter().enumerate().rev() {
         let mut names = BTreeSet::new();
         for node in section.nodes() {

@@ -1,4 +1,4 @@
-//! Staged payloads of submissions: chunks as they arrive, and graphs checked in turns.
+//! Staged payloads of submissions: chunks as they arrive, and graphs validated incrementally.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) struct Blob {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StagingPhase {
     Coming,
-    /// All chunks are there; `done` units of the checks are done.
+    /// All chunks have arrived; `done` units of validation are complete.
     Checking {
         done: u64,
     },
@@ -42,7 +42,7 @@ pub(crate) enum StagingPhase {
     },
 }
 
-/// The reason why a chunk was not taken.
+/// Why a chunk was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotTaken {
     Full,
@@ -51,8 +51,8 @@ pub(crate) enum NotTaken {
 }
 
 impl Staging {
-    /// Adds the part of a chunk that is not there yet. Repeated chunks do no harm, nor do chunks of
-    /// another size from a client that gave up.
+    /// Appends the part of a chunk that is still missing. Duplicate chunks are harmless, as are
+    /// chunks of another size from a client that gave up.
     pub fn add(
         &mut self,
         now: LogTime,
@@ -210,7 +210,7 @@ impl Blob {
         done
     }
 
-    /// Takes the assembly out, and rebuilds it from the chunks where it is missing.
+    /// Takes the assembly, rebuilding it from the chunks if necessary.
     fn assembly(&mut self) -> Result<Box<Assembly>, DecodeError> {
         if let Some(assembly) = self.assembly.take() {
             return Ok(assembly);

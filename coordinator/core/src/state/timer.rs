@@ -1,4 +1,4 @@
-//! Timers in log time: backoffs and time limits of runs, in one order.
+//! Timers in log time, ordered by deadline: backoffs and time limits.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,7 @@ pub(crate) enum Due {
     RunLimit {
         run: RunNo,
     },
-    /// A closing step of a stopped run has had its time.
+    /// The time limit of a closing step of a stopped run has expired.
     Closing {
         run: RunNo,
         node: u32,

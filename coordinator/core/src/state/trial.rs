@@ -1,4 +1,4 @@
-//! The row of an ended trial: what the run log tells of one attempt.
+//! The row of an ended trial: the run log's data on one attempt.
 
 use std::sync::Arc;
 

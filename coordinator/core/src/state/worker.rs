@@ -30,7 +30,7 @@ pub(crate) struct WorkerRow {
     /// The session of its latest readiness.
     pub session: Session,
     pub readiness: Readiness,
-    /// The reign in which it became ready.
+    /// The leader epoch in which it became ready.
     pub reign: u64,
     /// Milli-cpus occupied by its charged leases.
     pub used: u64,
@@ -47,7 +47,7 @@ pub(crate) struct WorkerRow {
     pub reserved_for: Option<u32>,
     /// Gets no new leases. Set and cleared by `Drain` alone, never by a hello.
     pub drains: bool,
-    /// Why the worker gets no new leases, as its latest hello says.
+    /// Why the worker gets no new leases, according to its latest hello.
     pub unhealthy: Option<Arc<str>>,
     pub program: Arc<str>,
     pub protocol: u32,
@@ -65,12 +65,12 @@ pub(crate) enum Readiness {
     },
     /// The leases of this worker were taken away.
     Lost,
-    /// Gone for good; a worker that uses this id is told to join under a new one.
+    /// Permanently removed; a worker that uses this id is told to join under a new one.
     Removed,
 }
 
-/// The number of leaders so far, and the log time since which the latest one leads. Comparing it
-/// with a worker's reign shows who is suspended, so `LeaderUp` need not walk over all workers.
+/// The number of leaders so far, and the log time at which the latest one started. A worker that
+/// became ready in an earlier epoch is suspended, so `LeaderUp` need not visit all workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reign {
     pub number: u64,
@@ -104,7 +104,7 @@ impl WorkerRow {
         amount_of(&self.resources, name).saturating_sub(taken)
     }
 
-    /// The log time at which another scheduler ends the worker; None if it is there to stay.
+    /// The log time at which an external scheduler terminates the worker, if any.
     pub fn leaves_at(&self) -> Option<LogTime> {
         let end = self.resources.iter().find(|(name, _)| name == STAY);
         end.map(|(_, end)| LogTime(*end))
@@ -204,11 +204,11 @@ impl WorkerRow {
         }
     }
 
-    /// Counts anew what the charged leases occupy.
+    /// Recomputes the resources that the charged leases occupy.
     pub fn recount(&mut self, leases: &Leases, classes: &[Class]) {
         self.taken.clear();
         let (mut fence, mut before) = (Fence(self.first), 0);
-        // In a damaged snapshot, a list may lead back to a lease that was counted.
+        // In a corrupt snapshot, the list may contain a cycle.
         while fence.0 != 0
             && let Some(lease) = leases.get(fence)
             && lease.is_charged

@@ -1,4 +1,4 @@
-//! Stored form of the answers to requests, in snapshots.
+//! The stored form of request replies in snapshots.
 
 use super::forms::fields;
 use super::pack::{Pack, Reader, RestoreError, Writer};

@@ -25,7 +25,7 @@ pub fn encode_batch(batch: &Batch, out: &mut Vec<u8>) {
     encode_batch_at(LEVEL, batch, out);
 }
 
-/// The same for a log of the given level, which must have all commands of the batch.
+/// Like [`encode_batch`], for a log of `level`, which must support all commands of the batch.
 pub fn encode_batch_at(level: u32, batch: &Batch, out: &mut Vec<u8>) {
     let mut body = Vec::new();
     encoding::encode_into(batch, &mut body);

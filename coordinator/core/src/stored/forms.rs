@@ -12,9 +12,9 @@ use dagmar_common::time::{LogTime, Span, WallTime};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::state::column::Column;
 
-/// Stores a struct as its fields, one after another. Their order is the stored form and never
-/// changes. Fields added by a later version stand behind it, as in `{ a, b; 2: c }`, and have their
-/// default in older snapshots. Derived fields are not stored and begin with their default.
+/// Stores a struct as a sequence of its fields. Their order is the stored format and never changes.
+/// Fields added by a later version follow, as in `{ a, b; 2: c }`, and get their default in older
+/// snapshots. Derived fields are not stored and start with their default.
 macro_rules! fields {
     ($name:ident {
         $($field:ident),* $(,)?

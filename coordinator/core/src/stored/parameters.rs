@@ -7,7 +7,7 @@ use dagmar_common::value::Value;
 
 use super::StoredError;
 
-/// Most bytes that an encoded length takes.
+/// The maximum size of an encoded length.
 const LENGTH_BYTES_MAX: usize = 9;
 
 /// Encodes the initial values of a submission, sorted by name.

@@ -144,7 +144,7 @@ fields!(GroupRow {
     reduces,
     again,
 });
-/// Takes no bytes: it is built again from the other rows.
+/// Not stored: it is rebuilt from the other rows.
 impl Pack for ItemsScope {
     fn pack(&self, _: &mut Writer<'_>) {}
 

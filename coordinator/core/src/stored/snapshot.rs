@@ -1,4 +1,4 @@
-//! Snapshots: the state frozen in an instant, written by another thread, and restored.
+//! Snapshots: freezing the state, writing it on another thread, and restoring it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::state::{RunPlace, RunTable, State};
 pub struct Frozen(Box<State>);
 
 impl State {
-    /// Freezes the state at the cost of one pointer a page; the live state can go on at once.
+    /// Freezes the state at the cost of one pointer per page, without blocking the live state.
     pub fn freeze(&mut self) -> Frozen {
         let runs = RunTable {
             slots: self.runs.slots.freeze(),
@@ -75,7 +75,7 @@ impl State {
         copy
     }
 
-    /// Restores a state from its chunks. From here on it does exactly what the original does.
+    /// Restores a state from its chunks. It then behaves exactly like the original.
     pub fn restore<'a, C: Into<Cow<'a, [u8]>>>(
         chunks: impl IntoIterator<Item = C>,
     ) -> Result<State, RestoreError> {

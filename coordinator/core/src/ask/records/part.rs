@@ -1,4 +1,4 @@
-//! The records of one part of a run: a step or an item, with all that lies in it.
+//! The records of one part of a run: a step or an item, with everything nested in it.
 
 use std::iter;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl RunRow {
         Items::new(self, group, around.iter().chain([&row.seen]).cloned().collect())
     }
 
-    /// Views of the composites around a frame, the outermost first.
+    /// Views of the composites that enclose a frame, outermost first.
     fn around(&self, mut frame: u32) -> Arc<[View]> {
         let mut views = Vec::new();
         while self.frames.get(frame).group != NONE {
