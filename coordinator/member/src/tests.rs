@@ -390,7 +390,7 @@ fn members_compare_what_they_made_of_the_same_entries() {
     house.work(0);
     let first = house.last_check(A);
     assert!(first.is_some() && first == house.last_check(B) && first == house.last_check(C));
-    // The state of B is another one now: its time is an hour ahead.
+    // The state of B has diverged: its time is an hour ahead.
     let (index, term) = (LogIndex(2), Term(1));
     let ahead = Batch { term, at: LogTime(3_600_000_000), wall: WallTime(0), commands: vec![] };
     let mut other = State::new();
@@ -406,7 +406,7 @@ fn members_compare_what_they_made_of_the_same_entries() {
 #[test]
 fn a_leader_speaks_the_rules_of_the_oldest_program_until_it_is_gone() {
     let mut house = House::new(&[A, B, C]);
-    // A new log has no rules yet, so B is a program of the version before from the beginning.
+    // A new log has no rules yet, so B runs the previous version from the start.
     let ids = [A, B, C];
     house.members = ids.map(|id| (id, member(id, Recovered::bootstrap(&ids)))).into();
     let own = |id| if id == B { LEVEL } else { TEST_LEVEL };

@@ -1,4 +1,4 @@
-//! One state machine and the clock beside it.
+//! One state machine with timing.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ pub struct Bench {
 pub const WORKER: WorkerId = WorkerId(1);
 
 impl Bench {
-    /// A leader is up, and these workers are ready with so many thousandths of a cpu.
+    /// Starts a leader and these workers, with their capacities in milli-CPUs.
     pub fn new(workers: &[(WorkerId, u32)]) -> Self {
         let (state, applied) = (State::new(), Applied::default());
         let (spent, longest) = Default::default();
@@ -112,7 +112,7 @@ fn hello((worker, cpu_millis): (WorkerId, u32)) -> WorkerHello {
     }
 }
 
-/// On a processor, by this thread.
+/// The CPU time of this thread.
 pub fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = stat.split(' ').next().and_then(|nanos| nanos.parse().ok());

@@ -1,4 +1,4 @@
-//! The graphs of the figures.
+//! The benchmark graphs.
 
 use dagmar_common::graph::{
     Composite, CompositeMode, EdgeKind, Function, Graph, NodeKind, Resources, SectionBuilder, Task,

@@ -1,4 +1,4 @@
-//! Figures of the state machine alone, on one core: `cargo run --release -p
+//! Benchmarks of the state machine alone, on one core: `cargo run --release -p
 //! dagmar-coordinator-core --example figures`.
 #![allow(
     clippy::disallowed_macros,

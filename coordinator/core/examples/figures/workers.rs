@@ -13,7 +13,7 @@ use super::graphs::wide;
 const TRIALS: u32 = 1_000_000;
 /// The duration that every trial reports.
 const TRIAL_US: u64 = 1_000;
-/// Outcomes of one entry: a little less than fill it.
+/// Outcomes per entry: slightly fewer than would fill it.
 const OUTCOMES: usize = 2_000;
 const FEW: u32 = 4;
 const MANY: u32 = 10_000;
@@ -25,7 +25,7 @@ pub fn compare() {
     println!("  {MANY} workers: {:.2} × the cost of {FEW}", many / few);
 }
 
-/// Microseconds of processor time a trial, within apply and what a driver asks after each entry.
+/// Microseconds of CPU time per trial, in `apply` and the queries that follow each entry.
 fn each(workers: u32) -> f64 {
     let all: Vec<_> = (1..=u128::from(workers)).map(|id| (WorkerId(id), 4_000)).collect();
     let mut bench = Bench::new(&all);
@@ -58,7 +58,7 @@ fn each(workers: u32) -> f64 {
     each
 }
 
-/// The oldest that run end, each worker with a command of its own.
+/// Ends the oldest running trials, with one command per worker.
 fn said(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) -> Vec<Command> {
     let mut by_worker: BTreeMap<WorkerNo, Vec<_>> = BTreeMap::new();
     for (worker, fence) in running.drain(..running.len().min(OUTCOMES)) {

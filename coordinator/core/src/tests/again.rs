@@ -1,4 +1,4 @@
-//! Steps and items that run again while their run goes on.
+//! Retrying steps and items of a live run.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ fn an_item_that_runs_again_waits_for_its_turn() {
     assert_eq!(world.ended[&RUN], RunStatus::Succeeded);
 }
 
-/// A cancel comes before or just after the failed steps have begun anew.
+/// A cancel arrives before or just after the failed steps have restarted.
 #[test]
 fn a_cancelled_run_tells_all_attempts_of_what_should_run_again() {
     let one = || [task("s")];
@@ -201,7 +201,7 @@ fn what_has_had_consequences_stays() {
     assert_eq!(world.retry(RUN, "m.1.pay"), Ok(()), "it was asked for by name");
 }
 
-/// Retries failed steps as soon as they have failed, and what cannot be taken back after the end.
+/// Retries steps as soon as they fail, and the rest after the run has ended.
 #[test]
 fn failures_that_are_retried_at_once_leave_no_trace() {
     let (mut done, mut refused) = (0, 0);

@@ -35,8 +35,7 @@ fn a_lease_whose_start_fails_at_once_is_not_granted_again_at_once() {
     assert_eq!(world.ended.len(), 1);
 }
 
-/// A started lease that is returned says nothing against its host: another worker may be granted
-/// the trial now.
+/// Returning a started lease does not indicate a broken host, so there is no backoff.
 #[test]
 fn a_lease_that_had_begun_is_granted_again_at_once() {
     let mut world = World::new(1);

@@ -1,4 +1,4 @@
-//! Changed pipelines that take results of an earlier run.
+//! Changed pipelines that reuse results of an earlier run.
 
 use dagmar_common::graph::{Function, Graph, TaskCommand};
 use dagmar_common::ids::{RunId, RunNo};
@@ -133,7 +133,7 @@ fn steps_that_write_one_value_run_again_after_they_changed_places() {
     assert!(!next.seen.contains_key("other"), "it keeps its result");
 }
 
-/// One random change: a step less, another condition, another order, another command.
+/// One random change: a removed step, or another condition, order or command.
 fn change(chance: &mut Chance, steps: &mut Vec<Step>) {
     let place = chance.of(steps.len() as u64) as usize;
     let inside = match &mut steps[place].kind {

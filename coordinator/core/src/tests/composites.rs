@@ -200,7 +200,7 @@ fn random_pipelines_end_alike_with_fail_fast() {
                     hurry(body, chance);
                 }
                 Kind::Composite { mode, branches, is_hasty } => {
-                    // A failed loop hands on what its iteration has written so far.
+                    // A failed loop keeps what its iterations have written so far.
                     *is_hasty = chance.is(50) && !matches!(mode, Mode::Loop { .. });
                     branches.iter_mut().for_each(|(_, body)| hurry(body, chance));
                 }

@@ -1,4 +1,4 @@
-//! Trials under which supervisors and workers die: the one that kills them fails, others do not.
+//! Crashing supervisors and workers: the trial that causes the crashes fails, others do not.
 
 use dagmar_common::lease::HeldAs;
 use dagmar_common::limits::{ALONE_AFTER, CRASH_LIMIT};
@@ -7,7 +7,7 @@ use dagmar_common::record::RunStatus;
 use super::drawing::{graph, task};
 use super::world::World;
 
-/// Runs a step that kills and an innocent one beside it to their end; the number of deaths.
+/// Runs a crashing step next to an innocent one until both end; returns the number of crashes.
 fn deaths(world: &mut World, die: impl Fn(&mut World)) -> u8 {
     let run = world.submit(&graph(&[task("kills"), task("innocent")]), &[]);
     let mut deaths = 0;
@@ -66,7 +66,7 @@ fn a_worker_that_its_user_ends_again_and_again_costs_no_trial() {
     assert_eq!(world.shape(run), "a✓");
 }
 
-/// A supervisor is handed more than it can run, and all of that comes back when it dies.
+/// A supervisor is sent more than it can run, and all of it is returned when it dies.
 #[test]
 fn trials_that_only_waited_for_cpus_are_not_to_blame() {
     let mut world = World::new(1);

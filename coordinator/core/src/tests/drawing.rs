@@ -49,14 +49,14 @@ pub enum Kind {
     Fail,
 }
 
-/// The keys of a composite that is no map.
+/// The settings of a composite other than a map.
 #[derive(Clone, Debug)]
 pub enum Mode {
     Parallel,
     Nested {
         with: Vec<Given>,
     },
-    /// A section that a step writes as this parameter.
+    /// A section that a step generates in this parameter.
     Written {
         parameter: String,
     },

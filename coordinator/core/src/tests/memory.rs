@@ -1,4 +1,4 @@
-//! Tests of trials that run out of memory: each goes back with a larger request.
+//! Trials that run out of memory are retried with a larger request.
 
 use dagmar_common::graph::{MEMORY, amount_of};
 use dagmar_common::ids::WorkerId;

@@ -260,7 +260,7 @@ fn with(indices: &[u32], more: u32) -> Vec<u32> {
     indices.iter().copied().chain([more]).collect()
 }
 
-/// The later value counts; what makes a list once does so for good.
+/// The later value wins; a name that is list-valued once stays list-valued.
 fn merge(merged: &mut Values, wrote: Values) {
     for (name, (value, is_list)) in wrote {
         let was_list = merged.get(&name).is_some_and(|(_, was_list)| *was_list);

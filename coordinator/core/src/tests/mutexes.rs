@@ -1,4 +1,4 @@
-//! Tests of mutexes: of all trials with one mutex, one is leased.
+//! Mutexes: at most one trial per mutex is leased.
 
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::time::Span;

@@ -1,4 +1,4 @@
-//! Tests of where steps go: to the worker that has most bytes of their inputs.
+//! Data locality: steps go to the worker that has the most bytes of their inputs.
 
 use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunNo, WorkerId};

@@ -92,7 +92,7 @@ fn a_worker_that_will_be_ended_gets_steps_that_fit_into_what_is_left() {
     let Reason::Needs { workers, .. } = &world.why(run, Some("101s"))[0] else { panic!("it can") };
     assert_eq!(workers[0].1, Lack::Leaves { left: Span::from_secs(100) });
     world.time += 60_000_000;
-    // A connection that is made anew does not lengthen its life.
+    // Reconnecting does not extend its lifetime.
     world.apply(vec![Command::Hello(lasts(100))]);
     let run = world.submit(&limited(&[30, 50]), &[]);
     assert!(world.paths().contains(&"30s"), "{:?}", world.paths());

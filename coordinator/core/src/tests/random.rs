@@ -1,4 +1,4 @@
-//! Random pipelines, run in random order with accidents, compared with the model.
+//! Random pipelines, run in random order with injected faults, compared with the model.
 #![allow(clippy::disallowed_methods, reason = "more seeds are asked for from outside")]
 
 use std::collections::BTreeMap;
@@ -111,7 +111,7 @@ fn one(chance: &mut Chance, name: &str, depth: u32) -> Step {
     }
 }
 
-/// A composite that is no map.
+/// A composite other than a map.
 fn other(chance: &mut Chance, name: &str, depth: u32) -> Step {
     let one = steps(chance, depth + 1);
     let two = steps(chance, depth + 1);
@@ -206,7 +206,7 @@ fn attempts_by_name(graph: &Graph) -> BTreeMap<String, u32> {
 /// Makes one random event happen: an outcome, a returned lease, a pause, or time passing.
 pub fn happen(world: &mut World, chance: &mut Chance, seed: u64) {
     let running: Vec<Fence> = world.running.keys().copied().collect();
-    // Paused now and then, the run goes on when nothing runs any more.
+    // The run is paused occasionally, and resumed once nothing is running.
     let is_paused = Fence(world.state.last_applied().0 ^ seed << 20).hash().is_multiple_of(40);
     if is_paused || running.is_empty() {
         world.pause(RunNo(1), (!running.is_empty()).then_some("anna"));
@@ -249,7 +249,7 @@ fn play(seed: u64) {
     });
 }
 
-/// Every step of the run, those told as one included.
+/// Every step of the run, with ranges of items expanded.
 pub fn records(world: &World, run: RunNo) -> Vec<NodeRecord> {
     let mut records = Vec::new();
     for entry in world.state.node_records(run).expect("it is not archived") {

@@ -37,7 +37,7 @@ fn steps(
     Ok(plan.steps())
 }
 
-/// The story as archives have it.
+/// The run log in its archived form.
 fn folded(run_log: impl Iterator<Item = RunLogEntry>) -> Vec<RunLogEntry> {
     let (mut folder, mut all) = (Folder::default(), Vec::new());
     run_log.for_each(|entry| folder.push(entry, &mut all));
@@ -291,7 +291,7 @@ fn a_cancelled_run_goes_on_with_what_never_began() {
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);
 }
 
-/// `idempotent: false`, and nobody knows how far it came.
+/// `idempotent: false`, and its outcome is unknown.
 #[test]
 fn an_unknown_attempt_runs_again_by_name_only() {
     let graph = draw(&[task("a").once(), stub("b").needs(&["a"])]);
@@ -343,7 +343,7 @@ fn a_generation_continues_an_archived_run_and_no_live_one() {
     assert_eq!(world.paths(), ["a"]);
 }
 
-/// Retried until nothing fails any more, and cancelled now and then on the way.
+/// Retried until nothing fails, with occasional cancels.
 #[test]
 fn a_retried_run_ends_as_if_nothing_had_failed() {
     let run = RunNo(1);
@@ -383,7 +383,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
     }
 }
 
-/// Items that ended alike are taken over together, and are told as before. Others run again.
+/// Identically ended items are reused as a range, with unchanged records. Others run again.
 #[test]
 fn a_retry_takes_over_many_items_at_once() {
     let steps = [map("m", "xs", &[task("s"), stub("t")]).next("z"), task("z")];

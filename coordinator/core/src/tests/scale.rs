@@ -18,11 +18,11 @@ use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
 
 /// Nodes of a large graph; the benchmarks use a million, this unoptimised build fewer.
 const MANY: u32 = 200_000;
-/// Most changes of one entry: its units, and a quarter more for timers and the agenda when commands
+/// The maximum changes per entry: its units, plus a quarter for timers and the agenda when commands
 /// have used them up.
 const CHANGES_MAX: usize = (ENTRY_UNITS_MAX + ENTRY_UNITS_MAX / 4) as usize;
-/// Most changes beside a chain: a quarter of the units, the rest of the step that crosses the end
-/// of it, and the hop.
+/// The maximum changes per entry next to a chain: a quarter of the units, the rest of the step that
+/// exceeds them, and the hop.
 const BESIDE_CHANGES_MAX: usize = (ENTRY_UNITS_MAX / 4 + EDGES_PER_UNIT) as usize;
 
 /// Far more entries than the verification of any graph here takes.
@@ -223,7 +223,7 @@ fn a_run_of_many_tasks_is_cancelled_in_small_steps() {
     assert_eq!(counts.cancelled, u64::from(MANY));
 }
 
-/// Ending what waits takes many entries; in each of them the worker has room.
+/// Ending the waiting nodes takes many entries; in each of them the worker has capacity.
 #[test]
 fn no_trial_of_a_run_that_is_being_stopped_is_granted() {
     let mut bare = Bare::new(1);
@@ -273,8 +273,8 @@ fn a_worker_holds_no_more_than_one_entry_can_take_from_it() {
     assert!(bare.state.leases.iter().all(|(_, lease)| !lease.is_live));
 }
 
-/// A state restored halfway through verifying a graph goes on like the original, snapshots
-/// included.
+/// A state restored halfway through validating a graph continues like the original, including its
+/// snapshots.
 #[test]
 fn checks_go_on_from_a_snapshot() {
     let mut bare = Bare::new(1);

@@ -1,4 +1,4 @@
-//! Upgrades: a log goes on under the rule set that it names, whatever build reads it.
+//! Upgrades: a log is replayed with its own rule set, whichever build reads it.
 
 use dagmar_common::graph;
 use dagmar_common::ids::Digest;

@@ -25,8 +25,8 @@ pub const WORKER: WorkerId = WorkerId(7);
 
 pub struct World {
     pub state: State,
-    /// Restored from the state's own snapshot now and then, and compared with the state for ever
-    /// after.
+    /// Periodically restored from the state's own snapshot, and compared with the state after every
+    /// entry.
     pub twin: State,
     entries: u64,
     pub time: u64,
@@ -52,7 +52,7 @@ pub struct World {
 }
 
 impl World {
-    /// A world with a leader and one worker that is born ready.
+    /// A world with a leader and one in-process worker.
     pub fn new(cpus: u32) -> Self {
         let mut world = World::empty();
         world.apply(vec![Command::leader_up(), Command::Hello(hello(WORKER, 1, cpus))]);
@@ -204,7 +204,7 @@ impl World {
         while self.state.has_agenda() || !self.questions.is_empty() {
             let open = std::mem::take(&mut self.questions);
             let open = open.iter().filter_map(|(run, node)| self.state.question(*run, *node));
-            // A person answers approvals.
+            // Approvals are answered by a user.
             let open = open.filter(|question| !matches!(question.asked, Asked::Approval { .. }));
             let answers: Vec<Command> =
                 open.map(|question| answer(&question, &self.sections)).collect();
@@ -279,7 +279,7 @@ impl World {
         self.restart_after(cpus, |_| HeldAs::Gone);
     }
 
-    /// The same, where the new process tells how far each trial had come.
+    /// Like `restart_worker`, but the new process reports the state of each trial.
     pub fn restart_after(&mut self, cpus: u32, how_far: impl Fn(Fence) -> HeldAs) {
         self.lives += 1;
         let begun = std::mem::take(&mut self.running).into_keys();
@@ -289,7 +289,7 @@ impl World {
         self.settle();
     }
 
-    /// Pauses a run, or lets it go on.
+    /// Pauses or resumes a run.
     pub fn pause(&mut self, run: RunNo, by: Option<&str>) {
         self.requests += 1;
         let (request, by) = (RequestId(self.requests), by.map(str::to_owned));
@@ -297,7 +297,7 @@ impl World {
         self.apply(vec![Command::Pause { request, run, by }]);
     }
 
-    /// Lets a step of a run that goes on run again; else the reason why it does not.
+    /// Retries a step of a live run, or returns why that is refused.
     pub fn retry(&mut self, run: RunNo, path: &str) -> Result<(), String> {
         self.requests += 1;
         let (request, run) = (RequestId(self.requests), RunId::new(&format!("run-{run}")));

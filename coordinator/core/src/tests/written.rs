@@ -1,4 +1,4 @@
-//! Sections that steps write while their run goes on.
+//! Sections that steps generate at run time.
 
 use dagmar_common::graph::{CompositeMode, Graph, SecretSource};
 use dagmar_common::record::RunStatus;

@@ -1,4 +1,4 @@
-//! One replica with a model disk: writes take time, and a crash loses the one under way.
+//! One replica with a simulated disk: writes take time, and a crash may lose the one in flight.
 
 use std::collections::BTreeMap;
 

@@ -152,7 +152,7 @@ impl World {
         self.validate_change.all_there()
     }
 
-    /// Stops all faults, and checks that the replicas come to agree and the work goes on.
+    /// Stops all faults, and checks that the replicas converge and make progress.
     pub fn heal(&mut self) -> Result<(), String> {
         (self.faults, self.loss_percent, self.delay_max) = (false, 0, 2);
         self.cut.clear();

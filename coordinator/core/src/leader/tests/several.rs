@@ -84,7 +84,7 @@ fn several_workers_are_told_apart() {
     desk.passes(2);
     desk.check("proposes Suspended");
     desk.apply();
-    // The other worker goes on: its heartbeats are acknowledged and its outcomes recorded.
+    // The other worker is unaffected: its heartbeats are acknowledged and its outcomes recorded.
     desk.beats(2, &[]);
     desk.says(2, outcomes(&[3]));
     desk.confirm();
