@@ -51,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn log_time_goes_on_where_the_last_leader_stopped() {
+    fn log_time_resumes_where_the_last_leader_stopped() {
         let mut first = LogClock::new(LogTime(0), BootTime(10_000_000));
         let stopped = first.at(BootTime(15_000_000));
         let mut second = LogClock::new(stopped, BootTime(9_999_000_000));

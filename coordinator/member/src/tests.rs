@@ -117,7 +117,7 @@ fn commands_that_arrive_during_a_write_form_the_next_entry() {
 }
 
 #[test]
-fn a_disk_that_hangs_ends_the_process_and_a_machine_that_slept_does_not() {
+fn a_hung_disk_halts_the_member_but_a_suspended_machine_does_not() {
     let mut member = member(A, Recovered::bootstrap(&[A]));
     member.campaign();
     token(&mut member, at(1));
@@ -308,7 +308,7 @@ fn an_acknowledged_command_is_on_every_member_and_a_follower_refuses_at_once() {
 }
 
 #[test]
-fn clients_hear_of_a_lost_leadership_and_the_next_leader_goes_on() {
+fn clients_are_notified_of_a_lost_leadership_and_the_next_leader_continues() {
     let mut house = House::new(&[A, B, C]);
     house.silent.insert(A);
     house.of(A).propose(cancel(1), Some(1));
@@ -364,7 +364,7 @@ fn commands_wait_while_the_log_is_full() {
 }
 
 #[test]
-fn a_new_member_begins_with_a_snapshot_that_contains_it() {
+fn a_new_member_starts_from_a_snapshot_that_contains_it() {
     let mut house = House::new(&[A]);
     house.of(A).propose(cancel(1), Some(1));
     house.flow();
@@ -385,7 +385,7 @@ fn a_new_member_begins_with_a_snapshot_that_contains_it() {
 }
 
 #[test]
-fn members_compare_what_they_made_of_the_same_entries() {
+fn state_hashes_detect_divergence() {
     let mut house = House::new(&[A, B, C]);
     house.work(0);
     let first = house.last_check(A);
@@ -404,7 +404,7 @@ fn members_compare_what_they_made_of_the_same_entries() {
 }
 
 #[test]
-fn a_leader_speaks_the_rules_of_the_oldest_program_until_it_is_gone() {
+fn a_leader_uses_the_level_of_the_oldest_member_until_it_is_gone() {
     let mut house = House::new(&[A, B, C]);
     // A new log has no rules yet, so B runs the previous version from the start.
     let ids = [A, B, C];
@@ -434,7 +434,7 @@ fn a_leader_speaks_the_rules_of_the_oldest_program_until_it_is_gone() {
 }
 
 #[test]
-fn a_program_halts_at_rules_that_it_does_not_know() {
+fn a_member_halts_at_an_unsupported_level() {
     let mut member = member(A, Recovered::bootstrap(&[A]));
     member.knows(Levels { own: LEVEL, common: TEST_LEVEL });
     member.campaign();

@@ -61,7 +61,7 @@ mod tests {
     use crate::config::TICK;
 
     #[test]
-    fn ticks_pass_until_a_write_is_out_for_half_an_election() {
+    fn ticks_stop_when_a_write_takes_half_an_election_timeout() {
         let mut gate = Gate::new(TICK);
         assert_eq!(gate.tick(), Disk::Fine);
         gate.started();

@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_stop_at_the_size_asked_for_but_one_always_goes() {
+    fn entries_respect_the_size_limit_but_one_is_always_returned() {
         let tail = tail(20, 3, 21, 30);
         let count =
             |max: u64| tail.entries(21, 31, max, GetEntriesContext::empty(false)).unwrap().len();

@@ -125,7 +125,7 @@ fn proposals_made_during_a_write_share_the_next() {
 }
 
 #[test]
-fn a_restarted_replica_hands_out_its_whole_log_again() {
+fn a_restarted_replica_replays_its_whole_log() {
     let mut replica = born(ALONE);
     replica.campaign();
     replica.propose(b"first".to_vec()).unwrap();
@@ -142,7 +142,7 @@ fn a_restarted_replica_hands_out_its_whole_log_again() {
 }
 
 #[test]
-fn a_restart_from_a_snapshot_hands_out_only_later_entries() {
+fn a_restart_from_a_snapshot_replays_only_later_entries() {
     let mut replica = leader();
     let mut parts = Recovered::bootstrap(&[ReplicaId(1)]);
     parts.hard_state.term = Term(2);
@@ -176,7 +176,7 @@ fn one_of_three_cannot_lead_propose_or_read_alone() {
 }
 
 #[test]
-fn a_vote_leaves_only_when_it_is_durable() {
+fn a_vote_is_sent_only_when_it_is_durable() {
     let mut replica = born(THREE);
     let request = |message: &mut Message| {
         (message.term, message.index, message.log_term) = (2, 1, 1);
@@ -234,7 +234,7 @@ fn lost_data_is_noticed_by_a_heartbeat_and_halts_the_replica() {
 }
 
 #[test]
-fn too_much_uncommitted_is_refused_and_room_comes_back() {
+fn proposals_are_refused_while_too_much_is_uncommitted() {
     let mut replica = leader();
     let large = || vec![7; 1 << 20];
     let refused = (0..10).find_map(|_| replica.propose(large()).err());
@@ -285,7 +285,7 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
 }
 
 #[test]
-fn an_only_voter_says_nothing_to_a_learner_before_its_own_term_is_durable() {
+fn a_single_voter_sends_nothing_to_a_learner_before_its_term_is_durable() {
     let mut parts = Recovered::bootstrap(&[ReplicaId(1)]);
     parts.base.membership.learners.push(ReplicaId(2));
     let mut replica = Replica::new(config(), parts).unwrap();

@@ -37,7 +37,7 @@ fn equal_seeds_give_equal_histories() {
 }
 
 #[test]
-fn disks_that_lie_are_found_out() {
+fn disks_that_lose_acknowledged_writes_are_detected() {
     let found = (0..60).filter(|seed| {
         let mut world = World::new(*seed, 3, Disks::Lying);
         world.run(STEPS).and_then(|()| world.heal()).is_err()

@@ -144,7 +144,7 @@ fn a_new_member_learns_from_a_snapshot_and_is_promoted() {
 }
 
 #[test]
-fn a_leader_hands_over_and_is_removed_by_the_next() {
+fn a_leader_transfers_leadership_and_is_removed_by_the_next() {
     let mut house = house_of_three();
     house.lead(A).transfer(B);
     house.tick_until(|house| house.leader() == Some(B));

@@ -259,7 +259,7 @@ fn outcomes(fences: &[u64]) -> FromWorker {
 }
 
 #[test]
-fn a_leader_that_waits_for_its_first_entry_is_not_awake_for_it() {
+fn a_leader_sets_no_timer_before_its_first_entry() {
     let mut desk = Desk::new();
     desk.turn(Vec::new());
     assert!(desk.leader.wakes_at() > desk.now().boot + HEARTBEAT_EVERY);
@@ -301,7 +301,7 @@ fn finished_trials_are_recorded_before_their_worker_is_ready_again() {
 }
 
 #[test]
-fn a_hello_is_not_answered_while_something_about_its_worker_is_under_way() {
+fn a_hello_is_not_answered_while_its_worker_has_pending_commands() {
     let mut desk = Desk::ready();
     desk.submit(2);
     desk.says(1, outcomes(&[1]));
@@ -343,7 +343,7 @@ fn outcomes_of_one_turn_become_one_command_and_never_too_large_a_one() {
 }
 
 #[test]
-fn a_heartbeat_is_acknowledged_after_a_round_that_began_behind_it() {
+fn a_heartbeat_is_acknowledged_after_a_round_that_started_later() {
     let mut desk = Desk::ready();
     desk.passes(5);
     desk.beats(1, &[]);
@@ -371,7 +371,7 @@ fn nothing_is_acknowledged_while_its_readiness_is_about_to_end() {
 }
 
 #[test]
-fn sums_that_differ_end_the_stream() {
+fn a_checksum_mismatch_closes_the_stream() {
     let mut desk = Desk::ready();
     desk.submit(2);
     desk.says(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
@@ -438,7 +438,7 @@ fn a_newer_incarnation_makes_the_older_one_stale() {
 }
 
 #[test]
-fn effects_of_an_earlier_reign_are_not_performed() {
+fn effects_of_an_earlier_leader_are_not_performed() {
     let mut desk = Desk::ready();
     desk.submit(2);
     desk.check("1: start [1, 2]");
@@ -460,7 +460,7 @@ fn effects_of_an_earlier_reign_are_not_performed() {
 }
 
 #[test]
-fn a_worker_born_ready_is_given_work_by_the_first_entry() {
+fn an_in_process_worker_gets_work_from_the_first_entry() {
     let mut desk = Desk::new();
     let (stream, incarnation) = (StreamNo(1), Incarnation { number: 1, nonce: 1 });
     let session = desk.leader.born_ready(desk.now(), stream, WORKER, incarnation);
@@ -485,7 +485,7 @@ fn a_worker_born_ready_is_given_work_by_the_first_entry() {
 }
 
 #[test]
-fn a_command_that_is_not_taken_ends_the_streams_of_its_worker() {
+fn a_rejected_command_closes_the_streams_of_its_worker() {
     let mut desk = Desk::ready();
     desk.says(1, outcomes(&[1]));
     let command = desk.proposed.pop().expect("the outcomes");

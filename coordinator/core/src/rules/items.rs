@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn items_of_every_shape_are_told_apart() {
+    fn items_of_every_shape_are_split_correctly() {
         check("[]", &[]);
         check("[1]", &["1"]);
         check("[1, 2.5, null]", &["1", "2.5", "null"]);

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_shed_from_the_end() {
+    fn pages_are_dropped_from_the_end() {
         let mut column: Column<u32, 4> = Column::default();
         column.extend(10, &7);
         assert!(column.drop_pages(1));
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_frozen_stays() {
+    fn a_frozen_copy_is_unaffected_by_writes() {
         let mut column: Column<u32, 4> = Column::default();
         for number in 0..10 {
             assert_eq!(column.push(number), number);

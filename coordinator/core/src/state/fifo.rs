@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_come_and_leave_in_order_and_what_was_frozen_stays() {
+    fn rows_are_fifo_and_a_frozen_copy_is_unaffected() {
         let mut fifo: Fifo<u64, 4> = Fifo::default();
         let all = |fifo: &Fifo<u64, 4>| fifo.iter().map(|(_, row)| *row).collect::<Vec<_>>();
         let (mut first, mut next) = (0, 0);

@@ -298,7 +298,7 @@ fn the_outcome_of_a_small_trial_is_small() {
 }
 
 #[test]
-fn damage_is_seen_and_a_snapshot_is_whole_or_refused() {
+fn corrupt_or_incomplete_data_is_refused() {
     let mut bytes = Vec::new();
     encode_batch(&everything(), &mut bytes);
     bytes[40] ^= 4;
@@ -335,7 +335,7 @@ fn damage_is_seen_and_a_snapshot_is_whole_or_refused() {
 
 /// The body has a valid checksum and a length that no memory could hold.
 #[test]
-fn a_length_beyond_all_bounds_is_refused_before_room_is_made_for_it() {
+fn an_excessive_length_is_refused_before_allocation() {
     let mut body = vec![0, 0, 0];
     body.push(253);
     body.extend(u64::MAX.to_le_bytes());
@@ -346,7 +346,7 @@ fn a_length_beyond_all_bounds_is_refused_before_room_is_made_for_it() {
 
 /// Without a limit, a chain of views this deep would overflow the stack.
 #[test]
-fn a_view_deeper_than_any_is_refused() {
+fn an_excessively_deep_view_is_refused() {
     use dagmar_common::view::View;
 
     let read = |depth: usize| {

@@ -29,7 +29,7 @@ fn stays(world: &mut World, path: &str, why: &str) {
 }
 
 #[test]
-fn a_failed_item_runs_again_beside_the_others() {
+fn a_failed_item_is_retried_while_others_run() {
     let steps = [map("m", "xs", &[task("s").next("t"), task("t")]).next("z"), task("z")];
     let mut world = begun(&steps, 3);
     world.fail("m.0.s");
@@ -47,7 +47,7 @@ fn a_failed_item_runs_again_beside_the_others() {
 
 /// Items may share files, so no more than `max_parallel` are open at once.
 #[test]
-fn an_item_that_runs_again_waits_for_its_turn() {
+fn a_retried_item_respects_max_parallel() {
     let mut world = begun(&[map("m", "xs", &[task("s")]).parallel(1)], 3);
     world.fail("m.0.s");
     assert_eq!(world.retry(RUN, "m.0.s"), Ok(()));
@@ -61,7 +61,7 @@ fn an_item_that_runs_again_waits_for_its_turn() {
 
 /// A cancel arrives before or just after the failed steps have restarted.
 #[test]
-fn a_cancelled_run_tells_all_attempts_of_what_should_run_again() {
+fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
     let one = || [task("s")];
     let nested = [composite("c", Mode::Nested { with: Vec::new() }, &[("dag", &one())])];
     let handler = [task("s").fails("h"), composite("h", Mode::Parallel, &[("b", &one())])];
@@ -92,7 +92,7 @@ fn attempts(world: &World) -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn a_failed_step_runs_again_with_what_it_held_up() {
+fn a_failed_step_is_retried_with_its_downstream_steps() {
     let steps = [task("a").next("b"), task("b"), task("c").needs(&["b", "o"]), task("o")];
     let mut world = begun(&steps, 2);
     world.fail("a");
@@ -106,7 +106,7 @@ fn a_failed_step_runs_again_with_what_it_held_up() {
 }
 
 #[test]
-fn what_has_succeeded_in_an_item_is_kept() {
+fn succeeded_steps_of_a_retried_item_are_reused() {
     let steps = [map("m", "xs", &[task("s").next("t"), task("t")]).next("z"), task("z"), task("o")];
     for all_ended in [false, true] {
         let mut world = begun(&steps, 4);
@@ -159,7 +159,7 @@ fn a_cancel_after_a_retry_loses_no_result() {
 }
 
 #[test]
-fn composites_with_results_stay() {
+fn nested_composites_with_results_cannot_be_retried() {
     let inner = composite("c", Mode::Nested { with: Vec::new() }, &[("dag", &[task("s")])]);
     let mut world = begun(&[map("m", "xs", &[inner.next("t"), task("t")]), task("o")], 4);
     world.succeed("m.0.c.dag.s", &[]);
@@ -168,7 +168,7 @@ fn composites_with_results_stay() {
 }
 
 #[test]
-fn what_has_had_consequences_stays() {
+fn a_failure_with_consequences_cannot_be_retried() {
     let begins = "h has begun because it failed";
     let mut world = begun(&[task("a").fails("h"), task("h"), task("o")], 2);
     stays(&mut world, "a", "it has not ended");

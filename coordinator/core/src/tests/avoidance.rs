@@ -138,7 +138,7 @@ fn waiting_retry() -> (World, RunNo) {
 }
 
 #[test]
-fn a_retry_waits_for_a_busy_worker_and_holds_up_no_other_step() {
+fn a_retry_waits_for_a_busy_worker_without_blocking_other_steps() {
     let (mut world, run) = waiting_retry();
     assert!(matches!(lacks(&world, run, "a")[..], [Lack::Avoided { .. }, Lack::Busy { .. }]));
     world.submit(&graph(&[task("later"), task("last")]), &[]);

@@ -12,7 +12,7 @@ use crate::command::Command;
 use crate::effect::{Refusal, Reply};
 
 #[test]
-fn entries_full_of_commands_leave_timers_their_turn() {
+fn full_entries_do_not_starve_timers() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a").attempts(2).backoff(Span::from_secs(1))]), &[]);
     world.fail("a");
@@ -37,7 +37,7 @@ fn a_lease_whose_start_fails_at_once_is_not_granted_again_at_once() {
 
 /// Returning a started lease does not indicate a broken host, so there is no backoff.
 #[test]
-fn a_lease_that_had_begun_is_granted_again_at_once() {
+fn a_returned_started_lease_is_regranted_immediately() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a")]), &[]);
     let first = world.fence("a");
@@ -54,7 +54,7 @@ fn submit(world: &mut World, graph: &Graph, run: &str, generated: bool) -> Reply
 }
 
 #[test]
-fn a_generated_name_is_looked_for_within_bounds() {
+fn the_search_for_a_free_run_id_is_bounded() {
     let mut world = World::new(1);
     let graph = graph(&[task("a")]);
     let mut names = Vec::new();

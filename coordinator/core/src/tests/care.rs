@@ -73,7 +73,7 @@ fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
 }
 
 #[test]
-fn a_worker_with_whole_records_is_granted_again_what_it_had_not_begun() {
+fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
     let mut world = World::new(0);
     let run = world.submit(&graph(&[task("a").exclusive(), task("once").once()]), &[]);
     let begins = |world: &mut World, number| {
@@ -173,7 +173,7 @@ fn a_lease_never_sent_or_returned_unstarted_is_granted_again() {
 }
 
 #[test]
-fn nothing_that_needs_care_is_granted_ahead() {
+fn exclusive_and_non_idempotent_trials_are_not_granted_ahead() {
     for careful in [task("x").exclusive(), task("x").once()] {
         let step = |number| Step { name: format!("t{number}"), ..careful.clone() };
         let steps: Vec<Step> = (0..40).map(step).collect();
@@ -184,7 +184,7 @@ fn nothing_that_needs_care_is_granted_ahead() {
 }
 
 #[test]
-fn workers_lost_under_what_never_began_are_no_crashes() {
+fn losing_an_unstarted_lease_does_not_count_as_a_crash() {
     let (mut world, run) = world(&[task("a")]);
     for session in 1..=7 {
         let fence = world.fence("a");
@@ -203,7 +203,7 @@ fn workers_lost_under_what_never_began_are_no_crashes() {
 }
 
 #[test]
-fn the_word_of_another_incarnation_or_an_older_session_is_void() {
+fn commands_of_another_incarnation_or_an_older_session_are_ignored() {
     let (mut world, _) = world(&[task("a")]);
     let a = world.fence("a");
     next_life(&mut world, 2, &[(a, HeldAs::Running)]);
@@ -232,7 +232,7 @@ fn a_worker_returns_only_its_own_leases() {
 }
 
 #[test]
-fn the_absence_of_a_worker_begins_once_however_many_leaders_come() {
+fn leader_changes_do_not_reset_the_absence_of_a_worker() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a")]), &[]);
     let elected = 10;
@@ -246,7 +246,7 @@ fn the_absence_of_a_worker_begins_once_however_many_leaders_come() {
 }
 
 #[test]
-fn a_drained_worker_ends_what_it_has_and_gets_no_more() {
+fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     let steps: Vec<_> = (0..5).map(|number| task(&format!("t{number}"))).collect();
     let (mut world, run) = world(&steps);
     let held: Vec<Fence> = world.state.leases_of(WorkerNo(0)).collect();
@@ -269,7 +269,7 @@ fn a_drained_worker_ends_what_it_has_and_gets_no_more() {
 }
 
 #[test]
-fn a_removed_worker_is_gone_for_good_and_exclusive_trials_wait() {
+fn worker_removal_is_permanent_and_exclusive_trials_wait() {
     let (mut world, _) = world(&[task("a").exclusive(), task("b")]);
     let a = world.fence("a");
     world.running.clear();

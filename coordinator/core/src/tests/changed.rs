@@ -62,7 +62,7 @@ fn change_command(graph: &mut Graph, name: &str) {
 }
 
 #[test]
-fn what_follows_from_a_change_runs_again_and_says_why() {
+fn steps_downstream_of_a_change_rerun_with_a_reason() {
     let steps = |extra: &[Step]| {
         let mut steps = vec![
             task("load"),
@@ -120,7 +120,7 @@ fn a_stub_stands_for_the_step_of_the_earlier_run() {
 }
 
 #[test]
-fn steps_that_write_one_value_run_again_after_they_changed_places() {
+fn reordered_writers_of_one_value_rerun() {
     let graph = draw(&[task("a"), task("b"), task("tell").needs(&["a", "b"]), task("other")]);
     let mut world = World::new(9);
     world.submit(&graph, &GIVEN);

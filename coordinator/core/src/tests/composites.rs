@@ -75,7 +75,7 @@ fn an_unhandled_failure_stops_what_runs() {
 }
 
 #[test]
-fn fail_fast_spares_a_handler_that_has_begun() {
+fn fail_fast_spares_a_started_handler() {
     let right = [task("b").fails("h"), task("h").next("success")];
     let steps = [both("p", &[task("a")], &right).hasty()];
     let mut world = World::new(4);
@@ -125,7 +125,7 @@ fn again(most: u32) -> [Step; 2] {
 }
 
 #[test]
-fn a_loop_ends_at_its_limit_or_when_it_is_told() {
+fn a_loop_ends_at_its_limit_or_break_condition() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&again(3)), &[("n", "0")]);
     for number in 0..3 {
@@ -148,7 +148,7 @@ fn a_loop_ends_at_its_limit_or_when_it_is_told() {
 }
 
 #[test]
-fn a_failed_loop_hands_on_what_it_wrote() {
+fn a_failed_loop_keeps_its_outputs() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&again(5)), &[]);
     world.succeed("l.0.a", &[("x", "0"), ("y", "0")]);

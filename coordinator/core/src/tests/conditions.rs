@@ -42,7 +42,7 @@ fn clean() -> Step {
 }
 
 #[test]
-fn a_step_that_names_a_state_decides_alone() {
+fn a_condition_on_a_step_state_overrides_the_join() {
     let steps = [
         task("a"),
         task("b").needs(&["a"]),
@@ -85,7 +85,7 @@ fn heads_and_members_that_decide() {
 }
 
 #[test]
-fn only_some_exit_codes_are_worth_another_attempt() {
+fn only_listed_exit_codes_are_retried() {
     let mut graph = graph(&[task("a").attempts(3)]);
     graph.tasks[0].retry_on = vec![75];
     let mut world = World::new(1);
@@ -97,7 +97,7 @@ fn only_some_exit_codes_are_worth_another_attempt() {
 }
 
 #[test]
-fn a_failure_is_told() {
+fn a_failure_triggers_failure_steps() {
     check(&[task("a").next("b"), task("b"), tell()], &["a"], "a✗ b– tell✓, run ✗");
     check(&[task("a").next("b"), task("b"), tell()], &[], "a✓ b✓ tell–, run ✓");
     let needs = [task("a"), task("b").needs(&["a"]), tell().needs(&["b"])];
@@ -110,7 +110,7 @@ fn a_failure_is_told() {
 }
 
 #[test]
-fn a_failure_is_told_behind_a_clean_up_and_behind_a_handler_that_led_to_fail() {
+fn a_failure_is_seen_after_a_cleanup_and_after_a_handler_that_led_to_fail() {
     check(&[task("a"), clean(), tell().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
     check(&[task("a"), clean(), tell().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
     let led =
@@ -135,7 +135,7 @@ fn the_time_limit_of_the_run_passes() {
 }
 
 #[test]
-fn a_clean_up_after_a_cancel_has_its_time() {
+fn a_cleanup_after_a_cancel_has_a_time_limit() {
     let steps = [task("a"), clean().cpus(8_000), tell()];
     let mut world = World::new(4);
     let run = world.submit(&graph(&steps), GIVEN);
@@ -151,7 +151,7 @@ fn a_clean_up_after_a_cancel_has_its_time() {
 }
 
 #[test]
-fn a_second_cancel_ends_the_clean_up() {
+fn a_second_cancel_ends_the_cleanup() {
     let mut world = World::new(4);
     let run = world.submit(&graph(&[task("a"), clean().attempts(3)]), GIVEN);
     world.cancel(run);
@@ -165,7 +165,7 @@ fn a_second_cancel_ends_the_clean_up() {
 }
 
 #[test]
-fn only_items_that_had_begun_are_cleaned_up() {
+fn only_started_items_are_cleaned_up() {
     let body = [task("work"), clean()];
     let list = format!("[{}0]", "0, ".repeat(999));
     let mut world = World::new(4);
@@ -181,7 +181,7 @@ fn only_items_that_had_begun_are_cleaned_up() {
 }
 
 #[test]
-fn what_fails_and_who_is_told() {
+fn which_failures_trigger_which_closing_steps() {
     let steps = [map("m", "xs", &[task("x")]), tell()];
     check(&steps, &["m.2.x"], "m✗ m.0.x✓ m.1.x✓ m.2.x✗ tell✓, run ✗");
     check(&[task("a"), clean(), tell()], &["clean"], "a✓ clean✗ tell–, run ✗");
@@ -278,7 +278,7 @@ fn open_conditions_are_asked_again_under_a_new_leader() {
 }
 
 #[test]
-fn an_approval_waits_for_a_person_and_ends_with_its_run() {
+fn an_approval_waits_for_a_user_and_ends_with_its_run() {
     let graph = graph(&[task("a").next("b"), approval("b").when("yes").next("c"), task("c")]);
     let decision = |is_approved, comment: &str| {
         let (by, comment, at) = ("anna".to_owned(), comment.to_owned(), Default::default());

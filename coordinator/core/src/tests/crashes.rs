@@ -40,7 +40,7 @@ fn a_trial_that_kills_its_worker_fails_and_the_one_beside_it_succeeds() {
 }
 
 #[test]
-fn a_trial_that_keeps_its_progress_outlives_many_workers() {
+fn a_trial_with_checkpoints_survives_many_lost_workers() {
     let mut world = World::new(1);
     let mut graph = graph(&[task("long")]);
     graph.tasks[0].keep.push("ckpt/".to_owned());
@@ -56,7 +56,7 @@ fn a_trial_that_keeps_its_progress_outlives_many_workers() {
 }
 
 #[test]
-fn a_worker_that_its_user_ends_again_and_again_costs_no_trial() {
+fn stopping_a_worker_repeatedly_fails_no_trial() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a")]), &[]);
     for _ in 0..2 * CRASH_LIMIT {

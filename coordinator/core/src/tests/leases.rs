@@ -119,7 +119,7 @@ fn an_outcome_is_recorded_once_and_each_is_answered() {
 }
 
 #[test]
-fn an_outcome_that_is_said_again_after_very_many_others_is_refused() {
+fn an_outcome_repeated_after_the_deduplication_window_is_refused() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a"), task("b")]), &[]);
     let early = world.fence("a");
@@ -185,7 +185,7 @@ fn a_lost_worker_loses_its_leases_only_after_its_time() {
 }
 
 #[test]
-fn a_trial_under_which_workers_are_lost_again_and_again_fails() {
+fn a_trial_that_repeatedly_loses_its_worker_fails() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a")]), &[]);
     for life in 2..=u64::from(CRASH_LIMIT) + 1 {
@@ -198,7 +198,7 @@ fn a_trial_under_which_workers_are_lost_again_and_again_fails() {
 }
 
 #[test]
-fn every_attempt_that_was_lost_is_told_and_spends_none() {
+fn lost_attempts_are_recorded_but_not_counted() {
     let (failed, lost) = (AttemptStatus::Failed, AttemptStatus::Lost);
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a").attempts(2)]), &[]);
@@ -214,7 +214,7 @@ fn every_attempt_that_was_lost_is_told_and_spends_none() {
 
 /// The trial never started: no attempt is recorded, and no crash is counted.
 #[test]
-fn a_lease_that_never_began_leaves_no_attempt() {
+fn an_unstarted_lease_records_no_attempt() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a")]), &[]);
     world.running.clear();
@@ -239,7 +239,7 @@ fn leases_that_had_cpus_of_a_lost_worker_count_as_attempts() {
 }
 
 #[test]
-fn a_trial_that_kills_its_supervisor_again_and_again_fails() {
+fn a_trial_that_repeatedly_kills_its_supervisor_fails() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a")]), &[]);
     for _ in 0..CRASH_LIMIT {
@@ -296,7 +296,7 @@ fn a_new_leader_grants_only_to_workers_ready_under_it() {
 }
 
 #[test]
-fn short_trials_are_granted_ahead_and_taken_back_for_an_idle_worker() {
+fn short_trials_are_granted_ahead_and_recalled_for_an_idle_worker() {
     let mut world = World::new(1);
     let steps: Vec<_> = (0..1_040).map(|number| task(&format!("t{number}"))).collect();
     world.submit(&graph(&steps), &[]);
@@ -344,7 +344,7 @@ fn the_run_with_fewest_leases_comes_first() {
 }
 
 #[test]
-fn a_large_trial_that_waits_long_gets_a_worker_for_itself() {
+fn a_starving_large_trial_reserves_a_worker() {
     let mut world = World::new(2);
     let mut steps: Vec<_> = (0..30).map(|number| task(&format!("t{number}"))).collect();
     steps.push(task("large").cpus(2_000));
@@ -369,7 +369,7 @@ fn a_large_trial_that_waits_long_gets_a_worker_for_itself() {
 }
 
 #[test]
-fn a_worker_that_is_no_longer_reserved_is_everybodys_again() {
+fn an_unreserved_worker_is_available_to_all_classes() {
     let mut world = World::new(2);
     world.apply(vec![Command::Hello(hello(WorkerId(8), 1, 2))]);
     let small: Vec<_> = (0..30).map(|number| task(&format!("t{number}"))).collect();
@@ -403,7 +403,7 @@ fn a_worker_that_is_no_longer_reserved_is_everybodys_again() {
 }
 
 #[test]
-fn nothing_is_taken_back_for_a_cpu_that_waits_for_a_large_one() {
+fn nothing_is_recalled_for_a_reserved_worker() {
     let mut world = World::new(1);
     world.apply(vec![Command::Hello(hello(WorkerId(8), 1, 2))]);
     world.submit(&graph(&[task("a"), task("b"), task("c")]), &[]);
@@ -437,7 +437,7 @@ fn why_names_what_a_step_waits_for() {
 }
 
 #[test]
-fn only_what_has_begun_is_told_as_running() {
+fn only_started_trials_are_reported_as_running() {
     let mut world = World::new(2);
     let steps = [task("a"), task("b"), task("c"), task("d").needs(&["b"])];
     let run = world.submit(&graph(&steps), &[]);
@@ -484,7 +484,7 @@ fn crashes_of_one_attempt_do_not_count_for_the_next() {
 }
 
 #[test]
-fn the_absence_of_a_worker_begins_once_however_often_it_greets() {
+fn repeated_hellos_do_not_reset_the_absence_of_a_worker() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a")]), &[]);
     world.apply(vec![Command::WorkerSuspended { worker: WORKER, session: Session(1) }]);

@@ -63,7 +63,7 @@ fn steps_go_where_their_large_files_are() {
 }
 
 #[test]
-fn small_files_have_no_weight() {
+fn small_files_do_not_affect_placement() {
     let (world, run) = world(1_000);
     assert_eq!(worker(&world, "use"), "w7");
     assert_eq!(near(&world, run, "use"), 0);

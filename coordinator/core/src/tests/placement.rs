@@ -70,7 +70,7 @@ fn a_step_that_fits_no_worker_is_named_until_one_comes() {
 }
 
 #[test]
-fn a_worker_that_will_be_ended_gets_steps_that_fit_into_what_is_left() {
+fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
     let mut world = World::empty();
     let lasts = |seconds: u64| {
         let resources = vec![(STAY.to_owned(), seconds * 1_000_000)];
@@ -149,7 +149,7 @@ fn a_higher_priority_is_served_first() {
 }
 
 #[test]
-fn steps_that_wait_for_workers_are_counted_by_what_they_ask_for() {
+fn waiting_steps_are_counted_by_requirement() {
     let mut world = with_gpus();
     let mut steps: Vec<_> = (0..7).map(|no| task(&format!("cpu {no}"))).collect();
     steps.extend((0..3).map(|no| task(&format!("gpu {no}")).cpus(1).asks("gpus", 3)));
@@ -174,7 +174,7 @@ fn steps_that_wait_for_workers_are_counted_by_what_they_ask_for() {
 }
 
 #[test]
-fn steps_that_a_busy_worker_has_ahead_wait_too() {
+fn leases_granted_ahead_count_as_waiting() {
     let mut world = World::new(2);
     let steps: Vec<_> = (0..10).map(|no| task(&format!("a{no}"))).collect();
     world.submit(&graph(&steps), &[]);

@@ -343,7 +343,7 @@ fn check_told_alike(world: &mut World, run: RunNo, seed: u64) {
 
 /// The run writes so much that later attempts hold only what no earlier one has written.
 #[test]
-fn a_restored_state_tells_the_same_story() {
+fn a_restored_state_gives_the_same_run_log() {
     let long = format!("\"{}\"", "a long value ".repeat(500));
     for seed in 0..seeds() / 3 {
         let mut chance = Chance(seed << 32);

@@ -47,7 +47,7 @@ fn used(world: &World, worker: u32) -> (u32, u64) {
 }
 
 #[test]
-fn a_trial_that_is_still_held_goes_on_under_its_fence() {
+fn a_trial_that_is_still_held_continues_under_its_fence() {
     let mut world = lost();
     let (a, b) = (world.fence("a"), world.fence("b"));
     assert_eq!(is_back(&mut world, 1, &[a.0, b.0]), []);
@@ -73,7 +73,7 @@ fn a_regained_lease_without_free_cpus_counts_as_granted_ahead() {
 }
 
 #[test]
-fn a_trial_that_is_no_longer_held_is_granted_anew() {
+fn a_trial_that_is_no_longer_held_is_regranted() {
     let mut world = lost();
     let a = world.fence("a");
     assert_eq!(is_back(&mut world, 1, &[a.0]), []);
@@ -118,14 +118,14 @@ fn another_incarnation_and_another_worker_regain_no_lease() {
 }
 
 #[test]
-fn the_same_fence_said_twice_is_leased_once() {
+fn a_duplicate_fence_is_regained_once() {
     let mut world = lost();
     assert_eq!(is_back(&mut world, 1, &[1, 1, 2]), []);
     assert_eq!(used(&world, 0), (2, 2_000));
 }
 
 #[test]
-fn a_trial_whose_worker_came_back_felled_nobody() {
+fn a_regained_trial_is_not_blamed_for_a_crash() {
     let mut world = lost();
     for _ in 0..2 * CRASH_LIMIT {
         assert_eq!(is_back(&mut world, 1, &[1, 2]), []);

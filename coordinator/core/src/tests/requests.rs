@@ -22,7 +22,7 @@ fn submitted(run: &str, number: u64) -> Reply {
 }
 
 #[test]
-fn a_repeat_gets_the_first_answer_for_a_day() {
+fn a_repeated_request_gets_the_original_reply_for_a_day() {
     let mut world = World::new(1);
     let one = world.submission("one", &draw(&[task("a")]), &[]);
     assert_eq!(world.apply(vec![Command::Submit(one.clone())]), [submitted("one", 1)]);
@@ -105,7 +105,7 @@ fn a_staged_graph_is_judged_the_same_whether_or_not_it_is_still_in_memory() {
 }
 
 #[test]
-fn an_upload_abandoned_halfway_can_begin_anew() {
+fn an_abandoned_upload_can_be_restarted() {
     let drawn = draw(&[stub("a").next("b"), stub("b")]);
     let bytes = graph::encode(&drawn);
     let (digest, total) = (Digest::of(&bytes), bytes.len() as u64);
@@ -176,7 +176,7 @@ fn an_archived_run_leaves_its_summary() {
 }
 
 #[test]
-fn nothing_begins_while_a_run_is_paused() {
+fn nothing_starts_while_a_run_is_paused() {
     let graph = draw(&[task("a").next("b"), task("b"), task("c").cpus(2_000)]);
     let mut world = World::new(2);
     let run = world.submit(&graph, &[]);

@@ -137,7 +137,7 @@ fn a_handler_learns_of_a_failure_that_a_retry_has_kept() {
 }
 
 #[test]
-fn failures_that_were_handled_stay() {
+fn handled_failures_are_not_retried() {
     let chain = [task("a").next("c").fails("h"), task("h").next("c"), task("c")];
     check(&chain, &["a", "c"], RetrySelection::Failed, Ok("c"));
     check(&chain, &["a", "c"], RetrySelection::AllFailed, Ok("a c"));
@@ -227,7 +227,7 @@ fn a_map_merges_kept_results_with_new_ones() {
 }
 
 #[test]
-fn attempts_of_earlier_generations_stay_and_numbers_go_on() {
+fn earlier_attempts_are_kept_and_numbering_continues() {
     let graph = draw(&[task("a").next("b"), task("b").attempts(2)]);
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
@@ -276,7 +276,7 @@ fn a_cancelled_retry_keeps_what_it_had_not_reached() {
 }
 
 #[test]
-fn a_cancelled_run_goes_on_with_what_never_began() {
+fn retrying_a_cancelled_run_runs_its_unstarted_steps() {
     let graph = draw(&[map("m", "xs", &[task("s")]).parallel(1).next("z"), task("z")]);
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
@@ -385,7 +385,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
 
 /// Identically ended items are reused as a range, with unchanged records. Others run again.
 #[test]
-fn a_retry_takes_over_many_items_at_once() {
+fn a_retry_reuses_many_items_at_once() {
     let steps = [map("m", "xs", &[task("s"), stub("t")]).next("z"), task("z")];
     let graph = draw(&steps);
     let list: Vec<String> = (0..100).map(|item| item.to_string()).collect();

@@ -276,7 +276,7 @@ fn a_worker_holds_no_more_than_one_entry_can_take_from_it() {
 /// A state restored halfway through validating a graph continues like the original, including its
 /// snapshots.
 #[test]
-fn checks_go_on_from_a_snapshot() {
+fn graph_validation_resumes_from_a_snapshot() {
     let mut bare = Bare::new(1);
     let graph = layers(100_000);
     let bytes = graph::encode(&graph);

@@ -38,7 +38,7 @@ fn a_rule_set_that_no_release_wrote_is_refused() {
 
 /// An older build cannot decode the new key. A newer one must refuse it at the same entry.
 #[test]
-fn a_graph_with_a_new_key_waits_for_the_rules_that_know_it() {
+fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
     let mut drawn = draw(&[task("a")]);
     drawn.tasks[0].mutex = Some(graph::TEST_LEVEL_MUTEX.to_owned());
     drawn.tasks[0].care.exclusive = true;

@@ -47,7 +47,7 @@ fn a_failure_writes_nothing() {
 }
 
 #[test]
-fn a_failed_step_hands_on_the_files_of_its_last_attempt() {
+fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
     let last = task("last").when("always()");
     let steps = [task("a").attempts(2).next("b").fails("h"), task("b"), task("h"), last];
     let mut world = World::new(1);

@@ -20,7 +20,7 @@ fn world(sections: &[(&str, Graph)]) -> World {
 }
 
 #[test]
-fn a_section_that_a_step_wrote_runs_as_if_it_had_always_been_there() {
+fn a_generated_section_runs_like_a_static_one() {
     let plan = graph(&[task("a").next("b"), task("b")]);
     let steps =
         [task("plan").next("run"), written("run", "made").next("after"), task("after").cpus(2_000)];
@@ -53,7 +53,7 @@ fn each_item_can_run_another_section_and_equal_ones_are_compiled_once() {
 }
 
 #[test]
-fn a_value_that_is_no_section_fails_the_step_that_runs_it() {
+fn an_invalid_generated_section_fails_its_step() {
     let steps = [written("s", "made").fails("h"), task("h")];
     let mut world = world(&[]);
     let run = world.submit(&graph(&steps), &[("made", "nonsense")]);

@@ -25,7 +25,7 @@ fn the_same_number_with_another_nonce_is_stale() {
 }
 
 #[test]
-fn a_worker_that_offers_something_else_is_introduced_again() {
+fn a_worker_with_changed_capacity_is_registered_again() {
     let mut desk = Desk::ready();
     let hello = Hello {
         worker: WORKER,
@@ -71,7 +71,7 @@ fn an_older_stream_cannot_make_its_worker_ready_behind_a_newer_hello() {
 }
 
 #[test]
-fn several_workers_are_told_apart() {
+fn several_workers_are_independent() {
     let mut desk = Desk::ready();
     let other = WorkerId(8);
     desk.greets_as(other, 2, 1, &[]);
@@ -129,7 +129,7 @@ fn a_removed_worker_is_stale_and_not_acknowledged_from_its_proposal_on() {
 }
 
 #[test]
-fn a_start_that_could_not_be_sent_is_taken_back_at_once() {
+fn an_unsent_lease_is_returned_immediately() {
     let mut desk = Desk::ready();
     desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
     desk.submit(2);
@@ -158,7 +158,7 @@ fn a_started_trial_is_running_until_its_end_is_in_the_log() {
 }
 
 #[test]
-fn a_start_that_a_hello_had_said_again_is_no_longer_unsent() {
+fn a_start_resent_after_a_hello_is_no_longer_unsent() {
     let mut desk = Desk::ready();
     desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
     desk.submit(2);
@@ -174,7 +174,7 @@ fn a_start_that_a_hello_had_said_again_is_no_longer_unsent() {
 }
 
 #[test]
-fn a_stale_stream_that_ends_takes_nothing_from_what_is_known_of_its_worker() {
+fn closing_a_stale_stream_preserves_the_state_of_its_worker() {
     let mut desk = Desk::ready();
     desk.submit(2);
     desk.greets(2, 2, &[(1, HeldAs::Running)]);
@@ -260,7 +260,7 @@ fn a_lost_worker_kills_a_trial_that_was_granted_to_another() {
 }
 
 #[test]
-fn an_older_incarnation_has_nothing_again() {
+fn an_older_incarnation_regains_nothing() {
     let mut desk = Desk::ready();
     desk.submit(2);
     desk.greets(2, 2, &[]);
@@ -296,7 +296,7 @@ fn reconnects(desk: &mut Desk, stream: u64, change: impl FnOnce(&mut Hello)) -> 
 }
 
 #[test]
-fn lost_after_is_that_of_the_worker_or_else_of_the_leader_that_it_greeted_last() {
+fn lost_after_defaults_to_that_of_the_leader_of_the_last_hello() {
     let mut desk = Desk::ready();
     let seconds = |desk: &Desk| desk.state.workers().next().unwrap().lost_after.0 / 1_000_000;
     desk.term = Term(2);
