@@ -50,7 +50,7 @@ fn checked<T: Constant>(number: u64) -> Option<T> {
 macro_rules! constants {
     ($(
         $(#[$doc:meta])*
-        $place:literal $name:ident: $kind:ty = $now:expr, baseline $baseline:expr;
+        $id:literal $name:ident: $kind:ty = $now:expr, baseline $baseline:expr;
     )*) => {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Ruleset {
@@ -73,15 +73,15 @@ macro_rules! constants {
             pub(crate) fn named(&self) -> Vec<(u8, u64)> {
                 let (baseline, mut named) = (Ruleset::baseline(), Vec::new());
                 $( if self.$name != baseline.$name {
-                    named.push(($place, self.$name.number()));
+                    named.push(($id, self.$name.number()));
                 } )*
                 named
             }
 
             /// Sets a constant; None if its id is unknown or the value is out of range.
-            fn set(&mut self, place: u8, number: u64) -> Option<()> {
-                match place {
-                    $( $place => self.$name = checked(number)?, )*
+            fn set(&mut self, id: u8, number: u64) -> Option<()> {
+                match id {
+                    $( $id => self.$name = checked(number)?, )*
                     _ => return None,
                 }
                 Some(())
@@ -139,7 +139,7 @@ impl Ruleset {
     /// The rule set recorded in a log; None if this build does not support it.
     pub(crate) fn from_named(level: u32, named: &[(u8, u64)]) -> Option<Self> {
         let mut ruleset = Ruleset { level, ..Ruleset::baseline() };
-        named.iter().try_for_each(|(place, number)| ruleset.set(*place, *number))?;
+        named.iter().try_for_each(|(id, number)| ruleset.set(*id, *number))?;
         level::is_supported(level).then_some(ruleset)
     }
 }

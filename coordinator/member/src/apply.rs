@@ -30,7 +30,8 @@ impl<T, L> Member<T, L> {
         self.applied.clear();
         let position = Position { index, term };
         let mut entry = AppliedEntry { position, bytes: None };
-        let mut undispatched = Undispatched { started_at: self.now.boot, is_batch: false, is_own: false };
+        let mut undispatched =
+            Undispatched { started_at: self.now.boot, is_batch: false, is_own: false };
         match body {
             Body::Data(bytes) => {
                 let batch = match stored::decode_batch(&bytes) {
@@ -77,7 +78,9 @@ impl<T, L> Member<T, L> {
 
     /// Answers the clients of the applied entry and turns its effects into messages.
     pub(crate) fn dispatch_effects(&mut self) -> bool {
-        let Some(Undispatched { started_at, is_batch, is_own }) = self.undispatched.take() else { return false };
+        let Some(Undispatched { started_at, is_batch, is_own }) = self.undispatched.take() else {
+            return false;
+        };
         let Position { index, term } = self.last_applied;
         if is_batch {
             self.pace.applied(started_at, self.now.boot);

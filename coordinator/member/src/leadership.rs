@@ -11,7 +11,7 @@ use dagmar_coordinator_core::leader::{Leader, LeaderInput, LeaderOutput, LeaderT
 use dagmar_coordinator_core::ruleset::Ruleset;
 
 use crate::clock::LogClock;
-use crate::queue::{QueuedBatch, ProposalQueue};
+use crate::queue::{ProposalQueue, QueuedBatch};
 
 /// The maximum interval between entries while a deadline is pending. Without entries, a leader
 /// change would lose the log time of the whole term.
@@ -158,7 +158,12 @@ impl Leadership {
     }
 
     /// Forms the next entry, if there is anything to propose.
-    pub fn next<T>(&mut self, now: Now, state: &State, queue: &mut ProposalQueue<T>) -> Option<NextEntry<T>> {
+    pub fn next<T>(
+        &mut self,
+        now: Now,
+        state: &State,
+        queue: &mut ProposalQueue<T>,
+    ) -> Option<NextEntry<T>> {
         let clock = self.clock.as_mut()?;
         let at = clock.at(now.boot);
         let QueuedBatch { mut commands, mut tickets } = queue.take_batch();

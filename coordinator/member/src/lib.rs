@@ -7,12 +7,12 @@
 mod apply;
 mod checks;
 mod clock;
-mod queue;
 mod leadership;
 mod member;
 mod output;
 mod pace;
 mod pending_reads;
+mod queue;
 mod snapshots;
 mod turn;
 

@@ -21,11 +21,11 @@ use dagmar_replica::{
 
 use crate::apply::Undispatched;
 use crate::checks::{Check, Checks};
-use crate::queue::{ProposalQueue, Proposal};
 use crate::leadership::{FromStream, Leadership};
 use crate::output::{Halt, MemberOutput};
 use crate::pace::Pace;
-use crate::pending_reads::{Reader, PendingReads};
+use crate::pending_reads::{PendingReads, Reader};
+use crate::queue::{Proposal, ProposalQueue};
 use crate::snapshots::{ReceivedSnapshot, SnapshotRule, Snapshots};
 use crate::turn::Turn;
 
@@ -279,7 +279,8 @@ impl<T, L> Member<T, L> {
     /// When `next_output` must be called again even if no input arrives.
     pub fn wakes_at(&self, now: BootTime) -> BootTime {
         let (leadership, blocked) = (self.leadership.as_ref(), self.is_blocked());
-        let leadership = leadership.map(|leadership| leadership.wakes_at(&self.state, now, blocked));
+        let leadership =
+            leadership.map(|leadership| leadership.wakes_at(&self.state, now, blocked));
         leadership.map_or(self.next_tick, |at| at.min(self.next_tick))
     }
 

@@ -78,7 +78,11 @@ fn a_round_ends_with_the_leadership_that_asked_for_it() {
     member.pending_reads.ask(&mut member.replica, Reader::Round(1));
     member.read(7);
     let _ = names(&mut member, at(1));
-    assert_eq!(member.pending_reads.rounds(), [true, false], "nobody leads: they are to be asked again");
+    assert_eq!(
+        member.pending_reads.rounds(),
+        [true, false],
+        "nobody leads: they are to be asked again"
+    );
     member.campaign();
     member.next_output(at(2));
     assert!(!member.pending_reads.rounds().contains(&true));

@@ -10,11 +10,11 @@ use dagmar_coordinator_core::stored;
 use dagmar_replica::gate::Disk;
 use dagmar_replica::{Persist, ProposeError, Role, SnapshotMeta, Standing};
 
-use crate::queue::{QueuedBatch, Proposal};
 use crate::leadership::{Leadership, NextEntry};
 use crate::member::Member;
 use crate::output::{Halt, MemberOutput};
 use crate::pending_reads::Reader;
+use crate::queue::{Proposal, QueuedBatch};
 
 /// Events since the replica was last asked for work.
 #[derive(Clone, Copy, Debug, Default)]
@@ -133,7 +133,9 @@ impl<T, L> Member<T, L> {
 
     /// Feeds worker messages and timers to the leader's sessions.
     fn drive_sessions(&mut self) -> bool {
-        let Some(leadership) = self.leadership.as_mut().filter(|leadership| leadership.has_started()) else {
+        let Some(leadership) =
+            self.leadership.as_mut().filter(|leadership| leadership.has_started())
+        else {
             return false;
         };
         let timers_due = !self.turn.timers_checked && leadership.is_due(self.now.boot);
@@ -223,7 +225,9 @@ impl<T, L> Member<T, L> {
     /// Rejects queued commands that a member at a lower level does not support.
     fn refuse_newer(&mut self) {
         let leadership = self.leadership.as_ref().filter(|leadership| leadership.has_started());
-        if let Some(level) = leadership.map(Leadership::level).filter(|level| *level < self.levels.own) {
+        if let Some(level) =
+            leadership.map(Leadership::level).filter(|level| *level < self.levels.own)
+        {
             let refused = self.queue.take_newer(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
                 let reply = Reply::Refused(Refusal::OldReplicas);
@@ -234,7 +238,8 @@ impl<T, L> Member<T, L> {
 
     fn propose_one(&mut self) -> bool {
         let Some(leadership) = &mut self.leadership else { return false };
-        let Some(NextEntry { batch, tickets }) = leadership.next(self.now, &self.state, &mut self.queue)
+        let Some(NextEntry { batch, tickets }) =
+            leadership.next(self.now, &self.state, &mut self.queue)
         else {
             return false;
         };
@@ -279,7 +284,8 @@ impl<T, L> Member<T, L> {
         }
         let leads = standing.role == Role::Leader;
         let first_index = self.replica.status().last;
-        self.leadership = leads.then(|| Leadership::new(standing.term, first_index, self.lost_after));
+        self.leadership =
+            leads.then(|| Leadership::new(standing.term, first_index, self.lost_after));
         if let Some(leadership) = &mut self.leadership {
             self.queue.commands().for_each(|command| leadership.is_proposed(command));
         }

@@ -81,7 +81,8 @@ impl LogTail {
 
     fn compact(&mut self) {
         let behind = self.snapshot.index.0.saturating_sub(self.before.0) as usize;
-        let member_count = self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
+        let member_count =
+            self.snapshot.membership.voters.len() + self.snapshot.membership.learners.len();
         let (entries_max, bytes_max) =
             if member_count <= 1 { (0, 0) } else { (TAIL_ENTRIES_MAX as usize, TAIL_BYTES_MAX) };
         let mut bytes = 0;

@@ -107,13 +107,15 @@ impl Writes {
         if self.in_flight.is_some() || !self.next.must_sync {
             return None;
         }
-        let PendingWrite { number, snapshot, entries, messages, .. } = std::mem::take(&mut self.next);
+        let PendingWrite { number, snapshot, entries, messages, .. } =
+            std::mem::take(&mut self.next);
         // The numbers increase over the whole life of the replica.
         self.next.number = number;
         self.tokens += 1;
         let token = Token(self.tokens);
         let installs = snapshot.is_some();
-        self.in_flight = Some(InFlightWrite { token, number, term: self.hard_state.term.0, installs, messages });
+        self.in_flight =
+            Some(InFlightWrite { token, number, term: self.hard_state.term.0, installs, messages });
         Some(Persist { token, snapshot, entries, hard_state: self.hard_state })
     }
 
@@ -142,7 +144,8 @@ impl Writes {
 
     /// Whether a snapshot from the leader is not yet durable.
     pub(crate) fn installing(&self) -> bool {
-        self.next.snapshot.is_some() || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs)
+        self.next.snapshot.is_some()
+            || self.in_flight.as_ref().is_some_and(|in_flight| in_flight.installs)
     }
 
     pub(crate) fn is_durable_term(&self, term: u64) -> bool {

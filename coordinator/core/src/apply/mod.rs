@@ -1,23 +1,20 @@
-//! Apply: one entry of the log becomes a change of the state, in six numbered steps.
+//! Applies one log entry to the state: its commands, due timers, the agenda, and scheduling.
 
-mod again;
-mod agenda;
-mod archive;
-mod cancel;
-mod import;
 mod outcomes;
-mod removal;
 mod restore;
-mod stage;
+mod retry_step;
+mod runs;
 mod submit;
-mod timers;
+mod verdicts;
 mod workers;
-mod written;
 
 use crate::command::{Batch, Command, Position};
 use crate::effect::{Applied, Reply};
 use crate::rules::{EntryContext, RunTurn};
 use crate::state::State;
+use crate::state::node::NONE;
+use crate::state::run::StopReason;
+use crate::state::timer::Due;
 
 impl State {
     /// Applies one entry. The same entries give the same state, replies and effects on every
@@ -50,7 +47,7 @@ impl State {
             out.replies.push(reply);
         }
         // 4. Fire the timers that are due.
-        self.due_timers(entry, &mut units, out);
+        self.fire_timers(entry, &mut units, out);
         // 5. Work on the agenda with the units that are left, but always with a quarter of all.
         let entry_units = self.ruleset.entry_units;
         let left = entry_units.saturating_sub(units).max(entry_units / 4);
@@ -68,7 +65,7 @@ impl State {
     ) -> Reply {
         *units += 1;
         match command {
-            Command::LeaderUp(ruleset) => self.leader_is_up(entry, *ruleset, out),
+            Command::LeaderUp(ruleset) => self.on_leader_up(entry, *ruleset, out),
             Command::Continue | Command::TestOnly => Reply::Done,
             Command::Stage { part, digest, offset, total, bytes } => {
                 self.stage((digest, part), (offset, total), bytes)
@@ -138,5 +135,66 @@ impl State {
             run.is_in_round = true;
             self.round.push_back(slot);
         }
+    }
+
+    /// Fires due timers within the units that the commands left, but always some, so that full
+    /// entries cannot starve them. The rest stay due, so the next deadline is now.
+    pub(super) fn fire_timers(&mut self, entry: EntryContext, units: &mut u32, out: &mut Applied) {
+        let entry_units = self.ruleset.entry_units;
+        let end = entry_units.max(*units + entry_units / 4);
+        while *units < end {
+            let Some(due) = self.timers.pop(entry.now) else { return };
+            *units += 1;
+            match due {
+                Due::Backoff { run, node } => {
+                    let Some(slot) = self.runs.slot(run) else { continue };
+                    self.turn(slot, entry, out).backoff_expired(node);
+                }
+                Due::Closing { run, node } => {
+                    let Some(slot) = self.runs.slot(run) else { continue };
+                    self.turn(slot, entry, out).closing_timed_out(node);
+                    self.enter_round(slot);
+                }
+                Due::RunLimit { run } => {
+                    let Some(slot) = self.runs.slot(run) else { continue };
+                    let row = self.runs.get_mut(slot);
+                    row.limit_timer = NONE;
+                    if row.is_live() && row.stop.is_none() {
+                        self.stop(slot, StopReason::TimeLimit);
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn agenda(&mut self, entry: EntryContext, units: u32, out: &mut Applied) {
+        // Outcomes that arrive meanwhile wait until the entry is applied, so it has to be short.
+        let units =
+            if self.others_are_active() { units.min(self.ruleset.entry_units / 4) } else { units };
+        // Without active runs, the checks get all units.
+        let share = if self.round.is_empty() { units } else { units / self.ruleset.staged_share };
+        let mut left = units - share + self.check_staged(share);
+        while left > 0 {
+            let Some(&slot) = self.round.front() else { return };
+            // A single run needs no turns.
+            let share =
+                if self.round.len() == 1 { left } else { left.min(self.ruleset.turn_units) };
+            let mut turn = self.turn(slot, entry, out);
+            turn.work(share);
+            left = left.saturating_sub(turn.units.max(1));
+            let is_done = turn.run.agenda.is_empty();
+            turn.run.is_in_round = !is_done;
+            if is_done {
+                self.round.pop_front();
+            } else {
+                self.round.rotate_left(1);
+            }
+        }
+    }
+
+    /// Whether runs other than the current one have an agenda or leases.
+    fn others_are_active(&self) -> bool {
+        let own = self.round.front().map_or(0, |slot| self.runs.get(*slot).leases);
+        self.round.len() > 1 || self.workers.leases > u64::from(own)
     }
 }

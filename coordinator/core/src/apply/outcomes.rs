@@ -11,7 +11,7 @@ use crate::rules::EntryContext;
 use crate::rules::end::{Lapse, Loss};
 use crate::state::State;
 use crate::state::lease::LeaseRow;
-use crate::state::run::{Larger, ReadyQueue};
+use crate::state::run::{MemoryIncrease, ReadyQueue};
 use crate::state::worker::Readiness;
 
 /// The memory request after an out-of-memory failure of a trial that had requested none.
@@ -52,37 +52,41 @@ impl State {
             self.schedule.classes[lease.class as usize].add_sample(outcome.took, &self.ruleset);
         }
         out.effects.push(Effect::Recorded { worker: by, fence });
-        let larger = match outcome.ending {
-            Ending::Failed(ExitReason::OutOfMemory) => self.prepare_larger(entry, &lease),
+        let memory_increase = match outcome.ending {
+            Ending::Failed(ExitReason::OutOfMemory) => self.prepare_memory_increase(entry, &lease),
             _ => None,
         };
-        self.note_made(by, &outcome.outputs);
-        self.turn(lease.slot, entry, out).record(&lease, by, outcome, larger);
+        self.record_outputs(by, &outcome.outputs);
+        self.turn(lease.slot, entry, out).record(&lease, by, outcome, memory_increase);
         self.enter_round(lease.slot);
     }
 
     /// Prepares the queue for retrying an out-of-memory trial with more memory, up to the largest
     /// worker's; None if it already had that much.
-    fn prepare_larger(&mut self, entry: EntryContext, lease: &LeaseRow) -> Option<Larger> {
+    fn prepare_memory_increase(
+        &mut self,
+        entry: EntryContext,
+        lease: &LeaseRow,
+    ) -> Option<MemoryIncrease> {
         let class = &self.schedule.classes[lease.class as usize];
-        let asked = amount_of(&class.placement.amounts, MEMORY);
+        let requested = amount_of(&class.placement.amounts, MEMORY);
         let workers = self.workers.rows.iter();
         let workers = workers.filter(|it| it.readiness != Readiness::Removed && class.fits(it));
-        let most = workers.map(|worker| amount_of(&worker.resources, MEMORY)).max()?;
-        let memory = asked.saturating_mul(2).max(FIRST_MEMORY_BYTES).min(most);
-        if memory <= asked {
+        let largest = workers.map(|worker| amount_of(&worker.resources, MEMORY)).max()?;
+        let memory = requested.saturating_mul(2).max(FIRST_MEMORY_BYTES).min(largest);
+        if memory <= requested {
             return None;
         }
-        let class = self.schedule.intern_larger(lease.class, memory, entry.now);
+        let class = self.schedule.intern_with_memory(lease.class, memory, entry.now);
         let run = self.runs.get_mut(lease.slot);
-        let free = run.larger.get(&lease.node).map_or(0, |before| before.free) + 1;
+        let free = run.memory_increase.get(&lease.node).map_or(0, |before| before.free) + 1;
         let queues = &mut run.queues;
         let known = queues.iter().position(|queue| queue.class == class);
         let queue = known.unwrap_or_else(|| {
             queues.push(ReadyQueue::new(class));
             queues.len() - 1
         });
-        Some(Larger { queue: queue as u32, memory, free })
+        Some(MemoryIncrease { queue: queue as u32, memory, free })
     }
 
     /// Gives the lease's cpus back to its worker.
@@ -90,7 +94,7 @@ impl State {
         let worker = self.workers.get_mut(lease.worker);
         worker.unlink(&mut self.leases, fence, &self.schedule.classes);
         self.workers.leases -= 1;
-        self.schedule.fresh.insert(lease.worker);
+        self.schedule.candidates.insert(lease.worker);
         self.schedule.release_mutex(lease.class);
     }
 
@@ -110,13 +114,13 @@ impl State {
         if let Lapse::Lost(Loss { may_run_for: Some(wait), .. }) = lapse {
             self.schedule.hold_mutex(lease.class, entry.now + wait);
         }
-        self.prepare_alone(entry, &lease, lapse);
+        self.prepare_isolation(entry, &lease, lapse);
         self.turn(lease.slot, entry, out).lapse(fence, &lease, lapse);
         self.enter_round(lease.slot);
     }
 
     /// Creates the isolation queue if the trial must run in isolation after this crash.
-    fn prepare_alone(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse<'_>) {
+    fn prepare_isolation(&mut self, entry: EntryContext, lease: &LeaseRow, lapse: Lapse<'_>) {
         let run = self.runs.get_mut(lease.slot);
         let crashes = u32::from(run.nodes.get(lease.node).crashes) + u32::from(lapse.counts());
         if crashes < self.ruleset.alone_after
@@ -124,11 +128,11 @@ impl State {
         {
             return;
         }
-        let alone = self.schedule.intern_alone(lease.class, entry.now);
-        let place = run.queues.len() as u32;
+        let alone = self.schedule.intern_isolated(lease.class, entry.now);
+        let index = run.queues.len() as u32;
         let queue = run.queues.iter_mut().find(|queue| queue.class == lease.class);
         if let Some(queue) = queue.filter(|queue| queue.alone.is_none()) {
-            queue.alone = Some(place);
+            queue.alone = Some(index);
             run.queues.push(ReadyQueue::new(alone));
         }
     }
@@ -145,7 +149,7 @@ impl State {
         if is_older {
             return Reply::Dropped;
         }
-        let had_cpus = self.with_cpus(worker, &returned);
+        let had_cpus = self.charged_leases(worker, &returned);
         for Returned { fence, started, staging_failure } in returned {
             let its_own = self.leases.live(fence).filter(|row| row.worker == worker);
             if let Some(lease) = its_own {
@@ -166,7 +170,7 @@ impl State {
 
     /// The leases of `worker` that occupied CPUs. A supervisor is sent more than it can run, and
     /// all are returned as started when it dies, but only these can have caused the crash.
-    fn with_cpus(&self, worker: WorkerNo, returned: &[Returned]) -> BTreeSet<Fence> {
+    fn charged_leases(&self, worker: WorkerNo, returned: &[Returned]) -> BTreeSet<Fence> {
         if !returned.iter().any(|one| one.started) {
             return BTreeSet::new();
         }

@@ -7,16 +7,16 @@ use dagmar_common::record::RunStatus;
 use dagmar_common::time::WallTime;
 
 use crate::state::timer::Due;
-use crate::state::{RunPlace, State, Summary};
+use crate::state::{RunLocation, State, Summary};
 
 /// An upper bound on the average number of leases that a cluster grants per second.
-const FENCES_A_SECOND: u64 = 1 << 16;
+const FENCES_PER_SECOND: u64 = 1 << 16;
 
 impl State {
     /// Skips the fences that an earlier restore of the same backup may have granted, since it
     /// started the same epoch. Only for a state that is not replicated yet.
     pub fn skip_fences_until(&mut self, now: WallTime) {
-        self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_A_SECOND;
+        self.leases.last_fence += (now.0 / 1_000_000).unsigned_abs() * FENCES_PER_SECOND;
     }
 
     /// Records that the old cluster archived this generation of a run: it does not run again, and
@@ -29,7 +29,7 @@ impl State {
         (submitted, ended): (WallTime, WallTime),
     ) {
         match self.runs.by_id.get(run).copied() {
-            Some(RunPlace::Live(slot)) if self.runs.get(slot).generation <= generation => {
+            Some(RunLocation::Live(slot)) if self.runs.get(slot).generation <= generation => {
                 let row = self.runs.get_mut(slot);
                 (row.status, row.ended) = (status, Some(ended));
                 self.abandon(slot);
@@ -39,8 +39,8 @@ impl State {
                 self.last_run = RunNo(self.last_run.0 + 1);
                 let (number, run_id, last_index) = (self.last_run, run.clone(), self.last_applied);
                 let summary = Summary { number, run_id, status, submitted, ended, last_index };
-                let place = self.runs.summaries.push(summary);
-                self.runs.by_id.insert(run.clone(), RunPlace::Archived(place));
+                let index = self.runs.summaries.push(summary);
+                self.runs.by_id.insert(run.clone(), RunLocation::Archived(index));
             }
         }
     }
@@ -53,11 +53,11 @@ impl State {
         for fence in lapsed.map(|(fence, _)| fence).collect::<Vec<_>>() {
             self.leases.remove(fence);
         }
-        for place in 0..self.timers.rows.len() as u32 {
-            let Some(due) = self.timers.rows.get(place).due else { continue };
+        for index in 0..self.timers.rows.len() as u32 {
+            let Some(due) = self.timers.rows.get(index).due else { continue };
             let (Due::Backoff { run, .. } | Due::RunLimit { run } | Due::Closing { run, .. }) = due;
             if run == number {
-                self.timers.remove(place);
+                self.timers.remove(index);
             }
         }
         self.round.retain(|other| *other != slot);
@@ -68,8 +68,8 @@ impl State {
     /// The runs that may still start a step with `idempotent: false`, each with its top-level steps
     /// that are or may contain such a step.
     pub fn unrepeatable_steps(&self) -> Vec<(RunId, Vec<String>)> {
-        let going_on = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
-        let steps = going_on.map(|(_, run)| {
+        let active_runs = self.runs.live().filter(|(_, run)| run.is_live() && run.stop.is_none());
+        let steps = active_runs.map(|(_, run)| {
             let (root, section) = (run.frames.get(0), run.section(0));
             let open =
                 section.nodes().filter(|no| !run.nodes.get(root.row(*no)).status.has_ended());

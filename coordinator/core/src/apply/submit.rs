@@ -1,4 +1,4 @@
-//! Submitting a run: deduplicated by request id, under an unused run id.
+//! Submitting and importing runs, deduplicated by request id, and staging their large payloads.
 
 use std::sync::Arc;
 
@@ -8,13 +8,14 @@ use dagmar_common::record::{Counts, RunStatus};
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 
-use crate::command::{Payload, StagedPart, Submit};
+use crate::command::{Import, Payload, StagedPart, Submit};
 use crate::effect::{Applied, Effect, Refusal, Reply, RunEvent};
 use crate::rules::EntryContext;
 use crate::state::node::NONE;
 use crate::state::run::{Context, ReadyQueue, RunRow, SharedGraph};
+use crate::state::staging::ChunkError;
 use crate::state::timer::Due;
-use crate::state::{RunPlace, State};
+use crate::state::{RunLocation, State};
 use crate::stored;
 
 impl State {
@@ -33,20 +34,20 @@ impl State {
         submit: Submit,
         out: &mut Applied,
     ) -> Reply {
-        let content = content_of(&submit);
-        self.once(entry, submit.request, content, |state| state.begin_run(entry, submit, None, out))
+        let content = content_digest(&submit);
+        self.once(entry, submit.request, content, |state| state.start_run(entry, submit, None, out))
     }
 
     /// Starts the run, unless its staged graph is still being validated. `imported` has the
     /// generation and the steps of an import.
-    pub(super) fn begin_run(
+    pub(super) fn start_run(
         &mut self,
         entry: EntryContext,
         submit: Submit,
         imported: Option<(u32, Payload)>,
         out: &mut Applied,
     ) -> Reply {
-        if self.staging.is_at_work(&submit.graph) {
+        if self.staging.is_validating(&submit.graph) {
             return Reply::Later;
         }
         match self.accept(entry, submit, imported, out) {
@@ -86,11 +87,11 @@ impl State {
         out: &mut Applied,
     ) -> Result<(RunId, RunNo), Refusal> {
         let generation = imported.as_ref().map_or(0, |(generation, _)| *generation);
-        let id = self.free_name(&submit, generation)?;
-        self.is_there(&submit.graph, StagedPart::Graph)?;
-        self.is_there(&submit.parameters, StagedPart::Parameters)?;
+        let id = self.free_run_id(&submit, generation)?;
+        self.require_staged(&submit.graph, StagedPart::Graph)?;
+        self.require_staged(&submit.parameters, StagedPart::Parameters)?;
         if let Some((_, steps)) = &imported {
-            self.is_there(steps, StagedPart::Steps)?;
+            self.require_staged(steps, StagedPart::Steps)?;
         }
         let graph = self.shared_graph(submit.graph)?;
         let bytes = self.payload(submit.parameters)?;
@@ -126,32 +127,32 @@ impl State {
     }
 
     /// Returns the requested run id, or for a generated one that is taken, the id with a suffix.
-    fn free_name(&self, submit: &Submit, generation: u32) -> Result<RunId, Refusal> {
-        let wanted = &submit.run;
+    fn free_run_id(&self, submit: &Submit, generation: u32) -> Result<RunId, Refusal> {
+        let requested = &submit.run;
         let bytes_max = self.ruleset.run_id_bytes;
-        if wanted.as_str().len() > bytes_max as usize {
+        if requested.as_str().len() > bytes_max as usize {
             let why = format!("a run id has at most {bytes_max} bytes");
             return Err(Refusal::BadParameters { why });
         }
-        let is_free = match self.runs.by_id.get(wanted) {
+        let is_free = match self.runs.by_id.get(requested) {
             None => true,
-            Some(RunPlace::Archived(_)) => generation > 0,
-            Some(RunPlace::Live(_)) => false,
+            Some(RunLocation::Archived(_)) => generation > 0,
+            Some(RunLocation::Live(_)) => false,
         };
         if is_free {
-            return Ok(wanted.clone());
+            return Ok(requested.clone());
         }
         if !submit.generated {
-            return Err(Refusal::RunIdTaken { run: wanted.clone() });
+            return Err(Refusal::RunIdTaken { run: requested.clone() });
         }
         // The run's own number is free unless somebody explicitly chose that id.
         let suffixes =
             (2..2 + u64::from(self.ruleset.run_id_suffixes)).chain([self.last_run.0 + 1]);
-        let suffixed = suffixes.map(|number| RunId::new(&format!("{wanted}-{number}")));
+        let suffixed = suffixes.map(|number| RunId::new(&format!("{requested}-{number}")));
         let mut free = suffixed.filter(|name| {
             name.as_str().len() <= bytes_max as usize && !self.runs.by_id.contains_key(name)
         });
-        free.next().ok_or_else(|| Refusal::RunIdTaken { run: wanted.clone() })
+        free.next().ok_or_else(|| Refusal::RunIdTaken { run: requested.clone() })
     }
 
     /// Returns the graph, shared with live runs that use the same one. A staged payload is always
@@ -180,7 +181,7 @@ impl State {
     }
 
     /// Checked for all payloads up front, so that none is consumed unless all are available.
-    fn is_there(&self, payload: &Payload, part: StagedPart) -> Result<(), Refusal> {
+    fn require_staged(&self, payload: &Payload, part: StagedPart) -> Result<(), Refusal> {
         match payload {
             Payload::Staged(digest) if !self.staging.is_ready(*digest, part) => {
                 Err(Refusal::NotStaged)
@@ -253,15 +254,15 @@ fn new_run(
         trials: Default::default(),
         groups: Default::default(),
         deciding: Default::default(),
-        unread: Default::default(),
+        awaiting_content: Default::default(),
         awaiting_approval: Default::default(),
         approvals: Default::default(),
         lists: Default::default(),
-        faults: Default::default(),
+        decision_errors: Default::default(),
         closing_timers: Default::default(),
-        ends_now: false,
+        is_force_cancelled: false,
         paused: None,
-        larger: Default::default(),
+        memory_increase: Default::default(),
         avoidances: Default::default(),
         past: Default::default(),
         free: Default::default(),
@@ -272,10 +273,48 @@ fn new_run(
 }
 
 /// Digest of the request's content, to detect a request id reused with other content.
-pub(super) fn content_of(submit: &Submit) -> Digest {
+pub(super) fn content_digest(submit: &Submit) -> Digest {
     let mut bytes = b"submit\0".to_vec();
     bytes.extend_from_slice(&submit.graph.digest().0);
     bytes.extend_from_slice(&submit.parameters.digest().0);
     bytes.extend_from_slice(submit.run.as_str().as_bytes());
     Digest::of(&bytes)
+}
+
+impl State {
+    pub(super) fn import(
+        &mut self,
+        entry: EntryContext,
+        import: Import,
+        out: &mut Applied,
+    ) -> Reply {
+        let mut content = b"import\0".to_vec();
+        content.extend_from_slice(&content_digest(&import.submit).0);
+        content.extend_from_slice(&import.steps.digest().0);
+        content.extend_from_slice(&import.generation.to_le_bytes());
+        let request = import.submit.request;
+        self.once(entry, request, Digest::of(&content), |state| {
+            state.start_run(entry, import.submit, Some((import.generation, import.steps)), out)
+        })
+    }
+
+    pub(super) fn stage(
+        &mut self,
+        name: (Digest, StagedPart),
+        extent: (u64, u64),
+        bytes: Vec<u8>,
+    ) -> Reply {
+        match self.staging.add(self.time, name, extent, bytes, &self.ruleset) {
+            Ok(()) => Reply::Done,
+            Err(ChunkError::Full) => Reply::Refused(Refusal::StagingFull),
+            Err(ChunkError::Gap) => Reply::Refused(Refusal::NotStaged),
+        }
+    }
+
+    /// Checks staged graphs for at most `units`; returns the units left.
+    pub(super) fn check_staged(&mut self, units: u32) -> u32 {
+        let per_unit = u64::from(self.ruleset.edges_per_unit);
+        let left = self.staging.check(u64::from(units) * per_unit);
+        (left / per_unit) as u32
+    }
 }

@@ -1,12 +1,12 @@
-//! The lifecycle of a worker: hello, ready, suspended, lost.
+//! The lifecycle of a worker: hello, ready, suspended, lost, drained, removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::graph::STAY;
-use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
+use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::HeldAs;
-use dagmar_common::time::Span;
+use dagmar_common::time::{Span, WallTime};
 
 use crate::command::WorkerHello;
 use crate::effect::{Applied, Effect, Reply};
@@ -14,26 +14,26 @@ use crate::rules::EntryContext;
 use crate::rules::end::{Lapse, Loss};
 use crate::ruleset::Ruleset;
 use crate::state::State;
-use crate::state::worker::{Readiness, Reign, WorkerRow};
+use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
 impl State {
     /// Suspends every worker until it is ready under this leader, and re-emits the effects that
     /// hellos do not restore.
-    pub(super) fn leader_is_up(
+    pub(super) fn on_leader_up(
         &mut self,
         entry: EntryContext,
         ruleset: Ruleset,
         out: &mut Applied,
     ) -> Reply {
         self.ruleset = ruleset;
-        let before = self.reign;
+        let before = self.leader_epoch;
         for worker in &mut self.workers.rows {
             // The worker was already suspended by the previous `LeaderUp`: its absence began then.
-            if worker.readiness == Readiness::Ready && worker.reign != before.number {
+            if worker.readiness == Readiness::Ready && worker.leader_epoch != before.number {
                 worker.readiness = Readiness::Suspended { since: before.since };
             }
         }
-        self.reign = Reign { number: before.number + 1, since: entry.now };
+        self.leader_epoch = LeaderEpoch { number: before.number + 1, since: entry.now };
         let ended = self.runs.live().filter(|(_, run)| !run.is_live());
         out.effects.extend(ended.map(|(_, run)| Effect::Archive { run: run.number }));
         let open = self.runs.live().flat_map(|(_, run)| {
@@ -91,7 +91,7 @@ impl State {
                 let loss = match (hello.born_ready, held.get(&fence)) {
                     // The outcome follows on the stream.
                     (Some(_), Some(HeldAs::Finished)) => continue,
-                    (Some(_), held) => died_with_its_coordinator(held.copied(), is_charged),
+                    (Some(_), held) => in_process_loss(held.copied(), is_charged),
                     (None, Some(_)) => continue,
                     // The worker would list the trial if it had started.
                     (None, None) if remembers => {
@@ -124,7 +124,7 @@ impl State {
             lost_after: self.ruleset.lost_after,
             session: Session::default(),
             readiness: Readiness::Suspended { since: entry.now },
-            reign: 0,
+            leader_epoch: 0,
             used: 0,
             leases: 0,
             charged: 0,
@@ -180,16 +180,20 @@ impl State {
             return true;
         }
         let row = self.workers.get(worker);
-        let has_room = row.leases < self.ruleset.worker_leases && row.last < fence.0;
+        let has_capacity = row.leases < self.ruleset.worker_leases && row.last < fence.0;
         let class =
             self.leases.get(fence).map(|lease| &self.schedule.classes[lease.class as usize]);
         // A trial with a mutex is not given back: another one may hold the mutex by now.
         let may_share =
             class.is_some_and(|class| class.mutex == 0 && self.is_compatible(row, class));
-        let has_cpus = row.ahead == 0 && class.is_some_and(|class| class.room(row) > 0);
+        let has_cpus = row.ahead == 0 && class.is_some_and(|class| class.free_slots(row) > 0);
         // A queued lease can wait only for CPUs, not for other resources.
         let may_wait = class.is_some_and(|class| class.placement.amounts.is_empty());
-        if !has_room || !may_share || !(has_cpus || may_wait) || !self.waits_under(worker, fence) {
+        if !has_capacity
+            || !may_share
+            || !(has_cpus || may_wait)
+            || !self.waits_under(worker, fence)
+        {
             return false;
         }
         let Some(lease) = self.leases.get_mut(fence) else { return false };
@@ -206,9 +210,9 @@ impl State {
         let row = self.workers.get_mut(worker);
         row.session = session;
         row.readiness = Readiness::Ready;
-        row.reign = self.reign.number;
-        row.move_up(&mut self.leases, &self.schedule.classes);
-        self.schedule.fresh.insert(worker);
+        row.leader_epoch = self.leader_epoch.number;
+        row.charge_queued(&mut self.leases, &self.schedule.classes);
+        self.schedule.candidates.insert(worker);
     }
 
     pub(super) fn worker_suspended(
@@ -219,7 +223,7 @@ impl State {
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let row = self.workers.get(worker);
-        if row.session != session || !row.is_ready(self.reign) {
+        if row.session != session || !row.is_ready(self.leader_epoch) {
             return Reply::Dropped;
         }
         self.suspend(worker, entry);
@@ -228,9 +232,9 @@ impl State {
 
     /// The worker keeps its leases and gets no new ones.
     fn suspend(&mut self, worker: WorkerNo, entry: EntryContext) {
-        let reign = self.reign;
+        let leader_epoch = self.leader_epoch;
         let row = self.workers.get_mut(worker);
-        let since = row.away_since(reign).unwrap_or(entry.now);
+        let since = row.away_since(leader_epoch).unwrap_or(entry.now);
         row.readiness = Readiness::Suspended { since };
         if let Some(class) = row.reserved_for.take() {
             self.schedule.classes[class as usize].reserved = None;
@@ -250,14 +254,14 @@ impl State {
     ) -> Reply {
         let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
         let row = self.workers.get(worker);
-        let Some(since) = row.away_since(self.reign) else { return Reply::Dropped };
+        let Some(since) = row.away_since(self.leader_epoch) else { return Reply::Dropped };
         let is_over = |lost_after: Span| since + lost_after <= entry.now;
         let mut due = self.held_by(worker);
         due.retain(|(fence, _)| is_over(self.lost_after(worker, *fence)));
         let (count, are_all) = (due.len() as u32, due.len() as u32 == row.leases);
-        let has_room = *units <= 1 || *units + count <= self.ruleset.entry_units;
+        let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
         let is_early = due.is_empty() && !is_over(row.lost_after);
-        if is_early || !has_room {
+        if is_early || !has_capacity {
             return Reply::Dropped;
         }
         *units += count;
@@ -291,7 +295,7 @@ impl State {
 
 /// The loss of a lease of the in-process worker. The previous process died and its trials were
 /// killed before this one started, so there is nothing to wait for.
-fn died_with_its_coordinator(held: Option<HeldAs>, had_cpus: bool) -> Loss {
+fn in_process_loss(held: Option<HeldAs>, had_cpus: bool) -> Loss {
     let (started, counts) = match held {
         Some(HeldAs::Running) => (true, true),
         Some(HeldAs::Queued) => (true, had_cpus),
@@ -300,4 +304,94 @@ fn died_with_its_coordinator(held: Option<HeldAs>, had_cpus: bool) -> Loss {
         Some(HeldAs::Finished) | None => (false, false),
     };
     Loss { started, counts, may_run_for: None }
+}
+
+impl State {
+    /// Recalls the worker's leases that have not started; running trials finish.
+    pub(super) fn drain(&mut self, worker: WorkerId, is_on: bool, out: &mut Applied) -> Reply {
+        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        self.workers.get_mut(worker).drains = is_on;
+        self.schedule.candidates.insert(worker);
+        if is_on {
+            self.unreserve_worker(worker);
+            for (fence, _) in self.held_by(worker) {
+                self.recall_one(fence, out);
+            }
+        }
+        Reply::Done
+    }
+
+    fn recall_one(&mut self, fence: Fence, out: &mut Applied) {
+        let Some(lease) = self.leases.get_mut(fence) else { return };
+        let worker = lease.worker;
+        if !std::mem::replace(&mut lease.is_recalled, true) {
+            self.workers.get_mut(worker).recalled += 1;
+        }
+        out.effects.push(Effect::Recall { worker, fence });
+    }
+
+    /// Ends the worker's leases at once. Nothing is known of their processes, so exclusive trials
+    /// wait for `lost_after` before they run again.
+    pub(super) fn remove_worker(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerId,
+        units: &mut u32,
+        out: &mut Applied,
+    ) -> Reply {
+        let Some(worker) = self.worker_no(worker) else { return Reply::Dropped };
+        if self.workers.get(worker).readiness != Readiness::Removed {
+            self.remove(entry, worker, units, out);
+        }
+        Reply::Done
+    }
+
+    fn remove(
+        &mut self,
+        entry: EntryContext,
+        worker: WorkerNo,
+        units: &mut u32,
+        out: &mut Applied,
+    ) {
+        *units += self.workers.get(worker).leases;
+        self.unreserve_worker(worker);
+        for (fence, started) in self.held_by(worker) {
+            let may_run_for = Some(self.lost_after(worker, fence));
+            let loss = Loss { started, counts: false, may_run_for };
+            self.lapse(entry, fence, Lapse::Lost(loss), out);
+        }
+        let row = self.workers.get_mut(worker);
+        row.readiness = Readiness::Removed;
+        self.workers.capacity -= u64::from(std::mem::take(&mut row.cpu_millis));
+        out.effects.push(Effect::Stale { worker });
+    }
+
+    /// Revocations are kept forever: there are few, and certificates can be long-lived.
+    pub(super) fn expel(&mut self, member: &str, until: WallTime) -> Reply {
+        let latest = self.revocations.entry(member.into()).or_default();
+        *latest = until.max(*latest);
+        Reply::Done
+    }
+
+    /// Removes every worker of the old cluster. That cluster may still be running, so its workers
+    /// must join this one under a new id.
+    pub(super) fn restored(
+        &mut self,
+        entry: EntryContext,
+        cluster: ClusterId,
+        units: &mut u32,
+        out: &mut Applied,
+    ) -> Reply {
+        if self.cluster == cluster {
+            return Reply::Done;
+        }
+        self.cluster = cluster;
+        for worker in (0..self.workers.rows.len() as u32).map(WorkerNo) {
+            if self.workers.get(worker).readiness != Readiness::Removed {
+                self.remove(entry, worker, units, out);
+            }
+        }
+        self.leases.begin_epoch();
+        Reply::Done
+    }
 }

@@ -56,7 +56,7 @@ impl RunRow {
     }
 
     /// The approval prompt and the command that answers it; empty for other nodes.
-    pub(super) fn asks_for_approval(&self, row: u32) -> String {
+    pub(super) fn approval_prompt(&self, row: u32) -> String {
         let Some(message) = self.approval(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", shown(message)) };
         let step = shell_word(&format!("{}/{}", self.id, path_of(self, row)));

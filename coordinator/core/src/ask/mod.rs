@@ -1,17 +1,15 @@
 //! Queries over the state; none of them changes it.
 
 mod approval;
-mod before;
-mod find;
-mod progress;
+mod end_reason;
+mod inputs;
+mod preceding_steps;
 mod question;
 mod queue;
-mod reason;
 mod records;
+mod run_view;
 mod running;
 pub(crate) mod scope;
-mod seen;
-mod show;
 mod start;
 mod totals;
 mod why;
@@ -21,8 +19,8 @@ pub use approval::{PendingApproval, approvals};
 pub use question::{Asked, Question};
 pub use queue::{Demand, Passed};
 pub use records::NodeRecords;
+pub use run_view::RunView;
 pub use running::RunningTrials;
-pub use show::RunView;
 pub use totals::Totals;
 pub use why::{Lack, Reason, misfits, why};
 pub use worker::{LeaseView, WorkerView};

@@ -13,7 +13,7 @@ use dagmar_common::view::Scope;
 use super::scope;
 use crate::rules::behind_fail;
 use crate::state::State;
-use crate::state::frame::FrameMarks;
+use crate::state::frame::FrameFlags;
 use crate::state::run::{RunRow, StopReason};
 
 /// An open question.
@@ -63,12 +63,12 @@ impl State {
         if let Some(message) = row.approval(node) {
             return Some(question(Asked::Approval { message: message.to_owned() }));
         }
-        if row.unread.contains(&node)
+        if row.awaiting_content.contains(&node)
             && let Some(list) = row.list_at(node)
         {
             return Some(question(Asked::List { text: large::text_of(&list)? }));
         }
-        if row.unread.contains(&node) {
+        if row.awaiting_content.contains(&node) {
             let CompositeMode::Written { secrets, data_folder, executor, .. } =
                 &row.composite_at(node)?.mode
             else {
@@ -104,7 +104,7 @@ impl State {
 /// Whether the section of a node failed, ignoring closing steps.
 fn fails(run: &RunRow, node: u32) -> bool {
     let frame = run.frames.get(run.nodes.get(node).frame);
-    frame.marks.has(FrameMarks::FAILED_BEFORE_END) || run.stop == Some(StopReason::TimeLimit)
+    frame.flags.has(FrameFlags::FAILED_BEFORE_END) || run.stop == Some(StopReason::TimeLimit)
 }
 
 /// Whether a cause of failure is among the steps that lead to this node.

@@ -49,11 +49,11 @@ impl State {
     /// Like [`State::demand`]; with `by_time_limit`, different time limits are counted separately.
     pub fn demand_by(&self, by_time_limit: bool) -> Vec<Demand> {
         let mut kinds: BTreeMap<(u32, Placement, Option<Span>), Demand> = BTreeMap::new();
-        for ((slot, place), steps) in self.waiting() {
+        for ((slot, index), steps) in self.waiting() {
             let run = self.runs.get(slot);
-            let number = run.queues[place].class;
+            let number = run.queues[index].class;
             let class = &self.schedule.classes[number as usize];
-            let time_limit = time_limit(run, place);
+            let time_limit = time_limit(run, index);
             let placement = class.placement.clone().with_stay(None);
             let placement = Placement { priority: 0, ..placement };
             let key = (class.need(), placement, time_limit.filter(|_| by_time_limit));
@@ -79,7 +79,7 @@ impl State {
         for (slot, run) in self.runs.live() {
             // Queues of a stopping run have no key.
             let queues = run.queues.iter().enumerate().filter(|(_, queue)| queue.key.is_some());
-            for (place, queue) in queues {
+            for (index, queue) in queues {
                 let steps = match self.schedule.classes[queue.class as usize].mutex {
                     0 => u64::from(queue.length),
                     _ if !self.schedule.is_free(queue.class, self.log_time()) => 0,
@@ -87,7 +87,7 @@ impl State {
                     mutex => u64::from(mutexes.insert(mutex)),
                 };
                 if steps > 0 {
-                    waiting.insert((slot, place), steps);
+                    waiting.insert((slot, index), steps);
                 }
             }
         }
@@ -96,8 +96,8 @@ impl State {
             let next = |lease: &&LeaseRow| self.leases.live(Fence(lease.next));
             for lease in std::iter::successors(self.leases.live(Fence(worker.ahead)), next) {
                 let queues = &self.runs.get(lease.slot).queues;
-                if let Some(place) = queues.iter().position(|queue| queue.class == lease.class) {
-                    *waiting.entry((lease.slot, place)).or_default() += 1;
+                if let Some(index) = queues.iter().position(|queue| queue.class == lease.class) {
+                    *waiting.entry((lease.slot, index)).or_default() += 1;
                 }
             }
         }
@@ -136,6 +136,6 @@ fn time_limit(run: &RunRow, queue: usize) -> Option<Span> {
     let usual = run.queues.iter().position(|usual| usual.alone == Some(queue as u32));
     let usual = usual.unwrap_or(queue) as u32;
     let tasks = run.queue_of.iter().zip(&run.graph.graph.tasks);
-    let mut limits = tasks.filter(|(place, _)| **place == usual).map(|(_, task)| task.time_limit);
+    let mut limits = tasks.filter(|(index, _)| **index == usual).map(|(_, task)| task.time_limit);
     limits.try_fold(Span(0), |longest, limit| Some(longest.max(limit?)))
 }

@@ -1,6 +1,7 @@
 //! The run log of a run as a stream of records, one node at a time, so that memory stays bounded.
 
 use std::collections::BTreeMap;
+use std::iter;
 use std::sync::Arc;
 
 use dagmar_common::data::Pattern;
@@ -17,15 +18,14 @@ use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, View};
 
 use super::RunningTrials;
-use super::seen::Seen;
+use super::inputs::Seen;
 use crate::rules::end::{rank_of, way_of};
 use crate::rules::items;
+use crate::rules::restart::Part;
 use crate::state::State;
-use crate::state::node::{NONE, PastNode, Why};
+use crate::state::node::{EndReason, NONE, PastNode};
 use crate::state::run::RunRow;
 use crate::state::trial::TrialRow;
-
-mod part;
 
 /// The next record of a composite.
 enum Next {
@@ -113,11 +113,11 @@ impl Iterator for NodeRecords<'_> {
                         let around = block.around.iter().chain([seen]).cloned().collect();
                         self.stack.push(Level::Items(Items::new(self.run, group, around)));
                     }
-                    let told = match self.begun {
-                        Some(begun) => begun.told(record),
+                    let adjusted = match self.begun {
+                        Some(begun) => begun.adjust(record),
                         None => record,
                     };
-                    return Some(RunLogEntry::Node(told));
+                    return Some(RunLogEntry::Node(adjusted));
                 }
                 Level::Items(items) => match items.step(self.state, self.run) {
                     Some(Next::Frame(frame, block)) => {
@@ -190,7 +190,7 @@ impl Items {
         let path = format!("{}.{}", run.composite_path(self.group), composite.key(item, body));
         let frame = FrameRecord { path: path.into(), label: self.take_label(run), status };
         let mut block = Block::new(source, body, indices);
-        let given = group.given_to(item, composite.is_loop());
+        let given = group.initial_values(item, composite.is_loop());
         block.around = match given.is_empty() {
             true => self.around.clone(),
             false => self.around.iter().cloned().chain([given]).collect(),
@@ -255,7 +255,7 @@ impl RunRow {
     ) -> Option<NodeRecord> {
         let source = self.source_of(section, indices)?;
         let mut block = Block::new(source, section, indices.clone());
-        block.seen.is_alone = true;
+        block.seen.is_single_record = true;
         Some(self.node_record(state, &mut block, node))
     }
 
@@ -309,7 +309,7 @@ impl RunRow {
                 _ if node.status == NodeStatus::Failed && !section.has_on_failure(no) => {
                     return NodeStatus::Failed;
                 }
-                _ if node.status == NodeStatus::Cancelled || node.why == Why::FailFast => {
+                _ if node.status == NodeStatus::Cancelled || node.why == EndReason::FailFast => {
                     status = NodeStatus::Cancelled;
                 }
                 _ => {}
@@ -344,7 +344,7 @@ impl RunRow {
         }
         let imported = self.imported(block.section, no, &block.indices);
         let earlier = imported.as_ref().map_or(0, NodeRecord::last_attempt);
-        let kept = imported.as_ref().filter(|_| facts.why == Why::Kept);
+        let reused = imported.as_ref().filter(|_| facts.why == EndReason::Reused);
         let mut outputs: Vec<(Arc<str>, Rank, Value)> = Vec::new();
         if is_group {
             let written = &self.groups.get(facts.group).written;
@@ -363,20 +363,22 @@ impl RunRow {
             let rank = |way| rank_of(self.rank(block.section, no), way);
             outputs.extend(written.map(|one| (one.name.clone(), rank(one.way), one.value.clone())));
         }
-        if let Some(kept) = kept {
-            let rank = |name| rank_of(self.rank(block.section, no), kept.way_of(name));
-            let own = kept.outputs.iter();
+        if let Some(reused) = reused {
+            let rank = |name| rank_of(self.rank(block.section, no), reused.way_of(name));
+            let own = reused.outputs.iter();
             outputs.extend(own.map(|(name, value)| (name.clone(), rank(name), value.clone())));
         }
-        let reason = match kept {
-            Some(kept) => kept.reason.clone(),
+        let reason = match reused {
+            Some(reused) => reused.reason.clone(),
             None => self.reason(block.source, block.section, no, &facts, &block.indices).into(),
         };
         let approval = match facts.why {
-            Why::Decided => self.decision(block.section, no, &block.indices).cloned().map(Box::new),
-            _ => kept.and_then(|kept| kept.approval.clone()),
+            EndReason::Decided => {
+                self.decision(block.section, no, &block.indices).cloned().map(Box::new)
+            }
+            _ => reused.and_then(|reused| reused.approval.clone()),
         };
-        let got = self.got(section.kind(no));
+        let got = self.input_patterns(section.kind(no));
         let mut own: Vec<_> =
             trials.iter().rev().map(|trial| attempt(state, block, &got, trial)).collect();
         if facts.status == NodeStatus::Leased && !is_group {
@@ -386,7 +388,7 @@ impl RunRow {
         attempts.extend(
             own.into_iter().map(|own| AttemptRecord { number: earlier + own.number, ..own }),
         );
-        block.seen.wrote(outputs.iter().map(|(name, rank, _)| (name, *rank)));
+        block.seen.mark_emitted(outputs.iter().map(|(name, rank, _)| (name, *rank)));
         NodeRecord {
             path: self.graph.graph.path(block.section, no, &block.indices).into(),
             status: facts.status,
@@ -405,7 +407,7 @@ impl RunRow {
     }
 
     /// The patterns of a task's input files.
-    fn got(&self, kind: NodeKind) -> Vec<Pattern> {
+    fn input_patterns(&self, kind: NodeKind) -> Vec<Pattern> {
         let NodeKind::Task(task) = kind else { return Vec::new() };
         let patterns = self.graph.tasks[task.0 as usize].catalog.got();
         patterns.filter_map(|pattern| Pattern::new(pattern).ok()).collect()
@@ -422,7 +424,7 @@ impl RunRow {
         let Source::Open { first } = block.source else { return None };
         let node = self.nodes.get(first + no.0);
         let lease = state.leases.live(Fence(node.fence))?;
-        let parameters = block.seen.by(&block.around, &node.view, got);
+        let parameters = block.seen.inputs(&block.around, &node.view, got);
         Some(AttemptRecord {
             number: u32::from(node.failed) + 1,
             status: AttemptStatus::Running,
@@ -441,7 +443,7 @@ impl RunRow {
 }
 
 fn attempt(state: &State, block: &mut Block, got: &[Pattern], trial: &TrialRow) -> AttemptRecord {
-    let parameters = block.seen.by(&block.around, &trial.seen, got);
+    let parameters = block.seen.inputs(&block.around, &trial.seen, got);
     AttemptRecord {
         number: u32::from(trial.number),
         status: trial.status,
@@ -459,4 +461,65 @@ fn attempt(state: &State, block: &mut Block, got: &[Pattern], trial: &TrialRow) 
 
 fn worker_name(state: &State, worker: WorkerNo) -> Arc<str> {
     state.workers.get(worker).name.clone()
+}
+
+impl RunRow {
+    pub(crate) fn part(&self, state: &State, part: Part) -> Vec<RunLogEntry> {
+        let (first, level) = match part {
+            Part::Step(row) => {
+                let node = self.nodes.get(row);
+                let frame = self.frames.get(node.frame);
+                let source = Source::Open { first: frame.first };
+                let mut block = Block::new(source, frame.section, frame.indices.clone());
+                block.around = self.around(node.frame);
+                let record = self.node_record(state, &mut block, frame.node(row));
+                let has_frames =
+                    matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
+                let items = has_frames.then(|| Level::Items(self.items(node.link)));
+                (Some(RunLogEntry::Node(record)), items)
+            }
+            Part::Item { group, item } => {
+                match (Items { next: item, ..self.items(group) }).step(state, self) {
+                    Some(Next::Frame(frame, block)) => {
+                        (Some(RunLogEntry::Frame(frame)), Some(Level::Block(block)))
+                    }
+                    Some(Next::Alike(alike)) => (Some(RunLogEntry::Alike(alike)), None),
+                    None => (None, None),
+                }
+            }
+        };
+        let stack = level.into_iter().collect();
+        let inside = NodeRecords { state, run: self, begun: None, stack };
+        first.into_iter().chain(iter::once(inside).flatten()).collect()
+    }
+
+    /// Whether an ended item makes its map fail.
+    pub(crate) fn has_failed(&self, group: u32, item: u32) -> bool {
+        let row = self.groups.get(group);
+        row.past_from(item).is_some_and(|past| {
+            let source = Source::Past { block: past.block, ended: None };
+            self.frame_status(source, self.body(row, item)) == NodeStatus::Failed
+        })
+    }
+
+    fn items(&self, group: u32) -> Items {
+        let row = self.groups.get(group);
+        let around = self.around(self.nodes.get(row.node).frame);
+        Items::new(self, group, around.iter().chain([&row.seen]).cloned().collect())
+    }
+
+    /// Views of the composites that enclose a frame, outermost first.
+    fn around(&self, mut frame: u32) -> Arc<[View]> {
+        let mut views = Vec::new();
+        while self.frames.get(frame).group != NONE {
+            let row = self.frames.get(frame);
+            let group = self.groups.get(row.group);
+            let given = group.initial_values(row.item, self.composite(group).is_loop());
+            views.extend(Some(given).filter(|given| !given.is_empty()));
+            views.push(group.seen.clone());
+            frame = self.nodes.get(group.node).frame;
+        }
+        views.reverse();
+        views.into()
+    }
 }

@@ -23,8 +23,8 @@ impl RunningTrials {
     /// been told of their starts, and a running step must not look idle.
     pub fn presume(&mut self, state: &State) {
         let numbered = (0..).map(WorkerNo).zip(&state.workers.rows);
-        let away =
-            numbered.filter(|(_, row)| row.leases > 0 && row.away_since(state.reign).is_some());
+        let away = numbered
+            .filter(|(_, row)| row.leases > 0 && row.away_since(state.leader_epoch).is_some());
         for fence in away.flat_map(|(worker, _)| state.leases_of(worker)) {
             if state.leases.live(fence).is_some_and(|lease| lease.is_charged) {
                 self.insert(fence, None);
@@ -70,10 +70,10 @@ impl RunningTrials {
     }
 
     /// Shows a leased trial that waits for its cpus as ready, not as an attempt.
-    pub(super) fn told(&self, mut node: NodeRecord) -> NodeRecord {
+    pub(super) fn adjust(&self, mut node: NodeRecord) -> NodeRecord {
         let running = |one: &&mut AttemptRecord| one.status == AttemptStatus::Running;
         let Some(attempt) = node.attempts.last_mut().filter(running) else { return node };
-        match attempt.log.and_then(|place| self.trials.get(&place.fence)) {
+        match attempt.log.and_then(|log| self.trials.get(&log.fence)) {
             Some(at) => attempt.began = at.unwrap_or_default(),
             None => {
                 node.attempts.pop();

@@ -36,7 +36,7 @@ fn find_around<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> Opti
     while frame.group != NONE {
         let group = run.groups.get(frame.group);
         let node = run.nodes.get(group.node);
-        let found = told(run, group, frame, name);
+        let found = frame_value(run, group, frame, name);
         let found = found.or_else(|| node.view.get(name).map(|(_, value)| value.clone()));
         if found.is_some() {
             return found;
@@ -47,7 +47,7 @@ fn find_around<'a>(run: &'a RunRow, mut frame: &'a FrameRow, name: &str) -> Opti
 }
 
 /// The value that a frame gives to its steps under this name.
-fn told(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
+fn frame_value(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<Value> {
     let (item_name, index_name) = names(run, group, frame);
     if item_name == Some(name) {
         return Some(item(group, frame));
@@ -55,7 +55,7 @@ fn told(run: &RunRow, group: &GroupRow, frame: &FrameRow, name: &str) -> Option<
     if index_name == Some(name) {
         return Some(Value::from_spelled(frame.item.to_string()));
     }
-    let given = group.given_to(frame.item, run.composite(group).is_loop());
+    let given = group.initial_values(frame.item, run.composite(group).is_loop());
     given.get(name).map(|(_, value)| value.clone())
 }
 
@@ -81,7 +81,7 @@ fn base(run: &RunRow, frame: u32) -> Arc<Scope> {
 pub(crate) fn own(run: &RunRow, frame: &FrameRow) -> View {
     let group = run.groups.get(frame.group);
     let (item_name, index_name) = names(run, group, frame);
-    let mut view = group.given_to(frame.item, run.composite(group).is_loop());
+    let mut view = group.initial_values(frame.item, run.composite(group).is_loop());
     // The name of an item wins over that of its index, and both over what was written before.
     if let Some(name) = item_name {
         view = view.with(&name.into(), Rank::MAX, item(group, frame));

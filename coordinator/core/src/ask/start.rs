@@ -58,8 +58,8 @@ impl State {
 /// once they have ended.
 fn task_at(run: &RunRow, row: u32, task: TaskNo) -> Arc<Task> {
     let task = &run.graph.tasks[task.0 as usize];
-    let grown = run.larger.get(&row).map(|larger| {
-        let placement = task.placement.with_memory(larger.memory);
+    let grown = run.memory_increase.get(&row).map(|memory_increase| {
+        let placement = task.placement.with_memory(memory_increase.memory);
         Arc::new(Task { placement, ..(**task).clone() })
     });
     let task = grown.as_ref().unwrap_or(task);

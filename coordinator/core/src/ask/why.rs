@@ -8,10 +8,9 @@ use dagmar_common::record::{NodeStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
 use super::RunningTrials;
-use super::find::{Found, find};
 use crate::schedule::Class;
 use crate::state::State;
-use crate::state::node::{NONE, NodeMarks};
+use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::{RunRow, StopReason};
 use crate::state::worker::{Readiness, WorkerRow};
 
@@ -187,7 +186,7 @@ pub fn why(state: &State, begun: &RunningTrials, run: RunNo, path: Option<&str>)
         Some(Some(Found::Past { status })) => reasons.push(Reason::Ended { status }),
         Some(Some(Found::Unopened { group })) => {
             let group = row.groups.get(group);
-            let each = row.word_of_frames(group);
+            let each = row.frame_noun(group);
             reasons.push(Reason::ItemWaits { each, open: group.open, next: group.next });
         }
     }
@@ -203,7 +202,7 @@ fn of_run(facts: Facts<'_>, run: &RunRow, reasons: &mut Vec<Reason>) {
             let row = frame.row(no);
             let node = run.nodes.get(row);
             let is_waiting = node.status == NodeStatus::Waiting
-                && !node.marks.has(NodeMarks::BACKOFF)
+                && !node.flags.has(NodeFlags::BACKOFF)
                 && run.approval(row).is_none();
             if is_waiting || node.status.has_ended() {
                 continue;
@@ -234,13 +233,13 @@ fn of_node((state, begun): Facts<'_>, run: &RunRow, row: u32, reasons: &mut Vec<
     let node = run.nodes.get(row);
     let attempt = run.earlier_attempts(row) + u32::from(node.failed) + 1;
     match node.status {
-        NodeStatus::Waiting if node.marks.has(NodeMarks::BACKOFF) => {
+        NodeStatus::Waiting if node.flags.has(NodeFlags::BACKOFF) => {
             let until = state.timers.rows.get(node.link).deadline;
             reasons.push(Reason::Backoff { until, attempt });
         }
         NodeStatus::Waiting => match run.approval(row) {
             Some(_) => {
-                reasons.push(Reason::Approval { question: run.asks_for_approval(row).into() });
+                reasons.push(Reason::Approval { question: run.approval_prompt(row).into() });
             }
             None => waits_for(begun, run, row, reasons),
         },
@@ -255,11 +254,11 @@ fn of_node((state, begun): Facts<'_>, run: &RunRow, row: u32, reasons: &mut Vec<
             let worker = state.workers.get(lease.worker);
             reasons.push(Reason::Running {
                 worker: worker.name.clone(),
-                away_since: worker.away_since(state.reign),
+                away_since: worker.away_since(state.leader_epoch),
                 attempt,
                 granted: LogIndex(lease.granted),
                 has_begun,
-                near: state.was_near(run, row, (lease.worker, LogIndex(lease.granted))),
+                near: state.local_input_bytes(run, row, (lease.worker, LogIndex(lease.granted))),
                 is_once: state.schedule.classes[lease.class as usize].care.once,
             });
         }
@@ -275,7 +274,7 @@ fn of_node((state, begun): Facts<'_>, run: &RunRow, row: u32, reasons: &mut Vec<
             let group = run.groups.get(node.link);
             let (open, ended, failed, count) =
                 (group.open, group.ended, group.failed, group.frames());
-            let each = run.word_of_frames(group);
+            let each = run.frame_noun(group);
             reasons.push(Reason::Items { each, open, ended, failed, count });
         }
         status => reasons.push(Reason::Ended { status }),
@@ -313,7 +312,7 @@ fn waits_for(begun: &RunningTrials, run: &RunRow, row: u32, reasons: &mut Vec<Re
 
 fn ready(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Reason>) {
     let Some(task) = run.task_of(row) else { return };
-    let queue = &run.queues[run.queue_place(row, task)];
+    let queue = &run.queues[run.queue_index(row, task)];
     let class = &state.schedule.classes[queue.class as usize];
     let name = run.graph.tasks[task.0 as usize].mutex.as_deref();
     if let Some(name) = name.filter(|_| !state.schedule.is_free(queue.class, state.log_time())) {
@@ -357,13 +356,13 @@ fn holder_of(state: &State, mutex: u64) -> Option<Arc<str>> {
 
 pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
     let (class, now) = (&state.schedule.classes[number as usize], state.log_time());
-    if let Some(since) = worker.away_since(state.reign) {
+    if let Some(since) = worker.away_since(state.leader_epoch) {
         Lack::Suspended { since }
-    } else if !worker.is_ready(state.reign) {
+    } else if !worker.is_ready(state.leader_epoch) {
         Lack::Lost
     } else if worker.drains {
         Lack::Draining
-    } else if let Some(lack) = never(class, worker) {
+    } else if let Some(lack) = permanent_lack(class, worker) {
         lack
     } else if let Some(reason) = &worker.unhealthy {
         Lack::Unhealthy { reason: reason.clone() }
@@ -375,7 +374,7 @@ pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
         class.placement.amounts.iter().find(|(name, need)| worker.free_of(name) < *need)
     {
         Lack::Taken { name: name.clone(), free: worker.free_of(name) }
-    } else if class.room(worker) == 0
+    } else if class.free_slots(worker) == 0
         || worker.ahead != 0
         || worker.leases >= state.ruleset.worker_leases
     {
@@ -386,7 +385,7 @@ pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
 }
 
 /// Why a worker cannot run a trial of this class even when idle; None if it can.
-fn never(class: &Class, worker: &WorkerRow) -> Option<Lack> {
+fn permanent_lack(class: &Class, worker: &WorkerRow) -> Option<Lack> {
     let Placement { amounts, requires, .. } = &class.placement;
     if class.need() > worker.cpu_millis {
         return Some(Lack::TooSmall { cpu_millis: worker.cpu_millis });
@@ -419,13 +418,14 @@ pub fn misfits(state: &State, run: RunNo) -> Vec<(Arc<str>, Reason)> {
     let run = state.runs.get(slot);
     let here = |worker: &&WorkerRow| worker.readiness != Readiness::Removed;
     let mut found = Vec::new();
-    for (place, queue) in run.queues.iter().enumerate() {
+    for (index, queue) in run.queues.iter().enumerate() {
         let class = &state.schedule.classes[queue.class as usize];
         let workers = state.workers.rows.iter().filter(here);
-        let lacks = workers.map(|worker| Some((worker.name.clone(), never(class, worker)?)));
+        let lacks =
+            workers.map(|worker| Some((worker.name.clone(), permanent_lack(class, worker)?)));
         let Some(workers) = lacks.collect::<Option<Vec<_>>>() else { continue };
         let (cpu_millis, placement) = (class.need(), class.placement.clone());
-        let step = first_step(run, place as u32).into();
+        let step = first_step(run, index as u32).into();
         found.push((step, Reason::Needs { cpu_millis, placement, workers }));
     }
     found
@@ -435,11 +435,11 @@ pub fn misfits(state: &State, run: RunNo) -> Vec<(Arc<str>, Reason)> {
 fn first_step(run: &RunRow, queue: u32) -> String {
     let graph = &run.graph.graph;
     for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-        let is_its = |node: &NodeNo| match section.kind(*node) {
+        let uses_queue = |node: &NodeNo| match section.kind(*node) {
             NodeKind::Task(task) => run.queue_of[task.0 as usize] == queue,
             _ => false,
         };
-        if let Some(node) = section.nodes().find(is_its) {
+        if let Some(node) = section.nodes().find(uses_queue) {
             return graph.path(number, node, &[]);
         }
     }
@@ -449,4 +449,80 @@ fn first_step(run: &RunRow, queue: u32) -> String {
 pub(super) fn path_of(run: &RunRow, row: u32) -> String {
     let frame = run.frames.get(run.nodes.get(row).frame);
     run.graph.graph.path(frame.section, NodeNo(row - frame.first), &frame.indices)
+}
+
+pub(crate) enum Found {
+    /// The row of a node in an open frame.
+    Row(u32),
+    /// A node of a frame that has ended.
+    Past { status: NodeStatus },
+    /// A node of a frame that is not open yet.
+    Unopened { group: u32 },
+}
+
+/// The rows in which the rest of the path is looked up: an open frame's, or the block of an ended
+/// one.
+#[derive(Clone, Copy)]
+enum Rows {
+    Open(u32),
+    Past(u32),
+}
+
+pub(crate) fn find(run: &RunRow, path: &str) -> Option<Found> {
+    let mut parts = path.split('.');
+    let mut rows = Rows::Open(run.frames.get(0).first);
+    let mut section = SectionNo(0);
+    loop {
+        let no = run.graph.graph.section(section).find(parts.next()?)?;
+        let (group, status) = match rows {
+            Rows::Open(first) => {
+                let node = run.nodes.get(first + no.0);
+                (node.link, node.status)
+            }
+            Rows::Past(block) => {
+                let node = run.past.get(block + no.0);
+                (node.group, node.status)
+            }
+        };
+        let Some(key) = parts.next() else {
+            return Some(match rows {
+                Rows::Open(first) => Found::Row(first + no.0),
+                Rows::Past(_) => Found::Past { status },
+            });
+        };
+        let NodeKind::Composite(composite) = run.graph.graph.section(section).kind(no) else {
+            return None;
+        };
+        let composite = run.graph.graph.composite(composite);
+        if group == NONE {
+            return None;
+        }
+        let row = run.groups.get(group);
+        // A composite runs only one of the sections that were generated for it.
+        let mut frames = composite.frames(key).into_iter();
+        let (item, body) = frames.find(|(_, body)| !composite.is_written() || *body == row.body)?;
+        let item = match composite.reducer() == Some(body) {
+            true if row.reduces => row.count - 1,
+            true => return Some(Found::Unopened { group }),
+            false => item,
+        };
+        if item >= row.count {
+            return None;
+        }
+        section = body;
+        rows = match item_rows(run, group, item) {
+            Some(rows) => rows,
+            None => return Some(Found::Unopened { group }),
+        };
+    }
+}
+
+fn item_rows(run: &RunRow, group: u32, item: u32) -> Option<Rows> {
+    let mut frames = run.frames.iter().filter(|frame| !frame.is_free() && frame.group == group);
+    if let Some(frame) = frames.find(|frame| frame.item == item) {
+        return Some(Rows::Open(frame.first));
+    }
+    let group = run.groups.get(group);
+    let past = group.past.iter().find(|past| (past.first..past.first + past.count).contains(&item));
+    past.map(|past| Rows::Past(past.block))
 }

@@ -8,7 +8,7 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::time::{LogTime, Span};
 
 use crate::state::State;
-use crate::state::node::NodeMarks;
+use crate::state::node::NodeFlags;
 use crate::state::worker::{Readiness, WorkerRow};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,8 +77,8 @@ impl State {
             protocol: row.protocol,
             resources: &row.resources,
             taken: &row.taken,
-            ready: row.is_ready(self.reign).then_some(row.session),
-            suspended_since: row.away_since(self.reign),
+            ready: row.is_ready(self.leader_epoch).then_some(row.session),
+            suspended_since: row.away_since(self.leader_epoch),
             is_lost: row.readiness == Readiness::Lost,
             is_removed: row.readiness == Readiness::Removed,
             drains: row.drains,
@@ -90,7 +90,7 @@ impl State {
 
     /// The time at which the first lease of an absent worker can end.
     pub(crate) fn lost_at(&self, worker: WorkerNo) -> Option<LogTime> {
-        let since = self.workers.get(worker).away_since(self.reign)?;
+        let since = self.workers.get(worker).away_since(self.leader_epoch)?;
         self.leases_of(worker).map(|fence| since + self.lost_after(worker, fence)).min()
     }
 
@@ -135,11 +135,12 @@ impl State {
         let lease = self.leases.live(fence)?;
         let run = self.runs.get(lease.slot);
         let node = run.nodes.get(lease.node);
-        let is_told = node.status == NodeStatus::Leased && node.marks.has(NodeMarks::CANCELLING);
+        let is_cancelling =
+            node.status == NodeStatus::Leased && node.flags.has(NodeFlags::CANCELLING);
         Some(LeaseView {
             worker: lease.worker,
             run: run.number,
-            is_cancelled: is_told || run.stop.is_some(),
+            is_cancelled: is_cancelling || run.stop.is_some(),
             is_alone: self.schedule.classes[lease.class as usize].is_alone,
         })
     }

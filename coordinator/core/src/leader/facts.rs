@@ -18,14 +18,14 @@ pub trait Facts {
     fn workers(&self) -> impl Iterator<Item = WorkerFacts>;
 
     /// Whether the state has the name, capacity, labels, health and `lost_after` of this hello.
-    fn offers_the_same(&self, hello: &Hello) -> bool;
+    fn matches_hello(&self, hello: &Hello) -> bool;
 
     /// The live lease of this fence.
     fn lease(&self, fence: Fence) -> Option<LeaseFacts>;
 
     /// Whether another worker got the lease of this fence, also if it was lost since. False once
     /// the trial has another lease or an outcome.
-    fn is_of_another(&self, fence: Fence, worker: WorkerId) -> bool;
+    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool;
 
     /// Whether the lease was taken from this worker and its trial still waits under that fence.
     fn waits_under(&self, worker: WorkerNo, fence: Fence) -> bool;
@@ -70,7 +70,7 @@ impl Facts for State {
         self.workers().map(|worker| facts(&worker))
     }
 
-    fn offers_the_same(&self, hello: &Hello) -> bool {
+    fn matches_hello(&self, hello: &Hello) -> bool {
         let worker = self.worker_no(hello.worker).and_then(|number| self.worker(number));
         // The state stores a worker's termination time instead of its remaining lifetime.
         let is_same = |(one, other): (&(String, u64), &(String, u64))| {
@@ -94,7 +94,7 @@ impl Facts for State {
         Some(LeaseFacts { worker: lease.worker, is_cancelled: lease.is_cancelled })
     }
 
-    fn is_of_another(&self, fence: Fence, worker: WorkerId) -> bool {
+    fn is_leased_to_another(&self, fence: Fence, worker: WorkerId) -> bool {
         let holder = self.leases.get(fence).map(|lease| self.workers.get(lease.worker).id);
         // The upper half of a worker's id changes with each restore, but its outcomes still count.
         holder.is_some_and(|holder| holder.0 as u64 != worker.0 as u64)

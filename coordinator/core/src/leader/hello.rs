@@ -14,7 +14,7 @@ use crate::command::{Command, WorkerHello};
 impl Leader {
     /// Accepts a hello. Older streams of the same incarnation are closed, since the worker no
     /// longer reads them.
-    pub(super) fn greet(
+    pub(super) fn on_hello(
         &mut self,
         stream: StreamNo,
         mut hello: Hello,
@@ -31,10 +31,10 @@ impl Leader {
         }
         let Some(session) = self.sessions.get_mut(&stream) else { return };
         self.workers.entry(hello.worker).or_default().streams.push(stream);
-        let round = self.rounds.want(Urgency::Now);
+        let round = self.rounds.request(Urgency::Now);
         let (is_proposed, behind) = (false, Vec::new());
         session.phase =
-            Phase::Greeted(Box::new(PendingHello { hello, round, is_proposed, behind }));
+            Phase::HelloReceived(Box::new(PendingHello { hello, round, is_proposed, behind }));
         self.hellos.insert(stream);
     }
 
@@ -46,24 +46,24 @@ impl Leader {
         let waiting: Vec<StreamNo> = self.hellos.iter().copied().collect();
         for stream in waiting {
             let Some(session) = self.sessions.get_mut(&stream) else { continue };
-            let Phase::Greeted(greeting) = &mut session.phase else { continue };
-            let known = self.workers.entry(greeting.hello.worker).or_default();
+            let Phase::HelloReceived(pending) = &mut session.phase else { continue };
+            let known = self.workers.entry(pending.hello.worker).or_default();
             let is_busy = known.is_busy();
-            let is_settled = self.rounds.is_settled(greeting.round);
+            let is_settled = self.rounds.is_settled(pending.round);
             if is_busy || !is_settled {
                 continue;
             }
-            let worker = state.worker(greeting.hello.worker);
-            let is_older = worker
-                .is_some_and(|worker| worker.is_removed || is_older(&greeting.hello, &worker));
+            let worker = state.worker(pending.hello.worker);
+            let is_older =
+                worker.is_some_and(|worker| worker.is_removed || is_older(&pending.hello, &worker));
             match worker {
-                Some(worker) if is_older || is_known(&greeting.hello, &worker, state) => {
+                Some(worker) if is_older || is_known(&pending.hello, &worker, state) => {
                     self.answer(stream, worker, is_older, state, out);
                 }
-                _ if greeting.is_proposed => self.close(stream, CloseReason::NotWelcome, out),
+                _ if pending.is_proposed => self.close(stream, CloseReason::HelloRejected, out),
                 _ => {
-                    greeting.is_proposed = true;
-                    let command = registration(&greeting.hello);
+                    pending.is_proposed = true;
+                    let command = registration(&pending.hello);
                     self.propose(command, out);
                 }
             }
@@ -81,10 +81,11 @@ impl Leader {
         let number = self.next_session();
         self.hellos.remove(&stream);
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        let Phase::Greeted(greeting) = std::mem::replace(&mut session.phase, Phase::Open) else {
+        let Phase::HelloReceived(pending) = std::mem::replace(&mut session.phase, Phase::Open)
+        else {
             return;
         };
-        let PendingHello { hello, behind, .. } = *greeting;
+        let PendingHello { hello, behind, .. } = *pending;
         let of = |state: HeldAs| hello.held.iter().filter(move |held| held.state == state);
         of(HeldAs::Running).for_each(|held| session.has_begun(held.fence, None));
         let waits: BTreeSet<Fence> = of(HeldAs::Queued)
@@ -108,10 +109,10 @@ impl Leader {
             regains: if is_stale { BTreeSet::new() } else { waits },
             is_ready_proposed: false,
         });
-        session.heard = self.now.boot;
-        session.say(ToWorker::HelloAnswer(HelloAnswer { session: number, verdicts }));
+        session.last_heard = self.now.boot;
+        session.enqueue_message(ToWorker::HelloAnswer(HelloAnswer { session: number, verdicts }));
         if is_stale {
-            session.say(ToWorker::Stale);
+            session.enqueue_message(ToWorker::Stale);
         } else {
             let held: BTreeSet<Fence> = hello.held.iter().map(|held| held.fence).collect();
             for fence in state.leases_of(worker.number) {
@@ -119,9 +120,9 @@ impl Leader {
                     continue;
                 }
                 if state.lease(fence).is_some_and(|lease| lease.is_cancelled) {
-                    session.say_fence(ToWorker::Cancel, fence);
+                    session.send_fence(ToWorker::Cancel, fence);
                 } else if let Some(start) = state.start(worker.number, fence) {
-                    session.say_start(start);
+                    session.send_start(start);
                 }
             }
             self.not_ready.insert(stream);
@@ -158,12 +159,12 @@ impl Leader {
 
 /// Whether the hello is of a stale incarnation: a lower number, or the same with another nonce.
 fn is_older(hello: &Hello, worker: &WorkerFacts) -> bool {
-    let (said, known) = (hello.incarnation, worker.incarnation);
-    said.number < known.number || said.number == known.number && said.nonce != known.nonce
+    let (claimed, known) = (hello.incarnation, worker.incarnation);
+    claimed.number < known.number || claimed.number == known.number && claimed.nonce != known.nonce
 }
 
 fn is_known(hello: &Hello, worker: &WorkerFacts, state: &impl Facts) -> bool {
-    hello.incarnation == worker.incarnation && state.offers_the_same(hello)
+    hello.incarnation == worker.incarnation && state.matches_hello(hello)
 }
 
 /// Decides what a worker must do with a trial that it holds. Ended trials are always reported,

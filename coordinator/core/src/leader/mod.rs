@@ -3,13 +3,13 @@
 //! Effects are the fast path and hellos the source of truth. Any message that was lost or never
 //! sent is recovered by the worker's next hello, so nothing here is durable.
 
+mod effects;
 mod facts;
 mod hello;
-mod known;
-mod perform;
+mod known_worker;
+mod liveness;
 mod quorum;
 mod session;
-mod watch;
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ pub use facts::{Facts, LeaseFacts, WorkerFacts};
 use crate::ask::RunningTrials;
 use crate::command::{Batch, Command, Position};
 use crate::effect::Effect;
-use known::KnownWorker;
+use known_worker::KnownWorker;
 use quorum::{Rounds, Urgency};
 use session::{Phase, Session};
 
@@ -88,9 +88,9 @@ pub enum CloseReason {
     NotReady,
     Silent,
     /// An outcome is too large, or too many messages follow an unanswered hello.
-    TooMuch,
+    LimitExceeded,
     /// The state refused the worker's hello.
-    NotWelcome,
+    HelloRejected,
     /// A command about the worker could not be proposed.
     NotProposed,
 }
@@ -110,7 +110,7 @@ pub struct Leader {
     /// This leader's own `LeaderUp` is applied.
     is_up: bool,
     rounds: Rounds,
-    sessions_given: u32,
+    session_count: u32,
     sessions: BTreeMap<StreamNo, Session>,
     workers: BTreeMap<WorkerId, KnownWorker>,
     /// Workers whose reports of this turn are not proposed yet.
@@ -135,7 +135,7 @@ impl Leader {
             now: LeaderTime::default(),
             is_up: false,
             rounds: Rounds::default(),
-            sessions_given: 0,
+            session_count: 0,
             sessions: BTreeMap::new(),
             workers: BTreeMap::new(),
             with_reports: BTreeSet::new(),
@@ -235,7 +235,7 @@ impl Leader {
         if !self.is_up {
             return BootTime(u64::MAX);
         }
-        self.rounds.begins_at().map_or(self.next_check, |begins| begins.min(self.next_check))
+        self.rounds.next_start().map_or(self.next_check, |begins| begins.min(self.next_check))
     }
 
     /// The numbers of started and settled quorum rounds; for the simulator.
@@ -244,8 +244,8 @@ impl Leader {
     }
 
     fn next_session(&mut self) -> SessionNo {
-        self.sessions_given += 1;
-        SessionNo(self.term.0 << 32 | u64::from(self.sessions_given))
+        self.session_count += 1;
+        SessionNo(self.term.0 << 32 | u64::from(self.session_count))
     }
 
     fn handle(&mut self, input: LeaderInput, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
@@ -278,10 +278,10 @@ impl Leader {
             self.close(stream, CloseReason::OutOfOrder, out);
             return;
         }
-        if let Phase::Greeted(greeting) = &mut session.phase {
-            greeting.behind.push(message);
-            if greeting.behind.len() > BEHIND_HELLO_MAX {
-                self.close(stream, CloseReason::TooMuch, out);
+        if let Phase::HelloReceived(pending) = &mut session.phase {
+            pending.behind.push(message);
+            if pending.behind.len() > BEHIND_HELLO_MAX {
+                self.close(stream, CloseReason::LimitExceeded, out);
             }
             return;
         }
@@ -296,7 +296,7 @@ impl Leader {
         out: &mut Vec<LeaderOutput>,
     ) {
         match message.message {
-            FromWorker::Hello(hello) => self.greet(stream, *hello, out),
+            FromWorker::Hello(hello) => self.on_hello(stream, *hello, out),
             FromWorker::Begun(begun) => {
                 if let Some(session) = self.sessions.get_mut(&stream) {
                     begun.iter().for_each(|one| session.has_begun(one.fence, Some(one.at)));
@@ -314,7 +314,7 @@ impl Leader {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
         let Some(worker) = session.answered().map(|answered| answered.worker) else { return };
         if outcomes.iter().any(|outcome| outcome.bytes() > OUTCOME_BYTES_MAX) {
-            self.close(stream, CloseReason::TooMuch, out);
+            self.close(stream, CloseReason::LimitExceeded, out);
             return;
         }
         outcomes.iter().for_each(|outcome| session.reported(outcome.fence));
@@ -335,7 +335,7 @@ impl Leader {
             (answered.worker, answered.incarnation, answered.is_stale);
         returned.iter().for_each(|one| session.reported(one.fence));
         if is_stale {
-            returned.iter().for_each(|one| session.say_fence(ToWorker::Refused, one.fence));
+            returned.iter().for_each(|one| session.send_fence(ToWorker::Refused, one.fence));
             self.to_flush.insert(stream);
         } else {
             self.with_reports.insert(worker);
@@ -354,7 +354,7 @@ impl Leader {
         out: &mut Vec<LeaderOutput>,
     ) {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
-        session.heard = self.now.boot;
+        session.last_heard = self.now.boot;
         if !session.agrees(beat) {
             self.close(stream, CloseReason::Disagrees, out);
             return;
@@ -366,7 +366,7 @@ impl Leader {
             state.worker(answered.worker).is_some_and(|one| one.ready == Some(answered.number));
         let known = self.workers.entry(answered.worker).or_default();
         if is_ready || known.is_busy() || !self.is_up {
-            session.beats.push((number, self.rounds.want(Urgency::Soon)));
+            session.beats.push((number, self.rounds.request(Urgency::Soon)));
             self.heartbeats.insert(stream);
         } else {
             // No pending command will make this worker ready, so it must send a new hello.
@@ -401,7 +401,7 @@ impl Leader {
             let Some(known) = self.workers.get_mut(&worker) else { continue };
             let mut outcomes = std::mem::take(&mut known.outcomes);
             // Outcomes for another worker's leases are forged, and get no answer.
-            outcomes.retain(|one| !state.is_of_another(one.fence, worker));
+            outcomes.retain(|one| !state.is_leased_to_another(one.fence, worker));
             let returned = std::mem::take(&mut known.returned);
             let incarnation = known.returned_in;
             for outcomes in split_reports(outcomes, Outcome::bytes) {
@@ -452,11 +452,11 @@ fn split_reports<T>(mut reports: Vec<T>, bytes_of: fn(&T) -> usize) -> Vec<Vec<T
     let mut parts = Vec::new();
     let (mut bytes, mut from) = (0, 0);
     let mut cuts = Vec::new();
-    for (place, report) in reports.iter().enumerate() {
+    for (index, report) in reports.iter().enumerate() {
         let size = bytes_of(report);
-        if bytes + size > COMMAND_BYTES_MAX && place > from {
-            cuts.push(place);
-            (bytes, from) = (0, place);
+        if bytes + size > COMMAND_BYTES_MAX && index > from {
+            cuts.push(index);
+            (bytes, from) = (0, index);
         }
         bytes += size;
     }

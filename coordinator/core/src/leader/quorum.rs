@@ -9,10 +9,10 @@ use dagmar_common::time::BootTime;
 /// Quorum rounds, numbered from 1; a round counts for requests that came before it began.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
-    begun: u64,
-    begun_at: BootTime,
-    is_under_way: bool,
-    wanted: Option<Urgency>,
+    started: u64,
+    started_at: BootTime,
+    is_in_flight: bool,
+    requested: Option<Urgency>,
     /// Rounds confirmed with an index that is not applied here yet.
     confirmed: VecDeque<(u64, LogIndex)>,
     settled: u64,
@@ -29,41 +29,41 @@ pub(crate) enum Urgency {
 
 impl Rounds {
     /// Asks for a round and returns the number of the first one that counts for this request.
-    pub fn want(&mut self, urgency: Urgency) -> u64 {
-        self.wanted = self.wanted.max(Some(urgency));
-        self.begun + 1
+    pub fn request(&mut self, urgency: Urgency) -> u64 {
+        self.requested = self.requested.max(Some(urgency));
+        self.started + 1
     }
 
     pub fn begin(&mut self, now: BootTime) -> Option<u64> {
-        if now < self.begins_at()? {
+        if now < self.next_start()? {
             return None;
         }
-        self.begun += 1;
-        self.begun_at = now;
-        self.is_under_way = true;
-        self.wanted = None;
-        Some(self.begun)
+        self.started += 1;
+        self.started_at = now;
+        self.is_in_flight = true;
+        self.requested = None;
+        Some(self.started)
     }
 
     /// When the next round is due; None if no request waits for one.
-    pub fn begins_at(&self) -> Option<BootTime> {
-        if self.is_under_way {
-            return Some(self.begun_at + QUORUM_ROUND_AGAIN);
+    pub fn next_start(&self) -> Option<BootTime> {
+        if self.is_in_flight {
+            return Some(self.started_at + QUORUM_ROUND_AGAIN);
         }
-        match self.wanted? {
+        match self.requested? {
             Urgency::Now => Some(BootTime(0)),
-            Urgency::Soon if self.begun == 0 => Some(BootTime(0)),
-            Urgency::Soon => Some(self.begun_at + QUORUM_ROUND_EVERY),
+            Urgency::Soon if self.started == 0 => Some(BootTime(0)),
+            Urgency::Soon => Some(self.started_at + QUORUM_ROUND_EVERY),
         }
     }
 
     pub fn confirmed(&mut self, round: u64, index: LogIndex) {
         let newest = self.confirmed.back().map_or(self.settled, |(round, _)| *round);
-        if round > newest && round <= self.begun {
+        if round > newest && round <= self.started {
             self.confirmed.push_back((round, index));
         }
-        if round == self.begun {
-            self.is_under_way = false;
+        if round == self.started {
+            self.is_in_flight = false;
         }
         self.applied(self.applied);
     }
@@ -80,7 +80,7 @@ impl Rounds {
 
     /// The numbers of started and settled rounds.
     pub fn counts(&self) -> (u64, u64) {
-        (self.begun, self.settled)
+        (self.started, self.settled)
     }
 
     /// Whether the round was confirmed and every entry committed by then is applied here.

@@ -12,7 +12,7 @@ use crate::ask;
 #[derive(Debug)]
 pub(crate) struct Session {
     pub phase: Phase,
-    pub heard: BootTime,
+    pub last_heard: BootTime,
     received: u64,
     sent: u64,
     begun: ask::RunningTrials,
@@ -24,11 +24,11 @@ pub(crate) struct Session {
     outbox: Vec<ToWorker>,
 }
 
-/// The phases of a stream: `Open → Greeted → Answered`, never back.
+/// The phases of a stream: `Open → HelloReceived → Answered`, never back.
 #[derive(Debug)]
 pub(crate) enum Phase {
     Open,
-    Greeted(Box<PendingHello>),
+    HelloReceived(Box<PendingHello>),
     Answered(Answered),
 }
 
@@ -62,7 +62,7 @@ impl Session {
     pub fn open(now: BootTime) -> Self {
         Session {
             phase: Phase::Open,
-            heard: now,
+            last_heard: now,
             received: 0,
             sent: 0,
             begun: ask::RunningTrials::default(),
@@ -76,7 +76,9 @@ impl Session {
     pub fn worker(&self) -> Option<(WorkerId, Incarnation)> {
         match &self.phase {
             Phase::Open => None,
-            Phase::Greeted(greeting) => Some((greeting.hello.worker, greeting.hello.incarnation)),
+            Phase::HelloReceived(pending) => {
+                Some((pending.hello.worker, pending.hello.incarnation))
+            }
             Phase::Answered(answered) => Some((answered.worker, answered.incarnation)),
         }
     }
@@ -149,11 +151,11 @@ impl Session {
             && heartbeat.begun_sum == self.begun_sum
     }
 
-    pub fn say(&mut self, message: ToWorker) {
+    pub fn enqueue_message(&mut self, message: ToWorker) {
         self.outbox.push(message);
     }
 
-    pub fn say_start(&mut self, start: Start) {
+    pub fn send_start(&mut self, start: Start) {
         match self.outbox.last_mut() {
             Some(ToWorker::Start(starts)) => starts.push(start),
             _ => self.outbox.push(ToWorker::Start(vec![start])),
@@ -163,11 +165,11 @@ impl Session {
     /// Answers a report that the log has recorded or permanently refused.
     pub fn answers(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
         self.unanswered.remove(fence);
-        self.say_fence(kind, fence);
+        self.send_fence(kind, fence);
     }
 
     /// Queues a fence, joined to the last message if that is of the same kind: order is kept.
-    pub fn say_fence(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
+    pub fn send_fence(&mut self, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
         let mut message = kind(Vec::new());
         if let Some(last) = self.outbox.last_mut()
             && std::mem::discriminant(last) == std::mem::discriminant(&message)

@@ -1,6 +1,6 @@
 //! Tests of the leader alone over the real state: its proposals, messages and closed streams.
 
-mod own;
+mod ownership;
 
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
@@ -13,12 +13,12 @@ use crate::command::{Payload, Submit, WorkerHello};
 use crate::effect::Applied;
 use crate::{State, stored};
 
-mod several;
+mod workers;
 
 const WORKER: WorkerId = WorkerId(7);
 
 /// A leader with its state; proposals are applied only when the test says so.
-struct Desk {
+struct Harness {
     leader: Leader,
     state: State,
     term: Term,
@@ -30,9 +30,9 @@ struct Desk {
     did: Vec<String>,
 }
 
-impl Desk {
+impl Harness {
     fn new() -> Self {
-        Desk {
+        Harness {
             leader: Leader::new(Term(1), None),
             state: State::new(),
             term: Term(1),
@@ -47,14 +47,14 @@ impl Desk {
 
     /// A leader with a ready worker over stream 1.
     fn ready() -> Self {
-        let mut desk = Desk::new();
-        desk.apply();
-        desk.greets(1, 1, &[]);
-        desk.confirm();
-        desk.apply();
-        desk.apply();
-        desk.did.clear();
-        desk
+        let mut harness = Harness::new();
+        harness.apply();
+        harness.send_hello(1, 1, &[]);
+        harness.confirm();
+        harness.apply();
+        harness.apply();
+        harness.did.clear();
+        harness
     }
 
     fn now(&self) -> LeaderTime {
@@ -115,11 +115,11 @@ impl Desk {
         );
     }
 
-    fn greets(&mut self, stream: u64, incarnation: u64, held: &[(u64, HeldAs)]) {
-        self.greets_as(WORKER, stream, incarnation, held);
+    fn send_hello(&mut self, stream: u64, incarnation: u64, held: &[(u64, HeldAs)]) {
+        self.send_hello_as(WORKER, stream, incarnation, held);
     }
 
-    fn greets_as(
+    fn send_hello_as(
         &mut self,
         worker: WorkerId,
         stream: u64,
@@ -146,7 +146,7 @@ impl Desk {
         ]);
     }
 
-    fn says(&mut self, stream: u64, message: FromWorker) {
+    fn send_message(&mut self, stream: u64, message: FromWorker) {
         let input = self.word(stream, message);
         self.turn(vec![input]);
     }
@@ -161,7 +161,10 @@ impl Desk {
     fn beats(&mut self, stream: u64, begun: &[u64]) {
         let sent = self.streams.get(&stream).copied().unwrap_or_default();
         let begun_sum = begun.iter().fold(0, |sum, fence| sum ^ Fence(*fence).hash());
-        self.says(stream, FromWorker::Heartbeat(Heartbeat { received: 0, sent, begun_sum }));
+        self.send_message(
+            stream,
+            FromWorker::Heartbeat(Heartbeat { received: 0, sent, begun_sum }),
+        );
     }
 
     fn passes(&mut self, seconds: u64) {
@@ -260,211 +263,211 @@ fn outcomes(fences: &[u64]) -> FromWorker {
 
 #[test]
 fn a_leader_sets_no_timer_before_its_first_entry() {
-    let mut desk = Desk::new();
-    desk.turn(Vec::new());
-    assert!(desk.leader.wakes_at() > desk.now().boot + HEARTBEAT_EVERY);
-    desk.apply();
-    assert!(desk.leader.wakes_at() <= desk.now().boot + HEARTBEAT_EVERY);
+    let mut harness = Harness::new();
+    harness.turn(Vec::new());
+    assert!(harness.leader.wakes_at() > harness.now().boot + HEARTBEAT_EVERY);
+    harness.apply();
+    assert!(harness.leader.wakes_at() <= harness.now().boot + HEARTBEAT_EVERY);
 }
 
 #[test]
 fn a_hello_waits_for_its_round_its_leader_and_its_command() {
-    let mut desk = Desk::new();
-    desk.greets(1, 1, &[]);
-    desk.check("");
-    desk.apply();
-    desk.check("");
-    desk.confirm();
-    desk.check("proposes Hello 1");
-    desk.apply();
-    desk.check("proposes Ready, 1: answer");
-    desk.apply();
-    desk.submit(2);
-    desk.check("1: start [1, 2]");
+    let mut harness = Harness::new();
+    harness.send_hello(1, 1, &[]);
+    harness.check("");
+    harness.apply();
+    harness.check("");
+    harness.confirm();
+    harness.check("proposes Hello 1");
+    harness.apply();
+    harness.check("proposes Ready, 1: answer");
+    harness.apply();
+    harness.submit(2);
+    harness.check("1: start [1, 2]");
 }
 
 #[test]
 fn finished_trials_are_recorded_before_their_worker_is_ready_again() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    desk.check("1: start [1, 2]");
-    desk.greets(2, 1, &[(1, HeldAs::Finished)]);
-    desk.check("");
-    desk.confirm();
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.check("1: start [1, 2]");
+    harness.send_hello(2, 1, &[(1, HeldAs::Finished)]);
+    harness.check("");
+    harness.confirm();
     // The start of 2 got lost with its stream.
-    desk.check("2: answer 1=Report, 2: start [2]");
-    desk.says(2, outcomes(&[1]));
-    desk.check("proposes Outcomes 1");
-    desk.apply();
-    desk.check("proposes Ready, 2: recorded [1]");
+    harness.check("2: answer 1=Report, 2: start [2]");
+    harness.send_message(2, outcomes(&[1]));
+    harness.check("proposes Outcomes 1");
+    harness.apply();
+    harness.check("proposes Ready, 2: recorded [1]");
 }
 
 #[test]
 fn a_hello_is_not_answered_while_its_worker_has_pending_commands() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.says(1, outcomes(&[1]));
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    desk.greets(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
-    desk.confirm();
-    desk.check("1: start [1, 2], proposes Outcomes 1");
-    desk.apply();
-    desk.check("2: answer 1=Report 2=Keep");
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.send_message(1, outcomes(&[1]));
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.send_hello(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
+    harness.confirm();
+    harness.check("1: start [1, 2], proposes Outcomes 1");
+    harness.apply();
+    harness.check("2: answer 1=Report 2=Keep");
 }
 
 #[test]
 fn a_cancelled_trial_is_never_started_again() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
     let (request, run) = (RequestId(2), RunId::new("r"));
-    desk.apply_all(vec![Command::Cancel { request, run, reason: "enough".into() }]);
-    desk.greets(2, 1, &[(1, HeldAs::Running)]);
-    desk.confirm();
-    desk.check("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
-    desk.says(2, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
-    desk.apply();
-    desk.check("proposes Returned 1, 2: recorded [2]");
+    harness.apply_all(vec![Command::Cancel { request, run, reason: "enough".into() }]);
+    harness.send_hello(2, 1, &[(1, HeldAs::Running)]);
+    harness.confirm();
+    harness.check("1: start [1, 2], proposes Ready, 2: answer 1=Cancel, 2: cancel [2]");
+    harness.send_message(2, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
+    harness.apply();
+    harness.check("proposes Returned 1, 2: recorded [2]");
 }
 
 #[test]
 fn outcomes_of_one_turn_become_one_command_and_never_too_large_a_one() {
-    let mut desk = Desk::ready();
-    let inputs = (1..=3).map(|fence| desk.word(1, outcomes(&[fence]))).collect();
-    desk.turn(inputs);
-    desk.check("proposes Outcomes 3");
+    let mut harness = Harness::ready();
+    let inputs = (1..=3).map(|fence| harness.word(1, outcomes(&[fence]))).collect();
+    harness.turn(inputs);
+    harness.check("proposes Outcomes 3");
     let large = |fence| Outcome { last_lines: "x".repeat(60 << 10).into(), ..outcome(fence) };
-    desk.says(1, FromWorker::Outcomes((4..=6).map(large).collect()));
-    desk.check("proposes Outcomes 2, proposes Outcomes 1");
-    let larger = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
-    desk.says(1, FromWorker::Outcomes(vec![larger]));
-    desk.check("closes 1 TooMuch");
+    harness.send_message(1, FromWorker::Outcomes((4..=6).map(large).collect()));
+    harness.check("proposes Outcomes 2, proposes Outcomes 1");
+    let memory_increase = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
+    harness.send_message(1, FromWorker::Outcomes(vec![memory_increase]));
+    harness.check("closes 1 TooMuch");
 }
 
 #[test]
 fn a_heartbeat_is_acknowledged_after_a_round_that_started_later() {
-    let mut desk = Desk::ready();
-    desk.passes(5);
-    desk.beats(1, &[]);
-    desk.check("");
-    desk.beats(1, &[]);
+    let mut harness = Harness::ready();
+    harness.passes(5);
+    harness.beats(1, &[]);
+    harness.check("");
+    harness.beats(1, &[]);
     // The round counts for the first alone.
-    desk.confirm();
-    desk.check("1: acknowledged 1");
-    desk.passes(1);
-    desk.confirm();
-    desk.check("1: acknowledged 2");
+    harness.confirm();
+    harness.check("1: acknowledged 1");
+    harness.passes(1);
+    harness.confirm();
+    harness.check("1: acknowledged 2");
 }
 
 #[test]
 fn nothing_is_acknowledged_while_its_readiness_is_about_to_end() {
-    let mut desk = Desk::ready();
-    desk.passes(10);
-    desk.check("proposes Suspended");
-    desk.beats(1, &[]);
-    desk.confirm();
-    desk.check("");
-    desk.apply();
-    desk.beats(1, &[]);
-    desk.check("closes 1 NotReady");
+    let mut harness = Harness::ready();
+    harness.passes(10);
+    harness.check("proposes Suspended");
+    harness.beats(1, &[]);
+    harness.confirm();
+    harness.check("");
+    harness.apply();
+    harness.beats(1, &[]);
+    harness.check("closes 1 NotReady");
 }
 
 #[test]
 fn a_checksum_mismatch_closes_the_stream() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.says(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
-    desk.beats(1, &[1]);
-    desk.check("1: start [1, 2]");
-    desk.says(1, outcomes(&[1]));
-    desk.beats(1, &[1]);
-    desk.check("proposes Outcomes 1, closes 1 Disagrees");
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.send_message(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
+    harness.beats(1, &[1]);
+    harness.check("1: start [1, 2]");
+    harness.send_message(1, outcomes(&[1]));
+    harness.beats(1, &[1]);
+    harness.check("proposes Outcomes 1, closes 1 Disagrees");
 }
 
 #[test]
 fn a_broken_stream_suspends_unless_its_worker_is_back_in_time() {
-    let mut desk = Desk::ready();
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    desk.passes(1);
-    desk.check("");
-    desk.greets(2, 1, &[]);
-    desk.passes(2);
-    desk.check("");
-    desk.confirm();
-    desk.apply();
-    desk.check("proposes Ready, 2: answer");
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
-    desk.passes(2);
-    desk.check("proposes Suspended");
+    let mut harness = Harness::ready();
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.passes(1);
+    harness.check("");
+    harness.send_hello(2, 1, &[]);
+    harness.passes(2);
+    harness.check("");
+    harness.confirm();
+    harness.apply();
+    harness.check("proposes Ready, 2: answer");
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(2) }]);
+    harness.passes(2);
+    harness.check("proposes Suspended");
 }
 
 #[test]
 fn a_worker_away_too_long_loses_its_leases() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.says(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
-    desk.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
-    desk.passes(2);
-    desk.apply();
-    desk.check("1: start [1, 2], proposes Suspended");
-    desk.passes(299);
-    desk.check("");
-    desk.passes(6);
-    desk.check("proposes Lost [Fence(1)] []");
-    desk.passes(6);
-    desk.check("");
-    desk.apply();
-    desk.passes(6);
-    desk.check("");
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.send_message(1, FromWorker::Begun(vec![Begun { fence: Fence(1), at: WallTime(0) }]));
+    harness.turn(vec![LeaderInput::StreamClosed { stream: StreamNo(1) }]);
+    harness.passes(2);
+    harness.apply();
+    harness.check("1: start [1, 2], proposes Suspended");
+    harness.passes(299);
+    harness.check("");
+    harness.passes(6);
+    harness.check("proposes Lost [Fence(1)] []");
+    harness.passes(6);
+    harness.check("");
+    harness.apply();
+    harness.passes(6);
+    harness.check("");
 }
 
 #[test]
 fn a_newer_incarnation_makes_the_older_one_stale() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.greets(2, 2, &[]);
-    desk.confirm();
-    desk.check("1: start [1, 2], proposes Hello 2");
-    desk.apply();
-    desk.apply();
-    desk.check("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.send_hello(2, 2, &[]);
+    harness.confirm();
+    harness.check("1: start [1, 2], proposes Hello 2");
+    harness.apply();
+    harness.apply();
+    harness.check("proposes Ready, 1: stale, 2: answer, 2: start [3, 4]");
     // The stale worker's leases are no longer its own to return, but its outcomes may count.
-    desk.says(1, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
-    desk.says(1, outcomes(&[1]));
-    desk.check("1: refused [2], proposes Outcomes 1");
-    desk.apply();
-    desk.check("1: refused [1], 2: refused [1]");
+    harness.send_message(1, FromWorker::Returned(vec![Returned::new(Fence(2), false)]));
+    harness.send_message(1, outcomes(&[1]));
+    harness.check("1: refused [2], proposes Outcomes 1");
+    harness.apply();
+    harness.check("1: refused [1], 2: refused [1]");
 }
 
 #[test]
 fn effects_of_an_earlier_leader_are_not_performed() {
-    let mut desk = Desk::ready();
-    desk.submit(2);
-    desk.check("1: start [1, 2]");
+    let mut harness = Harness::ready();
+    harness.submit(2);
+    harness.check("1: start [1, 2]");
     // Another leader of the same state, before its own first entry.
-    let older = std::mem::replace(&mut desk.leader, Leader::new(Term(2), None));
+    let older = std::mem::replace(&mut harness.leader, Leader::new(Term(2), None));
     drop(older);
-    desk.apply_all(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome(1)] }]);
-    desk.check("");
-    desk.term = Term(2);
-    desk.greets(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
-    desk.check("");
-    desk.apply_all(vec![Command::leader_up()]);
-    desk.check("");
-    desk.confirm();
-    desk.check("2: answer 1=Report 2=Keep");
-    desk.says(2, outcomes(&[1]));
-    desk.apply();
-    desk.check("proposes Outcomes 1, proposes Ready, 2: recorded [1]");
+    harness.apply_all(vec![Command::Outcomes { worker: WORKER, outcomes: vec![outcome(1)] }]);
+    harness.check("");
+    harness.term = Term(2);
+    harness.send_hello(2, 1, &[(1, HeldAs::Finished), (2, HeldAs::Running)]);
+    harness.check("");
+    harness.apply_all(vec![Command::leader_up()]);
+    harness.check("");
+    harness.confirm();
+    harness.check("2: answer 1=Report 2=Keep");
+    harness.send_message(2, outcomes(&[1]));
+    harness.apply();
+    harness.check("proposes Outcomes 1, proposes Ready, 2: recorded [1]");
 }
 
 #[test]
 fn an_in_process_worker_gets_work_from_the_first_entry() {
-    let mut desk = Desk::new();
+    let mut harness = Harness::new();
     let (stream, incarnation) = (StreamNo(1), Incarnation { number: 1, nonce: 1 });
-    let session = desk.leader.born_ready(desk.now(), stream, WORKER, incarnation);
-    desk.proposed.push(Command::Hello(WorkerHello {
+    let session = harness.leader.born_ready(harness.now(), stream, WORKER, incarnation);
+    harness.proposed.push(Command::Hello(WorkerHello {
         worker: WORKER,
         incarnation,
         name: "w".into(),
@@ -475,20 +478,20 @@ fn an_in_process_worker_gets_work_from_the_first_entry() {
         lost_after: None,
         ..WorkerHello::default()
     }));
-    desk.proposed.push(Command::Submit(run_of(2)));
-    desk.apply();
-    desk.check("1: start [1, 2]");
-    desk.passes(5);
-    desk.beats(1, &[]);
-    desk.confirm();
-    desk.check("1: acknowledged 1");
+    harness.proposed.push(Command::Submit(run_of(2)));
+    harness.apply();
+    harness.check("1: start [1, 2]");
+    harness.passes(5);
+    harness.beats(1, &[]);
+    harness.confirm();
+    harness.check("1: acknowledged 1");
 }
 
 #[test]
 fn a_rejected_command_closes_the_streams_of_its_worker() {
-    let mut desk = Desk::ready();
-    desk.says(1, outcomes(&[1]));
-    let command = desk.proposed.pop().expect("the outcomes");
-    desk.turn(vec![LeaderInput::NotProposed(command)]);
-    desk.check("proposes Outcomes 1, closes 1 NotProposed");
+    let mut harness = Harness::ready();
+    harness.send_message(1, outcomes(&[1]));
+    let command = harness.proposed.pop().expect("the outcomes");
+    harness.turn(vec![LeaderInput::NotProposed(command)]);
+    harness.check("proposes Outcomes 1, closes 1 NotProposed");
 }

@@ -296,18 +296,19 @@ impl Plan {
             node.reason = MAY_HAVE_RUN.into();
         }
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-        let is_kept = has_result && !runs_again;
+        let is_reused = has_result && !runs_again;
         let is_taken = node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
-        if node.attempts.is_empty() && !(is_kept && (node.status == NodeStatus::Failed || is_taken))
+        if node.attempts.is_empty()
+            && !(is_reused && (node.status == NodeStatus::Failed || is_taken))
         {
             return Ok(());
         }
-        self.kept += u64::from(is_kept && node.status == NodeStatus::Succeeded);
-        for (name, value) in node.outputs.iter().filter(|_| is_kept) {
+        self.kept += u64::from(is_reused && node.status == NodeStatus::Succeeded);
+        for (name, value) in node.outputs.iter().filter(|_| is_reused) {
             let blobs = large::blobs_of(name, value).into_iter();
             self.blobs.extend(blobs.map(|blob| (blob, (node.path.clone(), name.clone()))));
         }
-        if !is_kept {
+        if !is_reused {
             node.status = NodeStatus::Waiting;
             node.reason = Arc::default();
             node.approval = None;
@@ -315,12 +316,12 @@ impl Plan {
             node.exported.clear();
         }
         if let Some(source) = &self.source {
-            if !is_kept {
+            if !is_reused {
                 return Ok(());
             }
             node.attempts.clear();
             node.outputs.retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
-            node.outputs.push(data::taken_from(source, &node.path));
+            node.outputs.push(data::referenced_parameters(source, &node.path));
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }
         self.steps.insert(node.path.clone(), encode(node));

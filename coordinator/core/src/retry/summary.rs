@@ -105,7 +105,7 @@ impl Summary {
     /// Whether the nearest step around `path` that the earlier run reached ends as it did then, as a
     /// conditional does that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
-        let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();
-        nearest.is_some_and(|step| step.rerun + step.failed == 0)
+        let best_by_locality = enclosing(path).filter_map(|step| self.steps.get(step)).last();
+        best_by_locality.is_some_and(|step| step.rerun + step.failed == 0)
     }
 }

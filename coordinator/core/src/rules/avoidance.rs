@@ -8,16 +8,16 @@ use dagmar_common::record::{AttemptStatus, NodeStatus};
 use dagmar_common::time::Span;
 
 use super::RunTurn;
-use super::end::After;
+use super::end::AfterLapse;
 use crate::state::lease::LeaseRow;
-use crate::state::node::{NONE, Why};
-use crate::state::trial::{TrialRest, TrialRow};
+use crate::state::node::{EndReason, NONE};
+use crate::state::trial::{TrialDetails, TrialRow};
 
 /// The errno of a step that could not be staged; its last lines have the reason.
 const EIO: i32 = 5;
 /// Each staging failure multiplies the wait for a busy worker by this factor, so that a broken idle
 /// worker does not use up all retries while a healthy one is busy.
-const PATIENCE_GROWTH: u64 = 4;
+const WAIT_GROWTH_FACTOR: u64 = 4;
 
 impl RunTurn<'_> {
     /// Records a failed attempt; the next one is ready after `backoff`.
@@ -26,31 +26,33 @@ impl RunTurn<'_> {
     }
 
     /// Backs off without spending an attempt, or fails the step after too many staging failures.
-    pub(super) fn staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> After {
+    pub(super) fn staging_failed(&mut self, lease: &LeaseRow, reason: &str) -> AfterLapse {
         let avoidance = self.run.avoidances.entry(lease.node).or_default();
         avoidance.staging_failures += 1;
         let failures = avoidance.staging_failures;
         if failures > self.ruleset.staging_failures {
             self.add_unstaged(lease, &format!("staging failed {failures} times: {reason}"));
-            return After::Ends(NodeStatus::Failed, Why::Plain);
+            return AfterLapse::Ends(NodeStatus::Failed, EndReason::Plain);
         }
-        let growth = PATIENCE_GROWTH.saturating_pow(failures - 1);
-        let patience = Span(self.ruleset.other_worker_waits.0.saturating_mul(growth));
-        self.avoid(lease.node, lease.worker, patience);
-        After::Waits(Span(self.ruleset.not_started_waits.0.saturating_mul(u64::from(failures))))
+        let growth = WAIT_GROWTH_FACTOR.saturating_pow(failures - 1);
+        let max_wait = Span(self.ruleset.other_worker_waits.0.saturating_mul(growth));
+        self.avoid(lease.node, lease.worker, max_wait);
+        AfterLapse::Waits(Span(
+            self.ruleset.not_started_waits.0.saturating_mul(u64::from(failures)),
+        ))
     }
 
-    /// Makes the next trial prefer other workers, and wait for a busy one for `patience`.
-    pub(super) fn avoid(&mut self, row: u32, worker: WorkerNo, patience: Span) {
+    /// Makes the next trial prefer other workers, and wait for a busy one for `max_wait`.
+    pub(super) fn avoid(&mut self, row: u32, worker: WorkerNo, max_wait: Span) {
         let avoidance = self.run.avoidances.entry(row).or_default();
         avoidance.workers.retain(|other| *other != worker);
         avoidance.workers.push(worker);
-        avoidance.until = self.entry.now + patience;
+        avoidance.until = self.entry.now + max_wait;
     }
 
     fn add_unstaged(&mut self, lease: &LeaseRow, last_lines: &str) {
         let node = self.run.nodes.get(lease.node);
-        let rest = TrialRest { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
+        let rest = TrialDetails { outputs: Vec::new(), log: None, last_lines: last_lines.into() };
         let trial = TrialRow {
             previous: NONE,
             worker: lease.worker,

@@ -26,7 +26,7 @@ fn search(
     section: &Section,
     status: &[NodeStatus],
     fails: &[NodeNo],
-    passes_over: bool,
+    bypasses: bool,
 ) -> BTreeSet<NodeNo> {
     let mut taken: Vec<Vec<NodeNo>> = vec![Vec::new(); section.len() as usize];
     for node in section.nodes() {
@@ -34,8 +34,7 @@ fn search(
         for (kind, target) in section.edges(node).iter() {
             let is_taken = match kind {
                 EdgeKind::Next | EdgeKind::Needs => {
-                    status == NodeStatus::Succeeded
-                        || (passes_over && status == NodeStatus::Skipped)
+                    status == NodeStatus::Succeeded || (bypasses && status == NodeStatus::Skipped)
                 }
                 EdgeKind::OnFailure => status == NodeStatus::Failed,
                 EdgeKind::State => false,

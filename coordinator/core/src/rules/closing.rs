@@ -7,8 +7,8 @@ use dagmar_common::ids::NodeNo;
 use dagmar_common::record::NodeStatus;
 
 use crate::rules::RunTurn;
-use crate::state::frame::FrameMarks;
-use crate::state::node::{NONE, NodeMarks, Why};
+use crate::state::frame::FrameFlags;
+use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::{AgendaItem, RunRow, StopReason};
 use crate::state::timer::Due;
 
@@ -57,7 +57,7 @@ impl RunTurn<'_> {
 
     /// Starts the closing steps one by one. All of them see the section as it was before the first:
     /// whether it fails, and its outputs.
-    pub(super) fn close_next(&mut self, frame: u32, from: u32) {
+    pub(super) fn start_next_closing_step(&mut self, frame: u32, from: u32) {
         let section = self.run.frames.get(frame).section;
         let graph = self.run.graph.clone();
         let Some(end) = graph.closings.get(&section) else { return };
@@ -65,7 +65,7 @@ impl RunTurn<'_> {
             let fails = self.fails_before_end(frame);
             let row = self.run.frames.get_mut(frame);
             if fails {
-                row.marks.set(FrameMarks::FAILED_BEFORE_END);
+                row.flags.set(FrameFlags::FAILED_BEFORE_END);
             }
             let (first, mut result) = (row.first, row.result.clone());
             // Like failure handlers, closing steps see the files of failed steps.
@@ -77,7 +77,7 @@ impl RunTurn<'_> {
             }
             for node in &end.closing {
                 let node = self.run.nodes.get_mut(first + node.0);
-                node.marks.set(NodeMarks::TAKEN);
+                node.flags.set(NodeFlags::TAKEN);
                 node.view = node.view.join(&result);
             }
         }
@@ -87,7 +87,7 @@ impl RunTurn<'_> {
         let waiting = self.run.nodes.get(row);
         // An earlier closing step may have ended the last edge and already started it.
         let is_asked =
-            waiting.status != NodeStatus::Waiting || waiting.marks.has(NodeMarks::DECIDING);
+            waiting.status != NodeStatus::Waiting || waiting.flags.has(NodeFlags::DECIDING);
         let is_due = waiting.arrived == graph.graph.section(section).incoming(*node);
         if is_due && !is_asked {
             self.run_node(row);
@@ -111,7 +111,7 @@ impl RunTurn<'_> {
                     !section.has_on_failure(no) || leads_to_fail(EdgeKind::OnFailure)
                 }
                 NodeStatus::Succeeded => leads_to_fail(EdgeKind::Next),
-                _ => node.why.is_passed() && leads_to_fail(EdgeKind::Next),
+                _ => node.why.is_bypassed() && leads_to_fail(EdgeKind::Next),
             }
         };
         let closes = |no| self.run.closing(row.row(no)).is_some();
@@ -120,15 +120,15 @@ impl RunTurn<'_> {
 
     /// Whether a node whose edges have all ended may proceed; a closing step may also have to wait
     /// for its section.
-    pub(super) fn may_ask(&self, row: u32) -> bool {
+    pub(super) fn may_proceed(&self, row: u32) -> bool {
         let ends_section = self.run.condition(row).is_some_and(|condition| condition.ends_section);
-        !ends_section || self.run.nodes.get(row).marks.has(NodeMarks::TAKEN)
+        !ends_section || self.run.nodes.get(row).flags.has(NodeFlags::TAKEN)
     }
 
     /// Whether the node is a closing step or nested in one.
     pub(super) fn is_closing(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
-        let is_inside = self.run.frames.get(frame).marks.has(FrameMarks::CLOSING);
+        let is_inside = self.run.frames.get(frame).flags.has(FrameFlags::CLOSING);
         is_inside || self.run.closing(row).is_some()
     }
 
@@ -136,30 +136,30 @@ impl RunTurn<'_> {
     pub(super) fn closes_after_stop(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
         let around = self.run.frames.get(frame);
-        if around.marks.has(FrameMarks::CLOSING) {
+        if around.flags.has(FrameFlags::CLOSING) {
             // Time limits and `fail_fast` halt a closing composite like any other.
             let group = self.run.groups.get(around.group);
             return !group.is_halted && self.closes_after_stop(group.node);
         }
         let Some(closing) = self.run.closing(row) else { return false };
-        let is_meant = match self.run.stop {
+        let is_match = match self.run.stop {
             Some(StopReason::Cancelled { .. }) => closing == Closing::Always,
             Some(StopReason::TimeLimit) | None => true,
         };
-        is_meant && !self.run.ends_now && self.has_begun(frame)
+        is_match && !self.run.is_force_cancelled && self.has_started(frame)
     }
 
     /// Whether anything in the frame was started before it was stopped.
-    fn has_begun(&self, frame: u32) -> bool {
+    fn has_started(&self, frame: u32) -> bool {
         let row = self.run.frames.get(frame);
         let section = self.run.graph.graph.section(row.section);
-        let begun = |node: NodeNo| {
+        let started = |node: NodeNo| {
             let (kind, node) = (section.kind(node), self.run.nodes.get(row.row(node)));
             let has_run = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
             let has_frames = matches!(kind, NodeKind::Composite(_)) && node.link != NONE;
             !kind.is_terminal() && (has_run || has_frames || node.fence != 0)
         };
-        section.nodes().any(begun)
+        section.nodes().any(started)
     }
 
     /// Sets the time limit of a closing step of a stopped run, including its wait for a worker.
@@ -176,13 +176,13 @@ impl RunTurn<'_> {
 
     /// Handles a closing step's timeout: it ends if it is waiting, and is cancelled if it is
     /// running.
-    pub fn closing_over(&mut self, row: u32) {
+    pub fn closing_timed_out(&mut self, row: u32) {
         self.run.closing_timers.remove(&row);
         match self.run.nodes.get(row).status {
             NodeStatus::Leased if self.run.task_of(row).is_some() => self.cancel_trial(row),
             NodeStatus::Leased => self.halt_group(self.run.nodes.get(row).link),
             status if status.has_ended() => {}
-            _ => self.end_waiting(row, NodeStatus::Cancelled, Why::TooLate),
+            _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::ClosingTimeout),
         }
     }
 

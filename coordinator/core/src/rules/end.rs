@@ -11,16 +11,16 @@ use dagmar_common::time::{Span, WallTime};
 use dagmar_common::view::{Rank, View};
 
 use crate::rules::RunTurn;
-use crate::state::frame::FrameMarks;
+use crate::state::frame::FrameFlags;
 use crate::state::lease::LeaseRow;
-use crate::state::node::{NONE, NodeMarks, Why};
-use crate::state::run::{AgendaItem, Larger};
+use crate::state::node::{EndReason, NONE, NodeFlags};
+use crate::state::run::{AgendaItem, MemoryIncrease};
 use crate::state::timer::Due;
-use crate::state::trial::{TrialRest, TrialRow};
+use crate::state::trial::{TrialDetails, TrialRow};
 
 /// Multiplies the crash limit of a step with checkpoints, since each attempt makes progress.
 /// Changing this needs a new rule level.
-const KEPT_CRASHES: u32 = 20;
+const CHECKPOINT_CRASH_FACTOR: u32 = 20;
 
 /// How a lease ended without an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,10 +51,10 @@ pub(crate) struct Loss {
 
 /// The next state of a trial that lost its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum After {
+pub(super) enum AfterLapse {
     Ready,
     Waits(Span),
-    Ends(NodeStatus, Why),
+    Ends(NodeStatus, EndReason),
 }
 
 impl Lapse<'_> {
@@ -76,28 +76,28 @@ impl Lapse<'_> {
 
 impl RunTurn<'_> {
     /// Ends the node. The consequences go on the agenda.
-    pub fn end_node(&mut self, row: u32, status: NodeStatus, why: Why, cause: u32) {
+    pub fn end_node(&mut self, row: u32, status: NodeStatus, why: EndReason, cause: u32) {
         let node = self.run.nodes.get_mut(row);
         let before = node.status;
         node.status = status;
         node.why = why;
         node.other = cause;
         node.at = self.entry.index.0;
-        node.marks.clear(NodeMarks::BACKOFF);
-        node.marks.clear(NodeMarks::CANCELLING);
-        let has_fault = matches!(why, Why::BadCondition | Why::BadSection);
-        let leaves_something = node.trials != NONE || node.link != NONE || has_fault;
+        node.flags.clear(NodeFlags::BACKOFF);
+        node.flags.clear(NodeFlags::CANCELLING);
+        let has_error = matches!(why, EndReason::BadCondition | EndReason::BadSection);
+        let needs_own_record = node.trials != NONE || node.link != NONE || has_error;
         let frame_no = node.frame;
         let frame = self.run.frames.get_mut(frame_no);
         frame.left -= 1;
         let left = frame.left;
         let no = frame.node(row);
         let section = frame.section;
-        if leaves_something {
-            frame.marks.set(FrameMarks::SPECIAL);
+        if needs_own_record {
+            frame.flags.set(FrameFlags::SPECIAL);
         }
-        if status == NodeStatus::Cancelled || why == Why::FailFast {
-            frame.marks.set(FrameMarks::CANCELLED);
+        if status == NodeStatus::Cancelled || why == EndReason::FailFast {
+            frame.flags.set(FrameFlags::CANCELLED);
         }
         let has_handler = self.run.graph.graph.section(section).has_on_failure(no);
         if status == NodeStatus::Failed && !has_handler {
@@ -105,7 +105,7 @@ impl RunTurn<'_> {
         }
         self.count_towards_end(row);
         self.forget_closing_timer(row);
-        self.run.larger.remove(&row);
+        self.run.memory_increase.remove(&row);
         self.run.avoidances.remove(&row);
         let section = self.run.graph.graph.section(section);
         if left == 0 {
@@ -117,13 +117,13 @@ impl RunTurn<'_> {
     }
 
     /// Records the outcome of the node's latest lease, which was already removed from the table.
-    /// `larger`: its trial ran out of memory, and another one can have more.
+    /// `memory_increase`: its trial ran out of memory, and another one can have more.
     pub fn record(
         &mut self,
         lease: &LeaseRow,
         by: WorkerNo,
         outcome: Outcome,
-        larger: Option<Larger>,
+        memory_increase: Option<MemoryIncrease>,
     ) {
         let row = lease.node;
         if lease.is_live {
@@ -144,7 +144,7 @@ impl RunTurn<'_> {
             Ending::Failed(reason) => Some(reason),
             Ending::Succeeded | Ending::Cancelled => None,
         };
-        let larger = larger.filter(|_| self.may_repeat(row));
+        let memory_increase = memory_increase.filter(|_| self.may_repeat(row));
         let (ending, outputs) = (outcome.ending, &outcome.outputs);
         let (began, took) = (outcome.began, outcome.took);
         if ending == Ending::Succeeded && !outputs.is_empty() {
@@ -152,14 +152,14 @@ impl RunTurn<'_> {
             self.write(row, own);
         } else if matches!(ending, Ending::Failed(_)) && !outputs.is_empty() {
             // The next attempt must see the same inputs as this one.
-            if u32::from(number) >= self.attempts_of(row) && larger.is_none() {
-                self.hand_on_files(row, outputs);
+            if u32::from(number) >= self.attempts_of(row) && memory_increase.is_none() {
+                self.publish_files(row, outputs);
             }
         }
         let is_empty = outputs.is_empty() && outcome.log.is_none() && outcome.last_lines.is_empty();
         let rest = (!is_empty).then(|| {
             let Outcome { outputs, log, last_lines, .. } = outcome;
-            Arc::new(TrialRest { outputs, log, last_lines })
+            Arc::new(TrialDetails { outputs, log, last_lines })
         });
         let trial = TrialRow {
             previous: NONE,
@@ -176,18 +176,23 @@ impl RunTurn<'_> {
         };
         self.add_trial(row, trial);
         match ending {
-            Ending::Succeeded => self.end_node(row, NodeStatus::Succeeded, Why::Plain, NONE),
-            Ending::Cancelled => self.end_node(row, NodeStatus::Cancelled, Why::Plain, NONE),
-            Ending::Failed(reason) => match larger {
-                Some(larger) => self.retry_larger(row, larger, by),
+            Ending::Succeeded => self.end_node(row, NodeStatus::Succeeded, EndReason::Plain, NONE),
+            Ending::Cancelled => self.end_node(row, NodeStatus::Cancelled, EndReason::Plain, NONE),
+            Ending::Failed(reason) => match memory_increase {
+                Some(memory_increase) => self.retry_with_more_memory(row, memory_increase, by),
                 None => self.failed(row, reason, by),
             },
         }
     }
 
     /// Retries with more memory. That should fix it, so the trial does not wait for another worker.
-    fn retry_larger(&mut self, row: u32, larger: Larger, worker: WorkerNo) {
-        self.run.larger.insert(row, larger);
+    fn retry_with_more_memory(
+        &mut self,
+        row: u32,
+        memory_increase: MemoryIncrease,
+        worker: WorkerNo,
+    ) {
+        self.run.memory_increase.insert(row, memory_increase);
         self.count_failure(row);
         self.avoid(row, worker, Span(0));
         self.make_ready(row);
@@ -201,14 +206,15 @@ impl RunTurn<'_> {
     /// The total number of attempts that the task may use.
     fn attempts_of(&self, row: u32) -> u32 {
         let allowed = self.task(row).map_or(1, |task| task.max_attempts);
-        allowed + self.run.larger.get(&row).map_or(0, |larger| larger.free)
+        allowed
+            + self.run.memory_increase.get(&row).map_or(0, |memory_increase| memory_increase.free)
     }
 
     pub(super) fn count_failure(&mut self, row: u32) -> u32 {
         let node = self.run.nodes.get_mut(row);
         node.failed = node.failed.saturating_add(1);
         node.crashes = 0;
-        node.marks.clear(NodeMarks::ALONE);
+        node.flags.clear(NodeFlags::ISOLATED);
         if let Some(avoidance) = self.run.avoidances.get_mut(&row) {
             avoidance.staging_failures = 0;
         }
@@ -237,7 +243,7 @@ impl RunTurn<'_> {
             recorded: self.entry.index.0,
             seen: node.view.clone(),
             // The location of the output is unknown, but it can be found by its fence.
-            rest: Some(Arc::new(TrialRest {
+            rest: Some(Arc::new(TrialDetails {
                 outputs: Vec::new(),
                 log: Some(LogPlace { fence, ..LogPlace::default() }),
                 last_lines: Arc::default(),
@@ -273,7 +279,7 @@ impl RunTurn<'_> {
             || is_final
             || (self.run.stop.is_some() && self.is_spared(row));
         if is_last {
-            self.end_node(row, NodeStatus::Failed, Why::Plain, NONE);
+            self.end_node(row, NodeStatus::Failed, EndReason::Plain, NONE);
         } else if self.is_stopped(row) {
             self.end_node(row, NodeStatus::Cancelled, self.why_stopped(), NONE);
         } else if let Some(backoff) = backoff {
@@ -292,15 +298,15 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get_mut(row);
         let before = node.status;
         node.status = NodeStatus::Waiting;
-        node.marks.set(NodeMarks::BACKOFF);
+        node.flags.set(NodeFlags::BACKOFF);
         node.link = timer;
         self.report(row, before, NodeStatus::Waiting);
     }
 
     /// Makes the node ready again; its timer has fired and is gone.
-    pub fn backoff_over(&mut self, row: u32) {
+    pub fn backoff_expired(&mut self, row: u32) {
         let node = self.run.nodes.get_mut(row);
-        node.marks.clear(NodeMarks::BACKOFF);
+        node.flags.clear(NodeFlags::BACKOFF);
         node.link = NONE;
         self.make_ready(row);
     }
@@ -314,56 +320,57 @@ impl RunTurn<'_> {
         let after = self.after(lease, lapse);
         if lapse.had_started() {
             let status = match after {
-                After::Ends(_, Why::Unknown) => AttemptStatus::Unknown,
+                AfterLapse::Ends(_, EndReason::Unknown) => AttemptStatus::Unknown,
                 _ if self.is_stopped(row) => AttemptStatus::Cancelled,
                 _ => AttemptStatus::Lost,
             };
             self.add_lost(row, fence, lease, status);
         }
         match after {
-            After::Ready => self.make_ready(row),
-            After::Waits(wait) => self.back_off(row, wait),
-            After::Ends(status, why) => {
+            AfterLapse::Ready => self.make_ready(row),
+            AfterLapse::Waits(wait) => self.back_off(row, wait),
+            AfterLapse::Ends(status, why) => {
                 self.leases.remove(fence);
                 self.end_node(row, status, why, NONE);
             }
         }
     }
 
-    fn after(&mut self, lease: &LeaseRow, lapse: Lapse<'_>) -> After {
+    fn after(&mut self, lease: &LeaseRow, lapse: Lapse<'_>) -> AfterLapse {
         let row = lease.node;
         let task = self.task(row);
         let care = task.map(|task| task.care).unwrap_or_default();
-        let keeps = task.is_some_and(|task| !task.keep.is_empty());
-        let limit = self.ruleset.crash_limit * if keeps { KEPT_CRASHES } else { 1 };
+        let has_checkpoints = task.is_some_and(|task| !task.keep.is_empty());
+        let limit =
+            self.ruleset.crash_limit * if has_checkpoints { CHECKPOINT_CRASH_FACTOR } else { 1 };
         if self.is_stopped(row) {
             let why = match lapse {
                 Lapse::Returned { .. } | Lapse::NotStaged(_) => self.why_stopped(),
-                Lapse::Lost(_) => Why::CancelUnconfirmed,
+                Lapse::Lost(_) => EndReason::CancelUnconfirmed,
             };
-            return After::Ends(NodeStatus::Cancelled, why);
+            return AfterLapse::Ends(NodeStatus::Cancelled, why);
         }
         if care.once && lapse.had_started() {
-            return After::Ends(NodeStatus::Failed, Why::Unknown);
+            return AfterLapse::Ends(NodeStatus::Failed, EndReason::Unknown);
         }
         let node = self.run.nodes.get_mut(row);
         node.crashes = node.crashes.saturating_add(u8::from(lapse.counts()));
         if u32::from(node.crashes) >= limit {
-            return After::Ends(NodeStatus::Failed, Why::CrashLimit);
+            return AfterLapse::Ends(NodeStatus::Failed, EndReason::CrashLimit);
         }
         if u32::from(node.crashes) >= self.ruleset.alone_after {
-            node.marks.set(NodeMarks::ALONE);
+            node.flags.set(NodeFlags::ISOLATED);
         }
         match lapse {
             Lapse::Returned { waits: true, .. } => {
                 self.avoid(row, lease.worker, Span(0));
-                After::Waits(self.ruleset.not_started_waits)
+                AfterLapse::Waits(self.ruleset.not_started_waits)
             }
             Lapse::NotStaged(reason) => self.staging_failed(lease, reason),
             Lapse::Lost(Loss { may_run_for: Some(wait), .. }) if care.exclusive => {
-                After::Waits(wait)
+                AfterLapse::Waits(wait)
             }
-            _ => After::Ready,
+            _ => AfterLapse::Ready,
         }
     }
 
@@ -375,7 +382,7 @@ impl RunTurn<'_> {
         node.status = NodeStatus::Leased;
         node.crashes = node.crashes.saturating_sub(1);
         if u32::from(node.crashes) < self.ruleset.alone_after {
-            node.marks.clear(NodeMarks::ALONE);
+            node.flags.clear(NodeFlags::ISOLATED);
         }
         self.run.leases += 1;
         self.touch();
@@ -396,7 +403,7 @@ impl RunTurn<'_> {
             NodeStatus::Leased => self.cancel_trial(row),
             // A composite whose condition is pending may also have results to reuse.
             _ if self.may_open(row) => {}
-            _ => self.end_waiting(row, NodeStatus::Cancelled, Why::RunStopped),
+            _ => self.end_waiting(row, NodeStatus::Cancelled, EndReason::RunStopped),
         }
     }
 
@@ -404,11 +411,11 @@ impl RunTurn<'_> {
     fn may_open(&self, row: u32) -> bool {
         self.run.imported.is_some()
             && self.run.composite_at(row).is_some()
-            && self.run.nodes.get(row).marks.has(NodeMarks::DECIDING)
+            && self.run.nodes.get(row).flags.has(NodeFlags::DECIDING)
     }
 
     /// Ends a node that waits for a worker or a timer.
-    pub(super) fn end_waiting(&mut self, row: u32, status: NodeStatus, why: Why) {
+    pub(super) fn end_waiting(&mut self, row: u32, status: NodeStatus, why: EndReason) {
         let fence = Fence(self.run.nodes.get(row).fence);
         self.leave_waiting(row);
         self.leases.remove(fence);
@@ -420,15 +427,15 @@ impl RunTurn<'_> {
         let node = self.run.nodes.get_mut(row);
         if node.status == NodeStatus::Ready {
             if let Some(task) = self.run.task_of(row) {
-                let queue = self.run.queue_place(row, task);
+                let queue = self.run.queue_index(row, task);
                 self.run.dequeue(queue, row);
                 self.touch();
             }
-        } else if node.marks.has(NodeMarks::BACKOFF) {
-            node.marks.clear(NodeMarks::BACKOFF);
+        } else if node.flags.has(NodeFlags::BACKOFF) {
+            node.flags.clear(NodeFlags::BACKOFF);
             let timer = std::mem::replace(&mut node.link, NONE);
             self.timers.remove(timer);
-        } else if node.marks.has(NodeMarks::DECIDING) {
+        } else if node.flags.has(NodeFlags::DECIDING) {
             self.leave_deciding(row);
         }
     }
@@ -437,7 +444,7 @@ impl RunTurn<'_> {
     /// The lowest bit of a rank says how the value was written: 1 if the items of a map turn it
     /// into a list.
     pub(super) fn own_view(&self, row: u32, outputs: &[OutputValue]) -> View {
-        let (section, no) = self.run.place(row);
+        let (section, no) = self.run.locate(row);
         let rank = self.run.rank(section, no);
         let parameters =
             outputs.iter().filter(|output| !OutputKind::of(&output.name).is_log_only());
@@ -456,7 +463,7 @@ impl RunTurn<'_> {
 
     /// Makes the files that a failed step produced visible to its handler. Its parameters are
     /// discarded.
-    pub(super) fn hand_on_files(&mut self, row: u32, outputs: &[OutputValue]) {
+    pub(super) fn publish_files(&mut self, row: u32, outputs: &[OutputValue]) {
         let files = outputs.iter().filter(|output| OutputKind::File.matches(&output.name));
         let own = self.own_view(row, &files.cloned().collect::<Vec<_>>());
         let node = self.run.nodes.get_mut(row);

@@ -9,8 +9,8 @@ use dagmar_common::view::View;
 
 use crate::effect::{Effect, RunEvent};
 use crate::rules::RunTurn;
-use crate::state::frame::{FrameMarks, FrameRow};
-use crate::state::node::{NONE, NodeRow, Why};
+use crate::state::frame::{FrameFlags, FrameRow};
+use crate::state::node::{EndReason, NONE, NodeRow};
 use crate::state::run::{AgendaItem, StopReason};
 
 impl RunTurn<'_> {
@@ -32,7 +32,7 @@ impl RunTurn<'_> {
             first: NONE,
             left: length,
             steps_left: self.run.graph.closings.get(&section).map_or(0, |end| end.steps),
-            marks: FrameMarks::default(),
+            flags: FrameFlags::default(),
             result: View::default(),
             indices,
         };
@@ -75,19 +75,24 @@ impl RunTurn<'_> {
             if passed % self.ruleset.edges_per_unit == 0 {
                 self.units += 1;
             }
-            if rows.incoming(no) == 0 && self.may_ask(first + no.0) {
+            if rows.incoming(no) == 0 && self.may_proceed(first + no.0) {
                 let runs = rows.is_head(no);
                 let stays = runs
                     && matches!(rows.kind(no), NodeKind::Task(_))
                     && self.run.condition(first + no.0).is_none()
-                    && self.kept(first + no.0).is_none();
+                    && self.reusable_record(first + no.0).is_none();
                 if !stays && at < length {
                     self.run.agenda.push(AgendaItem::Begin { frame, from: at });
                 }
                 match runs {
                     true => self.run_node(first + no.0),
                     false => {
-                        self.end_node(first + no.0, NodeStatus::Skipped, Why::NotReached, NONE);
+                        self.end_node(
+                            first + no.0,
+                            NodeStatus::Skipped,
+                            EndReason::NotReached,
+                            NONE,
+                        );
                     }
                 }
                 if !stays {
@@ -111,7 +116,7 @@ impl RunTurn<'_> {
     }
 
     fn run_ended(&mut self, frame: u32) {
-        let is_failed = self.run.frames.get(frame).marks.has(FrameMarks::FAILED);
+        let is_failed = self.run.frames.get(frame).flags.has(FrameFlags::FAILED);
         let status = match &self.run.stop {
             Some(StopReason::Cancelled { .. }) => RunStatus::Cancelled,
             Some(StopReason::TimeLimit) => RunStatus::Failed,

@@ -8,8 +8,8 @@ use dagmar_common::record::NodeStatus;
 use dagmar_common::view::View;
 
 use crate::rules::RunTurn;
-use crate::state::frame::FrameMarks;
-use crate::state::node::{NONE, NodeMarks, NodeRow, Why};
+use crate::state::frame::FrameFlags;
+use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::AgendaItem;
 
 /// An ended node, as its successors see it.
@@ -18,7 +18,7 @@ struct Source {
     status: NodeStatus,
     view: View,
     /// Whether the node was bypassed, so that its chain continues.
-    passes: bool,
+    is_bypassed: bool,
     /// The kind of edge, if any, that marks its target as part of a failure handler.
     handles: Option<EdgeKind>,
 }
@@ -26,7 +26,7 @@ struct Source {
 /// The decision of a join whose edges have all ended.
 enum Decision {
     Run,
-    Skip(Why, u32),
+    Skip(EndReason, u32),
 }
 
 impl RunTurn<'_> {
@@ -45,14 +45,14 @@ impl RunTurn<'_> {
             let incoming = section.incoming(target);
             let target_kind = section.kind(target);
             edge += 1;
-            let behind = self.run.nodes.get_mut(first + target.0);
-            source.tell(behind, kind);
-            let is_reached = behind.marks.has(NodeMarks::TAKEN);
+            let successor = self.run.nodes.get_mut(first + target.0);
+            source.deliver(successor, kind);
+            let is_reached = successor.flags.has(NodeFlags::TAKEN);
             if target_kind == NodeKind::Fail && is_reached && self.run.graph.may_halt {
                 self.will_fail(self.run.nodes.get(row).frame);
             }
             if self.run.nodes.get(first + target.0).arrived == incoming
-                && self.may_ask(first + target.0)
+                && self.may_proceed(first + target.0)
             {
                 let decision = self.decision(first + target.0);
                 // A task only joins a queue. Any other node may end at once and add agenda items,
@@ -60,7 +60,7 @@ impl RunTurn<'_> {
                 let stays = matches!(target_kind, NodeKind::Task(_))
                     && matches!(decision, Decision::Run)
                     && self.run.condition(first + target.0).is_none()
-                    && self.kept(first + target.0).is_none();
+                    && self.reusable_record(first + target.0).is_none();
                 if !stays && !is_last {
                     self.run.agenda.push(AgendaItem::Ended { node: row, edge });
                 }
@@ -87,13 +87,13 @@ impl RunTurn<'_> {
             no: self.run.frames.get(node.frame).node(row),
             status: node.status,
             view: node.view.clone(),
-            passes: node.why.is_passed(),
+            is_bypassed: node.why.is_bypassed(),
             handles: self.handles(row),
         }
     }
 
     /// Replays the edges from all other ended nodes of the frame into the restarted `rows`.
-    pub(super) fn tell_again(&mut self, frame: u32, rows: &BTreeSet<u32>) {
+    pub(super) fn replay_edges(&mut self, frame: u32, rows: &BTreeSet<u32>) {
         let graph = self.run.graph.clone();
         let (first, section) = {
             let row = self.run.frames.get(frame);
@@ -104,26 +104,26 @@ impl RunTurn<'_> {
             let edges = section.edges(no).iter().filter(|_| has_ended);
             for (kind, target) in edges.filter(|(_, target)| rows.contains(&(first + target.0))) {
                 let source = self.source(first + no.0);
-                source.tell(self.run.nodes.get_mut(first + target.0), kind);
+                source.deliver(self.run.nodes.get_mut(first + target.0), kind);
             }
         }
     }
 
     /// Evaluates the join of a node once all of its edges have ended.
     fn decision(&mut self, row: u32) -> Decision {
-        let decides_alone = self
+        let overrides_join = self
             .run
             .condition(row)
             .is_some_and(|condition| !condition.states.is_empty() || condition.closing.is_some());
         let decision = self.run.nodes.get_mut(row).decision();
-        if decides_alone { Decision::Run } else { decision }
+        if overrides_join { Decision::Run } else { decision }
     }
 
-    /// The kind of edge, if any, along which an ended node propagates [`NodeMarks::HANDLES`].
+    /// The kind of edge, if any, along which an ended node propagates [`NodeFlags::HANDLES`].
     fn handles(&self, row: u32) -> Option<EdgeKind> {
         let node = self.run.nodes.get(row);
-        let is_halted = self.run.frames.get(node.frame).marks.has(FrameMarks::STOPPED);
-        let is_spared = node.marks.has(NodeMarks::HANDLES);
+        let is_halted = self.run.frames.get(node.frame).flags.has(FrameFlags::STOPPED);
+        let is_spared = node.flags.has(NodeFlags::HANDLES);
         match node.status {
             NodeStatus::Failed if !is_halted || is_spared => Some(EdgeKind::OnFailure),
             NodeStatus::Succeeded if is_spared => Some(EdgeKind::Next),
@@ -140,13 +140,13 @@ impl RunTurn<'_> {
 
     /// Starts a node whose join decided that it runs.
     pub(super) fn run_node(&mut self, row: u32) {
-        if let Some(record) = self.kept(row) {
-            return self.keep(row, &record);
+        if let Some(record) = self.reusable_record(row) {
+            return self.reuse(row, &record);
         }
         // A composite of a retried run may contain results to reuse.
-        let may_keep = self.run.imported.is_some()
+        let may_reuse = self.run.imported.is_some()
             && !matches!(self.run.kind(row), NodeKind::Task(_) | NodeKind::Approval(_));
-        if self.is_stopped(row) && !may_keep {
+        if self.is_stopped(row) && !may_reuse {
             let status = match self.run.stop {
                 Some(_) => NodeStatus::Cancelled,
                 None => NodeStatus::Skipped,
@@ -165,11 +165,11 @@ impl RunTurn<'_> {
             NodeKind::Task(_) => self.make_ready(row),
             NodeKind::Approval(_) => self.await_approval(row),
             NodeKind::Stub | NodeKind::Success => {
-                self.end_node(row, NodeStatus::Succeeded, Why::Plain, NONE);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Plain, NONE);
             }
             NodeKind::Fail => {
                 self.will_fail(self.run.nodes.get(row).frame);
-                self.end_node(row, NodeStatus::Succeeded, Why::Plain, NONE);
+                self.end_node(row, NodeStatus::Succeeded, EndReason::Plain, NONE);
             }
             NodeKind::Composite(composite) => self.start_group(row, composite),
         }
@@ -181,7 +181,7 @@ impl RunTurn<'_> {
             unreachable!("only a task waits for a worker")
         };
         *self.ready_sequence += 1;
-        let queue = self.run.queue_place(row, task);
+        let queue = self.run.queue_index(row, task);
         self.run.enqueue(queue, row);
         let node = self.run.nodes.get_mut(row);
         let before = node.status;
@@ -193,17 +193,17 @@ impl RunTurn<'_> {
 }
 
 impl Source {
-    fn tell(&self, behind: &mut NodeRow, kind: EdgeKind) {
-        behind.arrived += 1;
+    fn deliver(&self, successor: &mut NodeRow, kind: EdgeKind) {
+        successor.arrived += 1;
         if !self.view.is_empty() {
-            behind.view = behind.view.join(&self.view);
+            successor.view = successor.view.join(&self.view);
         }
-        behind.edge_ended(kind, self.status, self.no);
-        if self.passes && kind == EdgeKind::Next {
-            behind.marks.set(NodeMarks::TAKEN);
+        successor.edge_ended(kind, self.status, self.no);
+        if self.is_bypassed && kind == EdgeKind::Next {
+            successor.flags.set(NodeFlags::TAKEN);
         }
         if self.handles == Some(kind) {
-            behind.marks.set(NodeMarks::HANDLES);
+            successor.flags.set(NodeFlags::HANDLES);
         }
     }
 }
@@ -213,33 +213,33 @@ impl NodeRow {
     fn edge_ended(&mut self, kind: EdgeKind, source: NodeStatus, no: NodeNo) {
         match (kind, source) {
             (EdgeKind::Next | EdgeKind::Needs, NodeStatus::Succeeded)
-            | (EdgeKind::OnFailure, NodeStatus::Failed) => self.marks.set(NodeMarks::TAKEN),
+            | (EdgeKind::OnFailure, NodeStatus::Failed) => self.flags.set(NodeFlags::TAKEN),
             (EdgeKind::Next | EdgeKind::OnFailure | EdgeKind::State, _) => {}
             (EdgeKind::Needs, NodeStatus::Failed) => {
                 // Report the source that was declared first, regardless of which ended first.
-                let is_first = !self.marks.has(NodeMarks::NEEDS_FAILED);
+                let is_first = !self.flags.has(NodeFlags::NEEDS_FAILED);
                 self.other = if is_first { no.0 } else { self.other.min(no.0) };
-                self.marks.set(NodeMarks::NEEDS_FAILED);
+                self.flags.set(NodeFlags::NEEDS_FAILED);
             }
             (EdgeKind::Needs, _) => {
-                if !self.marks.has(NodeMarks::NEEDS_FAILED) {
+                if !self.flags.has(NodeFlags::NEEDS_FAILED) {
                     self.other = self.other.min(no.0);
                 }
-                self.marks.set(NodeMarks::NEEDS_SKIPPED);
+                self.flags.set(NodeFlags::NEEDS_SKIPPED);
             }
         }
     }
 
     fn decision(&mut self) -> Decision {
         let cause = std::mem::replace(&mut self.other, NONE);
-        if self.marks.has(NodeMarks::NEEDS_FAILED) {
-            Decision::Skip(Why::UpstreamFailed, cause)
-        } else if self.marks.has(NodeMarks::NEEDS_SKIPPED) {
-            Decision::Skip(Why::UpstreamSkipped, cause)
-        } else if self.marks.has(NodeMarks::TAKEN) {
+        if self.flags.has(NodeFlags::NEEDS_FAILED) {
+            Decision::Skip(EndReason::UpstreamFailed, cause)
+        } else if self.flags.has(NodeFlags::NEEDS_SKIPPED) {
+            Decision::Skip(EndReason::UpstreamSkipped, cause)
+        } else if self.flags.has(NodeFlags::TAKEN) {
             Decision::Run
         } else {
-            Decision::Skip(Why::NotReached, NONE)
+            Decision::Skip(EndReason::NotReached, NONE)
         }
     }
 }

@@ -44,7 +44,7 @@ impl RunTurn<'_> {
             merged.is_list = true;
         }
         let is_reduced = makes_lists && graph.graph.composite(composite).reducer().is_some();
-        let (section, no) = self.run.place(node);
+        let (section, no) = self.run.locate(node);
         let rank = self.run.rank(section, no);
         let own = names.into_iter().fold(View::default(), |view, (name, merged)| {
             let (way, value) = merged.finish(makes_lists, is_reduced);
@@ -105,9 +105,9 @@ impl GroupRow {
         if is_empty {
             return;
         }
-        let place = *self.order.get(item);
+        let index = *self.order.get(item);
         // The merged result can be dropped, because the item's trials hold its outputs.
-        let result = std::mem::take(&mut self.past.get_mut(place).result);
+        let result = std::mem::take(&mut self.past.get_mut(index).result);
         result.each(&mut |name, rank, value| {
             let merged = self.merge.names.entry(name.clone()).or_insert_with(|| MergedName {
                 values: String::new(),

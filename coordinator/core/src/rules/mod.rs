@@ -1,19 +1,18 @@
 //! The rules of a run: which node runs, how it ends and what follows, one turn at a time.
 
-pub(crate) mod again;
 mod avoidance;
 mod causes;
 mod closing;
-mod condition;
 pub(crate) mod end;
+mod fail_fast;
 pub(crate) mod frame;
 pub(crate) mod group;
-mod halt;
 pub(crate) mod items;
 pub(crate) mod join;
-mod kept;
 pub(crate) mod merge;
-mod mode;
+mod questions;
+pub(crate) mod restart;
+mod reuse;
 
 pub(crate) use causes::behind_fail;
 use dagmar_common::ids::LogIndex;
@@ -23,7 +22,7 @@ use dagmar_common::time::{LogTime, WallTime};
 use crate::effect::{Applied, Effect, RunEvent};
 use crate::ruleset::Ruleset;
 use crate::state::lease::Leases;
-use crate::state::node::{NONE, NodeMarks, Why};
+use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::{AgendaItem, RunRow};
 use crate::state::timer::Timers;
 
@@ -68,7 +67,7 @@ impl RunTurn<'_> {
                 AgendaItem::Sweep { row } => self.sweep(row, end),
                 AgendaItem::HaltFrames { group, frame } => self.halt_frames(group, frame, end),
                 AgendaItem::Halt { frame, from } => self.halt(frame, from, end),
-                AgendaItem::Close { frame, from } => self.close_next(frame, from),
+                AgendaItem::Close { frame, from } => self.start_next_closing_step(frame, from),
             }
         }
     }
@@ -91,15 +90,15 @@ impl RunTurn<'_> {
             let waits = match node.status {
                 NodeStatus::Ready => true,
                 NodeStatus::Waiting => {
-                    node.marks.has(NodeMarks::BACKOFF) || node.marks.has(NodeMarks::DECIDING)
+                    node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
                 }
                 _ => false,
             };
-            let goes_on = is_open && (waits || node.status == NodeStatus::Leased);
+            let is_active = is_open && (waits || node.status == NodeStatus::Leased);
             row += 1;
-            if goes_on && self.closes_after_stop(row - 1) {
+            if is_active && self.closes_after_stop(row - 1) {
                 self.limit_closing(row - 1);
-            } else if goes_on {
+            } else if is_active {
                 // Ending a node adds agenda items, which must be done before the sweep continues.
                 self.units += 1;
                 self.run.agenda.push(AgendaItem::Sweep { row });
@@ -128,7 +127,7 @@ impl RunTurn<'_> {
         if self.run.graph.graph.section(section).kind(no).is_terminal() {
             return;
         }
-        let is_kept = node.why == Why::Kept;
+        let is_reused = node.why == EndReason::Reused;
         let attempt = match to {
             NodeStatus::Skipped => 0,
             NodeStatus::Failed => u32::from(node.failed),
@@ -145,13 +144,13 @@ impl RunTurn<'_> {
             earlier,
             at: self.entry.wall,
         };
-        if !is_kept {
+        if !is_reused {
             self.out.effects.push(Effect::Event(event));
         }
         let group = frame.group;
         self.recount(group, |counts| {
-            *place(counts, from) -= 1;
-            *place(counts, to) += 1;
+            *counter_for(counts, from) -= 1;
+            *counter_for(counts, to) += 1;
         });
     }
 
@@ -167,7 +166,7 @@ impl RunTurn<'_> {
     }
 }
 
-fn place(counts: &mut Counts, status: NodeStatus) -> &mut u64 {
+fn counter_for(counts: &mut Counts, status: NodeStatus) -> &mut u64 {
     match status {
         NodeStatus::Waiting => &mut counts.waiting,
         NodeStatus::Ready | NodeStatus::Leased => &mut counts.active,

@@ -52,15 +52,15 @@ impl State {
         worker: WorkerNo,
     ) -> Option<LogTime> {
         let avoidance = run.avoidances.get(&row)?;
-        let place = avoidance.workers.iter().position(|failed| *failed == worker)?;
-        let (wanted, now) = (&self.schedule.classes[class as usize], self.log_time());
+        let index = avoidance.workers.iter().position(|failed| *failed == worker)?;
+        let (required, now) = (&self.schedule.classes[class as usize], self.log_time());
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
         let has_better = workers.any(|(number, other)| {
-            !avoidance.workers[place..].contains(&number)
-                && other.takes_work(self.reign)
-                && wanted.fits(other)
-                && wanted.has_time(other, now)
-                && (now < avoidance.until || self.room_at(class, number, false).is_some())
+            !avoidance.workers[index..].contains(&number)
+                && other.is_schedulable(self.leader_epoch)
+                && required.fits(other)
+                && required.has_time(other, now)
+                && (now < avoidance.until || self.capacity_at(class, number, false).is_some())
         });
         has_better.then_some(avoidance.until)
     }
@@ -71,7 +71,7 @@ impl State {
         self.schedule.recheck_at = None;
         for Avoided { class, worker, until } in avoided {
             if !self.schedule.classes[*class as usize].waiting.is_empty() {
-                self.schedule.fresh.insert(*worker);
+                self.schedule.candidates.insert(*worker);
                 self.schedule.recheck(*until);
             }
         }

@@ -10,7 +10,7 @@ use crate::ruleset::Ruleset;
 use crate::state::worker::WorkerRow;
 
 /// The fixed-point scale of the mean, in parts per microsecond.
-const MEAN_PARTS: u64 = 16;
+const MEAN_SCALE: u64 = 16;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Class {
@@ -77,15 +77,15 @@ impl Class {
     }
 
     /// The number of trials of the class that a worker has free cpus and resources for.
-    pub fn room(&self, worker: &WorkerRow) -> u64 {
-        let room = |(name, need): &(String, u64)| worker.free_of(name) / need;
-        let rooms = self.placement.amounts.iter().map(room);
-        rooms.chain([worker.free() / u64::from(self.need())]).min().unwrap_or(0)
+    pub fn free_slots(&self, worker: &WorkerRow) -> u64 {
+        let capacity = |(name, need): &(String, u64)| worker.free_of(name) / need;
+        let capacities = self.placement.amounts.iter().map(capacity);
+        capacities.chain([worker.free() / u64::from(self.need())]).min().unwrap_or(0)
     }
 
     pub fn add_sample(&mut self, span: Span, ruleset: &Ruleset) {
         let weight = u64::from(ruleset.mean_weight);
-        let sample = span.0.saturating_mul(MEAN_PARTS);
+        let sample = span.0.saturating_mul(MEAN_SCALE);
         self.mean = Some(match self.mean {
             None => sample,
             Some(mean) if sample >= mean => mean + (sample - mean) / weight,
@@ -102,7 +102,7 @@ impl Class {
             return 0;
         }
         let Some(mean) = self.mean else { return 0 };
-        let mean = (mean / MEAN_PARTS).max(1);
+        let mean = (mean / MEAN_SCALE).max(1);
         if mean > ruleset.ahead_trial.0 {
             return 0;
         }

@@ -32,32 +32,33 @@ struct OpenClass {
 impl State {
     /// Grants leases: step 6 of apply.
     pub(crate) fn schedule(&mut self, entry: EntryContext, out: &mut Applied) {
-        self.settle_touched(entry);
+        self.requeue_touched(entry);
         self.schedule.is_unfinished = false;
         let mut open = self.open_classes(entry);
         let (mut pairs, mut grants, mut avoided) = (0, 0, Vec::new());
-        while let Some(place) = self.best(&mut open, entry) {
+        while let Some(index) = self.best(&mut open, entry) {
             if pairs >= self.ruleset.schedule_pairs || grants >= self.ruleset.grants {
                 self.schedule.is_unfinished = true;
                 break;
             }
             let is_alone = open.len() == 1;
-            let turn = &mut open[place];
-            let found = self.room_at(turn.class, turn.at, turn.is_ahead).and_then(|room| {
+            let turn = &mut open[index];
+            let found = self.capacity_at(turn.class, turn.at, turn.is_ahead).and_then(|capacity| {
                 let trial = self.next_trial(turn.class, turn.at);
-                Some((trial.map_err(|worker| avoided.push(worker)).ok()?, room))
+                Some((trial.map_err(|worker| avoided.push(worker)).ok()?, capacity))
             });
             match found {
-                Some((trial, (room, is_charged))) => {
-                    let near = if is_charged { self.nearest(trial, turn.class) } else { None };
-                    let room = near.map_or(room.min(self.ruleset.grants - grants), |_| 1);
-                    let to = (near.unwrap_or(turn.at), room, is_charged);
+                Some((trial, (capacity, is_charged))) => {
+                    let near =
+                        if is_charged { self.best_by_locality(trial, turn.class) } else { None };
+                    let capacity = near.map_or(capacity.min(self.ruleset.grants - grants), |_| 1);
+                    let to = (near.unwrap_or(turn.at), capacity, is_charged);
                     grants += self.grant_run((turn.class, trial), to, is_alone, entry, out);
                 }
                 None => {
                     pairs += 1;
                     if !self.next_worker(turn) {
-                        let class = open.swap_remove(place).class;
+                        let class = open.swap_remove(index).class;
                         self.schedule.classes[class as usize].is_new = false;
                     }
                 }
@@ -68,7 +69,7 @@ impl State {
                 self.schedule.classes[turn.class as usize].cursor = turn.at;
             }
         } else {
-            self.schedule.fresh.clear();
+            self.schedule.candidates.clear();
         }
         self.keep_avoided(&avoided);
         self.reserve(entry);
@@ -76,9 +77,9 @@ impl State {
     }
 
     /// Re-sorts runs whose queues or leases changed within their classes.
-    fn settle_touched(&mut self, entry: EntryContext) {
-        for place in 0..self.touched.len() {
-            let slot = self.touched[place];
+    fn requeue_touched(&mut self, entry: EntryContext) {
+        for index in 0..self.touched.len() {
+            let slot = self.touched[index];
             self.settle(slot, entry);
         }
         self.touched.clear();
@@ -111,7 +112,7 @@ impl State {
 
     fn open_classes(&self, entry: EntryContext) -> Vec<OpenClass> {
         let workers = self.workers.rows.len() as u32;
-        let fresh = &self.schedule.fresh;
+        let candidates = &self.schedule.candidates;
         let classes = (0..).zip(&self.schedule.classes);
         let waiting = classes.filter(|(number, class)| {
             !class.waiting.is_empty() && self.schedule.is_free(*number, entry.now)
@@ -121,7 +122,7 @@ impl State {
             let (at, left) = if class.is_new {
                 (WorkerNo(class.cursor.0 % workers.max(1)), workers)
             } else {
-                (*fresh.first()?, fresh.len() as u32)
+                (*candidates.first()?, candidates.len() as u32)
             };
             let (class, is_ahead, head) = (number, false, None);
             (left > 0).then_some(OpenClass { class, at, left, is_ahead, head, rank })
@@ -151,11 +152,11 @@ impl State {
         keys.min_by_key(|(_, turn)| {
             turn.head.map(|(head, sequence)| (turn.rank, head.leases, head.run, sequence))
         })
-        .map(|(place, _)| place)
+        .map(|(index, _)| index)
     }
 
     /// The number of trials of the class that a worker can take, and whether they get cpus.
-    pub(super) fn room_at(
+    pub(super) fn capacity_at(
         &self,
         number: u32,
         worker: WorkerNo,
@@ -163,7 +164,7 @@ impl State {
     ) -> Option<(u32, bool)> {
         let worker = self.workers.get(worker);
         let class = &self.schedule.classes[number as usize];
-        if !worker.takes_work(self.reign)
+        if !worker.is_schedulable(self.leader_epoch)
             || !class.fits(worker)
             || !class.has_time(worker, self.log_time())
             || !self.is_compatible(worker, class)
@@ -171,26 +172,26 @@ impl State {
         {
             return None;
         }
-        let most = self.ruleset.worker_leases.saturating_sub(worker.leases);
-        let room = if is_ahead {
+        let leases_left = self.ruleset.worker_leases.saturating_sub(worker.leases);
+        let capacity = if is_ahead {
             let ahead = worker.leases - worker.charged;
             class.ahead(worker.cpu_millis, &self.ruleset).saturating_sub(ahead)
         } else if worker.ahead == 0 {
-            u32::try_from(class.room(worker)).unwrap_or(u32::MAX)
+            u32::try_from(class.free_slots(worker)).unwrap_or(u32::MAX)
         } else {
             // Leases granted ahead earlier get free cpus first.
             0
         };
-        let room = room.min(most).min(if class.is_alone { 1 } else { u32::MAX });
-        (room > 0).then_some((room, !is_ahead))
+        let capacity = capacity.min(leases_left).min(if class.is_alone { 1 } else { u32::MAX });
+        (capacity > 0).then_some((capacity, !is_ahead))
     }
 
     /// A trial that runs alone shares its worker with no other lease.
     pub(crate) fn is_compatible(&self, worker: &WorkerRow, class: &Class) -> bool {
-        worker.leases == 0 || !class.is_alone && !self.has_alone(worker)
+        worker.leases == 0 || !class.is_alone && !self.has_isolated(worker)
     }
 
-    pub(super) fn has_alone(&self, worker: &WorkerRow) -> bool {
+    pub(super) fn has_isolated(&self, worker: &WorkerRow) -> bool {
         let held = self.leases.live(Fence(worker.first));
         held.is_some_and(|lease| self.schedule.classes[lease.class as usize].is_alone)
     }
@@ -205,14 +206,15 @@ impl State {
             turn.is_ahead = true;
             turn.left = match self.schedule.classes[turn.class as usize].is_new {
                 true => self.workers.rows.len() as u32,
-                false => self.schedule.fresh.len() as u32,
+                false => self.schedule.candidates.len() as u32,
             };
         }
         turn.at = match self.schedule.classes[turn.class as usize].is_new {
             true => WorkerNo((turn.at.0 + 1) % self.workers.rows.len() as u32),
             false => {
-                let fresh = &self.schedule.fresh;
-                let next = fresh.range(WorkerNo(turn.at.0 + 1)..).next().or(fresh.first());
+                let candidates = &self.schedule.candidates;
+                let next =
+                    candidates.range(WorkerNo(turn.at.0 + 1)..).next().or(candidates.first());
                 next.copied().unwrap_or(turn.at)
             }
         };
@@ -224,7 +226,7 @@ impl State {
     fn grant_run(
         &mut self,
         (number, first): (u32, ReadyTrial),
-        (worker, room, is_charged): (WorkerNo, u32, bool),
+        (worker, capacity, is_charged): (WorkerNo, u32, bool),
         is_alone: bool,
         entry: EntryContext,
         out: &mut Applied,
@@ -233,7 +235,7 @@ impl State {
         let takes_all = is_alone && class.waiting.len() == 1 && class.mutex == 0;
         class.stuck_since = entry.now;
         self.unreserve(number);
-        let count = if takes_all { room } else { 1 };
+        let count = if takes_all { capacity } else { 1 };
         self.grant(first, number, worker, is_charged, entry, out);
         let mut granted = 1;
         while granted < count
@@ -314,11 +316,11 @@ impl State {
                 continue;
             }
             let class = &self.schedule.classes[number as usize];
-            let reign = self.reign;
+            let leader_epoch = self.leader_epoch;
             let fits = (0..).map(WorkerNo).zip(&self.workers.rows).filter(|(no, worker)| {
                 // A worker with a limited lifetime might leave before it has capacity.
                 let stays = worker.leaves_at().is_none() || class.placement.stay().is_none();
-                let is_free = worker.takes_work(reign) && worker.reserved_for.is_none();
+                let is_free = worker.is_schedulable(leader_epoch) && worker.reserved_for.is_none();
                 is_free && stays && class.fits(worker) && self.next_trial(number, *no).is_ok()
             });
             let best = fits.max_by_key(|(no, worker)| (worker.free(), Reverse(*no)));
@@ -340,7 +342,7 @@ impl State {
     fn unreserve(&mut self, class: u32) {
         let Some(worker) = self.schedule.classes[class as usize].reserved.take() else { return };
         self.workers.get_mut(worker).reserved_for = None;
-        self.schedule.fresh.insert(worker);
+        self.schedule.candidates.insert(worker);
         self.schedule.is_unfinished = true;
     }
 }

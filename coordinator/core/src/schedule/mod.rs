@@ -3,7 +3,7 @@
 mod avoidance;
 pub(crate) mod class;
 mod grant;
-pub(crate) mod near;
+pub(crate) mod locality;
 mod recall;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ pub(crate) struct Schedule {
     /// Classes are never removed: each keeps its number and its mean.
     pub classes: Vec<Class>,
     /// Workers that may have gained capacity since they were last examined.
-    pub fresh: BTreeSet<WorkerNo>,
+    pub candidates: BTreeSet<WorkerNo>,
     /// The last entry reached its limit of (class, worker) pairs or grants.
     pub is_unfinished: bool,
     /// Mutexes that are held, by the hash of their names, each with the log time at which it is
@@ -39,7 +39,7 @@ impl Schedule {
     }
 
     /// The class with the same requirements whose trials run in isolation.
-    pub fn intern_alone(&mut self, class: u32, now: LogTime) -> u32 {
+    pub fn intern_isolated(&mut self, class: u32, now: LogTime) -> u32 {
         let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.clone());
         let bare = Class::new(*resources, *care, now);
@@ -47,7 +47,7 @@ impl Schedule {
     }
 
     /// The class with the same requirements, but more memory.
-    pub fn intern_larger(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
+    pub fn intern_with_memory(&mut self, class: u32, memory: u64, now: LogTime) -> u32 {
         let Class { resources, care, mutex, placement, .. } = &self.classes[class as usize];
         let (mutex, placement) = (*mutex, placement.with_memory(memory));
         let bare = Class::new(*resources, *care, now);
@@ -55,16 +55,16 @@ impl Schedule {
     }
 
     fn intern_like(&mut self, wanted: Class) -> u32 {
-        let is_wanted = |class: &Class| {
+        let is_same_class = |class: &Class| {
             let key = |class: &Class| (class.resources, class.care, class.is_alone, class.mutex);
             key(class) == key(&wanted) && class.placement == wanted.placement
         };
-        let known = self.classes.iter().position(is_wanted);
-        let place = known.unwrap_or_else(|| {
+        let known = self.classes.iter().position(is_same_class);
+        let index = known.unwrap_or_else(|| {
             self.classes.push(wanted);
             self.classes.len() - 1
         });
-        place as u32
+        index as u32
     }
 
     /// True if no trial holds the mutex of the class, and none may still run under it.
@@ -101,7 +101,7 @@ impl Schedule {
         };
         Schedule {
             classes: self.classes.iter().map(bare).collect(),
-            fresh: self.fresh.clone(),
+            candidates: self.candidates.clone(),
             is_unfinished: self.is_unfinished,
             mutexes: self.mutexes.clone(),
             recheck_at: self.recheck_at,

@@ -11,13 +11,13 @@ impl State {
     /// Reserved workers are no targets: the trials could not go there and would be granted ahead
     /// again.
     pub(crate) fn recall(&mut self, out: &mut Applied) {
-        let reign = self.reign;
+        let leader_epoch = self.leader_epoch;
         let numbered = || (0..).map(WorkerNo).zip(&self.workers.rows);
         if self.workers.rows.len() < 2 {
             return;
         }
         let full = numbered().filter(|(_, worker)| {
-            worker.ahead != 0 && worker.recalled == 0 && worker.is_ready(reign)
+            worker.ahead != 0 && worker.recalled == 0 && worker.is_ready(leader_epoch)
         });
         let Some((from, _)) =
             full.max_by_key(|(no, row)| (row.leases - row.charged, std::cmp::Reverse(*no)))
@@ -29,22 +29,22 @@ impl State {
             *no != from
                 && is_free
                 && row.ahead == 0
-                && row.takes_work(reign)
+                && row.is_schedulable(leader_epoch)
                 && row.free() > 0
-                && !self.has_alone(row)
+                && !self.has_isolated(row)
         });
         let Some((to, row)) = idle.max_by_key(|(no, row)| (row.free(), std::cmp::Reverse(*no)))
         else {
             return;
         };
-        let (mut room, now) = (row.free(), self.log_time());
+        let (mut capacity, now) = (row.free(), self.log_time());
         let mut fence = Fence(self.workers.get(from).last);
         while let Some(lease) = self.leases.get(fence).filter(|lease| !lease.is_charged) {
             let need = self.schedule.need(lease.class);
             let (class, idle) =
                 (&self.schedule.classes[lease.class as usize], self.workers.get(to));
             let fits = class.fits(idle) && class.has_time(idle, now);
-            if u64::from(need) > room || !fits {
+            if u64::from(need) > capacity || !fits {
                 break;
             }
             let avoids = self.avoids(self.runs.get(lease.slot), lease.node, lease.class, to);
@@ -54,7 +54,7 @@ impl State {
                 break;
             }
             let Some(lease) = self.leases.get_mut(fence) else { break };
-            room -= u64::from(need);
+            capacity -= u64::from(need);
             lease.is_recalled = true;
             let previous = lease.previous;
             self.workers.get_mut(from).recalled += 1;

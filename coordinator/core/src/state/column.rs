@@ -141,10 +141,10 @@ impl<T: Freeze> Page<T> {
 
 impl<T> Page<T> {
     #[inline]
-    pub fn row(&self, place: usize) -> &T {
+    pub fn row(&self, index: usize) -> &T {
         match self {
-            Page::Owned(rows) => &rows[place],
-            Page::Shared(rows) => &rows[place],
+            Page::Owned(rows) => &rows[index],
+            Page::Shared(rows) => &rows[index],
             Page::Alike(row) => row,
         }
     }

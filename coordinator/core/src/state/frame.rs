@@ -24,7 +24,7 @@ pub(crate) struct FrameRow {
     pub left: u32,
     /// Non-closing steps that have not ended; counted only in sections with closing steps.
     pub steps_left: u32,
-    pub marks: FrameMarks,
+    pub flags: FrameFlags,
     /// Values written by its succeeded nodes, by rank.
     pub result: View,
     /// The number of the frame in each enclosing composite, outermost first.
@@ -33,33 +33,33 @@ pub(crate) struct FrameRow {
 
 /// Flags that decide how the frame ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FrameMarks(pub u8);
+pub(crate) struct FrameFlags(pub u8);
 
-impl FrameMarks {
+impl FrameFlags {
     /// `fail` was reached, or a failure was not handled.
-    pub const FAILED: FrameMarks = FrameMarks(1);
-    pub const CANCELLED: FrameMarks = FrameMarks(2);
+    pub const FAILED: FrameFlags = FrameFlags(1);
+    pub const CANCELLED: FrameFlags = FrameFlags(2);
     /// At least one node has a trial or frames, so the frame cannot share its record with others.
-    pub const SPECIAL: FrameMarks = FrameMarks(4);
+    pub const SPECIAL: FrameFlags = FrameFlags(4);
     /// The frame has ended and its rows can be reused.
-    pub const FREE: FrameMarks = FrameMarks(8);
+    pub const FREE: FrameFlags = FrameFlags(8);
     /// Stopped by `fail_fast`: only failure handlers still start here.
-    pub const STOPPED: FrameMarks = FrameMarks(16);
+    pub const STOPPED: FrameFlags = FrameFlags(16);
     /// Inside a closing step, which also runs after a stop.
-    pub const CLOSING: FrameMarks = FrameMarks(32);
+    pub const CLOSING: FrameFlags = FrameFlags(32);
     /// Failure was certain when the closing steps began.
-    pub const FAILED_BEFORE_END: FrameMarks = FrameMarks(64);
+    pub const FAILED_BEFORE_END: FrameFlags = FrameFlags(64);
 
-    pub fn has(self, mark: FrameMarks) -> bool {
-        self.0 & mark.0 != 0
+    pub fn has(self, flag: FrameFlags) -> bool {
+        self.0 & flag.0 != 0
     }
 
-    pub fn set(&mut self, mark: FrameMarks) {
-        self.0 |= mark.0;
+    pub fn set(&mut self, flag: FrameFlags) {
+        self.0 |= flag.0;
     }
 
-    pub fn clear(&mut self, mark: FrameMarks) {
-        self.0 &= !mark.0;
+    pub fn clear(&mut self, flag: FrameFlags) {
+        self.0 &= !flag.0;
     }
 }
 
@@ -77,7 +77,7 @@ impl FrameRow {
     }
 
     pub fn is_free(&self) -> bool {
-        self.marks.has(FrameMarks::FREE)
+        self.flags.has(FrameFlags::FREE)
     }
 }
 

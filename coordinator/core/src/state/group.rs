@@ -137,7 +137,7 @@ impl GroupRow {
 
     /// The initial values of a frame, excluding its item; in a loop, the results of earlier
     /// iterations.
-    pub fn given_to(&self, frame: u32, is_loop: bool) -> View {
+    pub fn initial_values(&self, frame: u32, is_loop: bool) -> View {
         let before = frame.checked_sub(1).filter(|_| is_loop);
         match before.and_then(|before| self.past_from(before)) {
             Some(past) => past.result.clone(),

@@ -66,14 +66,14 @@ struct LeaseBlock {
 }
 
 /// Page, block in the page, and row in the block of a fence.
-fn place(fence: Fence) -> (u64, usize, usize) {
+fn address_of(fence: Fence) -> (u64, usize, usize) {
     let (block, row) = (fence.0 / BLOCK_FENCES, fence.0 % BLOCK_FENCES);
     (block / PAGE_BLOCKS, (block % PAGE_BLOCKS) as usize, row as usize)
 }
 
 impl Leases {
     pub fn get(&self, fence: Fence) -> Option<&LeaseRow> {
-        let (page, block, row) = place(fence);
+        let (page, block, row) = address_of(fence);
         self.pages.get(&page)?.blocks.row(block).as_ref()?.rows[row].as_ref()
     }
 
@@ -86,13 +86,13 @@ impl Leases {
     }
 
     pub fn get_mut(&mut self, fence: Fence) -> Option<&mut LeaseRow> {
-        let (page, block, row) = place(fence);
+        let (page, block, row) = address_of(fence);
         self.pages.get_mut(&page)?.blocks.own(PAGE_BLOCKS as usize)[block].as_mut()?.rows[row]
             .as_mut()
     }
 
     pub fn insert(&mut self, fence: Fence, lease: LeaseRow) {
-        let (page, block, row) = place(fence);
+        let (page, block, row) = address_of(fence);
         let page = self.pages.entry(page).or_insert_with(LeasePage::new);
         let block = &mut page.blocks.own(PAGE_BLOCKS as usize)[block];
         page.used += u32::from(block.is_none());
@@ -102,7 +102,7 @@ impl Leases {
     }
 
     pub fn remove(&mut self, fence: Fence) -> Option<LeaseRow> {
-        let (number, at, row) = place(fence);
+        let (number, at, row) = address_of(fence);
         let page = self.pages.get_mut(&number)?;
         let block = page.blocks.own(PAGE_BLOCKS as usize)[at].as_mut()?;
         let lease = block.rows[row].take()?;

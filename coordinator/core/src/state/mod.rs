@@ -25,7 +25,7 @@ use dagmar_common::time::{LogTime, WallTime};
 use crate::effect::mix;
 use crate::ruleset::Ruleset;
 use crate::schedule::Schedule;
-use crate::schedule::near::Holders;
+use crate::schedule::locality::Holders;
 
 use column::{Column, Freeze};
 use lease::Leases;
@@ -33,7 +33,7 @@ use request::Requests;
 use run::{RunRow, SharedGraph};
 use staging::Staging;
 use timer::Timers;
-use worker::{Reign, Workers};
+use worker::{LeaderEpoch, Workers};
 
 /// The state machine. Once the state has a log, only [`State::apply`] changes it.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub struct State {
     pub(crate) cluster: ClusterId,
     pub(crate) time: LogTime,
     pub(crate) last_applied: LogIndex,
-    pub(crate) reign: Reign,
+    pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) last_run: RunNo,
     /// Numbers nodes in the order in which they become ready.
     pub(crate) ready_sequence: u64,
@@ -75,11 +75,11 @@ pub(crate) struct RunTable {
     pub summaries: Column<Summary, 256>,
     /// Derived from the rows.
     pub by_number: BTreeMap<RunNo, u32>,
-    pub by_id: BTreeMap<RunId, RunPlace>,
+    pub by_id: BTreeMap<RunId, RunLocation>,
     pub graphs: BTreeMap<Digest, Weak<SharedGraph>>,
     /// Archived runs that are no longer part of the state. They are freed incrementally, a little
     /// per entry, to avoid a pause.
-    pub leaving: Vec<RunRow>,
+    pub pending_drop: Vec<RunRow>,
 }
 
 /// Pages of each column that one entry drops.
@@ -87,7 +87,7 @@ const DROPPED_PAGES: usize = 64;
 
 /// Where a run is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RunPlace {
+pub(crate) enum RunLocation {
     Live(u32),
     Archived(u32),
 }
@@ -112,7 +112,7 @@ impl State {
             cluster: ClusterId::default(),
             time: LogTime::default(),
             last_applied: LogIndex::default(),
-            reign: Reign::default(),
+            leader_epoch: LeaderEpoch::default(),
             last_run: RunNo(0),
             ready_sequence: 0,
             runs: RunTable::default(),
@@ -225,7 +225,7 @@ impl RunTable {
             None => self.slots.push(Some(Box::new(run))),
         };
         self.by_number.insert(number, slot);
-        self.by_id.insert(id, RunPlace::Live(slot));
+        self.by_id.insert(id, RunLocation::Live(slot));
         self.graphs.insert(graph.0, graph.1);
         slot
     }
@@ -250,19 +250,19 @@ impl RunTable {
             ended: run.ended.unwrap_or_default(),
             last_index: run.last_index,
         };
-        let place = self.summaries.push(summary);
-        self.by_id.insert(run.id.clone(), RunPlace::Archived(place));
-        self.leaving.push(*run);
+        let index = self.summaries.push(summary);
+        self.by_id.insert(run.id.clone(), RunLocation::Archived(index));
+        self.pending_drop.push(*run);
     }
 
     /// Frees the next part of the archived runs.
     pub fn drop_archived(&mut self) {
-        let Some(run) = self.leaving.last_mut() else { return };
+        let Some(run) = self.pending_drop.last_mut() else { return };
         if run.drop_pages(DROPPED_PAGES) {
             return;
         }
         let digest = run.graph.digest;
-        self.leaving.pop();
+        self.pending_drop.pop();
         self.forget_unused(digest);
     }
 
@@ -281,13 +281,13 @@ impl RunTable {
         self.by_number.clear();
         self.by_id.clear();
         // First, because a live run may continue an archived one of the same id.
-        for (place, summary) in (0..).zip(self.summaries.iter()) {
-            self.by_id.insert(summary.run_id.clone(), RunPlace::Archived(place));
+        for (index, summary) in (0..).zip(self.summaries.iter()) {
+            self.by_id.insert(summary.run_id.clone(), RunLocation::Archived(index));
         }
         for (slot, run) in (0..).zip(self.slots.iter()) {
             if let Some(run) = run {
                 self.by_number.insert(run.number, slot);
-                self.by_id.insert(run.id.clone(), RunPlace::Live(slot));
+                self.by_id.insert(run.id.clone(), RunLocation::Live(slot));
                 self.graphs.insert(run.graph.digest, Arc::downgrade(&run.graph));
             }
         }

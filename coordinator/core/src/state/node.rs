@@ -16,8 +16,8 @@ pub(crate) struct NodeRow {
     pub failed: u8,
     /// Losses that count towards the crash limit, since its last failed attempt.
     pub crashes: u8,
-    pub marks: NodeMarks,
-    pub why: Why,
+    pub flags: NodeFlags,
+    pub why: EndReason,
     /// Incoming edges that have ended.
     pub arrived: u32,
     pub frame: u32,
@@ -39,39 +39,39 @@ pub(crate) struct NodeRow {
 
 /// Flags for the results of incoming edges, and details of the status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NodeMarks(pub u8);
+pub(crate) struct NodeFlags(pub u8);
 
-impl NodeMarks {
-    pub const TAKEN: NodeMarks = NodeMarks(1);
-    pub const NEEDS_FAILED: NodeMarks = NodeMarks(2);
-    pub const NEEDS_SKIPPED: NodeMarks = NodeMarks(4);
+impl NodeFlags {
+    pub const TAKEN: NodeFlags = NodeFlags(1);
+    pub const NEEDS_FAILED: NodeFlags = NodeFlags(2);
+    pub const NEEDS_SKIPPED: NodeFlags = NodeFlags(4);
     /// Waits for a timer, not for edges.
-    pub const BACKOFF: NodeMarks = NodeMarks(8);
+    pub const BACKOFF: NodeFlags = NodeFlags(8);
     /// The worker was told to stop the trial.
-    pub const CANCELLING: NodeMarks = NodeMarks(16);
+    pub const CANCELLING: NodeFlags = NodeFlags(16);
     /// Its workers were lost repeatedly, so its trial runs in isolation.
-    pub const ALONE: NodeMarks = NodeMarks(32);
+    pub const ISOLATED: NodeFlags = NodeFlags(32);
     /// Part of a failure handler's chain: once started, `fail_fast` does not stop it.
-    pub const HANDLES: NodeMarks = NodeMarks(64);
+    pub const HANDLES: NodeFlags = NodeFlags(64);
     /// Waits for the value of its condition, for its section, or for an approval.
-    pub const DECIDING: NodeMarks = NodeMarks(128);
+    pub const DECIDING: NodeFlags = NodeFlags(128);
 
-    pub fn has(self, mark: NodeMarks) -> bool {
-        self.0 & mark.0 != 0
+    pub fn has(self, flag: NodeFlags) -> bool {
+        self.0 & flag.0 != 0
     }
 
-    pub fn set(&mut self, mark: NodeMarks) {
-        self.0 |= mark.0;
+    pub fn set(&mut self, flag: NodeFlags) {
+        self.0 |= flag.0;
     }
 
-    pub fn clear(&mut self, mark: NodeMarks) {
-        self.0 &= !mark.0;
+    pub fn clear(&mut self, flag: NodeFlags) {
+        self.0 &= !flag.0;
     }
 }
 
 /// Why a node ended, if its trials do not show it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Why {
+pub(crate) enum EndReason {
     #[default]
     Plain,
     UpstreamFailed,
@@ -86,31 +86,31 @@ pub(crate) enum Why {
     /// The task may have run, and must not run twice.
     Unknown,
     /// The step reuses the result of an earlier generation; its imported record has the reason.
-    Kept,
+    Reused,
     /// No branch of a conditional has the name that was looked for.
     NoBranch,
     /// Another step failed, and `fail_fast` stopped the rest.
     FailFast,
     /// `enabled: false`; its `next` is taken.
-    SwitchedOff,
+    Disabled,
     /// The condition was false; `next` is taken.
-    PassedOver,
+    Bypassed,
     /// The condition was false, and nothing else led to the step.
     Declined,
     /// The condition could not be evaluated.
     BadCondition,
     /// A closing step of a stopped run found no worker in time, or ran too long.
-    TooLate,
+    ClosingTimeout,
     /// The section that a step generated could not be compiled.
     BadSection,
     /// A user approved or rejected the node.
     Decided,
 }
 
-impl Why {
+impl EndReason {
     /// Whether the chain continues after this skipped node.
-    pub fn is_passed(self) -> bool {
-        matches!(self, Why::SwitchedOff | Why::PassedOver)
+    pub fn is_bypassed(self) -> bool {
+        matches!(self, EndReason::Disabled | EndReason::Bypassed)
     }
 }
 
@@ -120,8 +120,8 @@ impl NodeRow {
             status: NodeStatus::Waiting,
             failed: 0,
             crashes: 0,
-            marks: NodeMarks::default(),
-            why: Why::Plain,
+            flags: NodeFlags::default(),
+            why: EndReason::Plain,
             arrived: 0,
             frame,
             link: NONE,
@@ -141,7 +141,7 @@ impl Freeze for NodeRow {}
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PastNode {
     pub status: NodeStatus,
-    pub why: Why,
+    pub why: EndReason,
     pub cause: u32,
     pub trials: u32,
     pub group: u32,

@@ -11,15 +11,15 @@ use crate::effect::Reply;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Requests {
-    pub known: Memory,
+    pub known: RequestLog,
 }
 
 /// Remembered requests, by id and in order of arrival.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct RequestLog {
     pub rows: Fifo<AnsweredRequest, 256>,
     /// Derived from the rows.
-    places: BTreeMap<RequestId, u64>,
+    index_by_id: BTreeMap<RequestId, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,40 +41,42 @@ impl Requests {
             if oldest.at + memory > now {
                 return;
             }
-            self.known.places.remove(&oldest.request);
+            self.known.index_by_id.remove(&oldest.request);
             self.known.rows.pop();
         }
     }
 
     /// Returns a copy that later writes do not change. Lookups need [`Requests::derive`] first.
     pub fn freeze(&mut self) -> Self {
-        Requests { known: Memory { rows: self.known.rows.freeze(), places: BTreeMap::new() } }
+        Requests {
+            known: RequestLog { rows: self.known.rows.freeze(), index_by_id: BTreeMap::new() },
+        }
     }
 
     /// Rebuilds what is derived from the rows.
     pub fn derive(&mut self) {
-        let Memory { rows, places } = &mut self.known;
-        *places = rows.iter().map(|(place, row)| (row.request, place)).collect();
+        let RequestLog { rows, index_by_id } = &mut self.known;
+        *index_by_id = rows.iter().map(|(index, row)| (row.request, index)).collect();
     }
 
     /// Whether the index by id matches the rows.
-    pub fn is_true(&self) -> bool {
-        let Memory { rows, places } = &self.known;
+    pub fn is_consistent(&self) -> bool {
+        let RequestLog { rows, index_by_id } = &self.known;
         let found =
-            |(place, row): (u64, &AnsweredRequest)| places.get(&row.request) == Some(&place);
-        rows.len() == places.len() as u64 && rows.iter().all(found)
+            |(index, row): (u64, &AnsweredRequest)| index_by_id.get(&row.request) == Some(&index);
+        rows.len() == index_by_id.len() as u64 && rows.iter().all(found)
     }
 }
 
-impl Memory {
+impl RequestLog {
     pub fn get(&self, request: &RequestId) -> Option<&AnsweredRequest> {
-        self.rows.get(*self.places.get(request)?)
+        self.rows.get(*self.index_by_id.get(request)?)
     }
 
     pub fn push(&mut self, row: AnsweredRequest) {
         let request = row.request;
-        let place = self.rows.push(row);
-        self.places.insert(request, place);
+        let index = self.rows.push(row);
+        self.index_by_id.insert(request, index);
     }
 }
 

@@ -17,7 +17,7 @@ use super::column::{Column, Freeze};
 use super::frame::FrameRow;
 use super::group::GroupRow;
 use super::imported::ImportedSteps;
-use super::node::{NONE, NodeMarks, NodeRow, PastNode};
+use super::node::{NONE, NodeFlags, NodeRow, PastNode};
 use super::trial::TrialRow;
 
 /// A graph, shared by the runs that use it.
@@ -77,7 +77,7 @@ pub(crate) struct RunRow {
     pub deciding: BTreeSet<u32>,
     /// The subset of `deciding` whose condition holds, and whose section must be compiled or whose
     /// list must be loaded.
-    pub unread: BTreeSet<u32>,
+    pub awaiting_content: BTreeSet<u32>,
     /// The subset of `deciding` that are approvals whose condition holds.
     pub awaiting_approval: BTreeSet<u32>,
     /// The decisions on approvals, by the path of their step.
@@ -85,15 +85,15 @@ pub(crate) struct RunRow {
     /// Lists that maps iterate over, loaded from the catalog, by digest.
     pub lists: BTreeMap<Digest, Value>,
     /// Errors from evaluating a condition or compiling a section, by step path.
-    pub faults: BTreeMap<Arc<str>, Arc<str>>,
+    pub decision_errors: BTreeMap<Arc<str>, Arc<str>>,
     /// Time limits of closing steps after a stop: the timer of each node.
     pub closing_timers: BTreeMap<u32, u32>,
     /// Set by a second cancel, which also ends closing steps.
-    pub ends_now: bool,
+    pub is_force_cancelled: bool,
     /// The user who has paused the run.
     pub paused: Option<Arc<str>>,
     /// Nodes that request more memory than their task declares.
-    pub larger: BTreeMap<u32, Larger>,
+    pub memory_increase: BTreeMap<u32, MemoryIncrease>,
     /// Nodes whose next trial prefers other workers.
     pub avoidances: BTreeMap<u32, Avoidance>,
     pub first_index: LogIndex,
@@ -119,7 +119,7 @@ pub(crate) struct RunRow {
 
 /// An increased memory request, after the previous trial ran out of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Larger {
+pub(crate) struct MemoryIncrease {
     /// The queue of such trials.
     pub queue: u32,
     /// In bytes.
@@ -224,7 +224,7 @@ impl RunRow {
     }
 
     /// The section and node of a row.
-    pub fn place(&self, row: u32) -> (SectionNo, NodeNo) {
+    pub fn locate(&self, row: u32) -> (SectionNo, NodeNo) {
         let frame = self.frames.get(self.nodes.get(row).frame);
         (frame.section, frame.node(row))
     }
@@ -260,7 +260,7 @@ impl RunRow {
     }
 
     pub fn kind(&self, row: u32) -> NodeKind {
-        let (section, node) = self.place(row);
+        let (section, node) = self.locate(row);
         self.graph.graph.section(section).kind(node)
     }
 
@@ -272,12 +272,13 @@ impl RunRow {
     }
 
     /// The queue in which the trial of a node waits for a worker.
-    pub fn queue_place(&self, row: u32, task: TaskNo) -> usize {
+    pub fn queue_index(&self, row: u32, task: TaskNo) -> usize {
         let usual = self.queue_of[task.0 as usize];
-        let place = self.larger.get(&row).map_or(usual, |larger| larger.queue);
-        let alone = self.queues[place as usize].alone;
-        let runs_alone = self.nodes.get(row).marks.has(NodeMarks::ALONE);
-        alone.filter(|_| runs_alone).unwrap_or(place) as usize
+        let index =
+            self.memory_increase.get(&row).map_or(usual, |memory_increase| memory_increase.queue);
+        let alone = self.queues[index as usize].alone;
+        let runs_alone = self.nodes.get(row).flags.has(NodeFlags::ISOLATED);
+        alone.filter(|_| runs_alone).unwrap_or(index) as usize
     }
 
     /// The ready nodes of a class, in the order of their queue.

@@ -30,12 +30,12 @@ pub(crate) struct Blob {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StagingPhase {
-    Coming,
+    Receiving,
     /// All chunks have arrived; `done` units of validation are complete.
     Checking {
         done: u64,
     },
-    Whole,
+    Complete,
     /// The payload is not a valid graph.
     Bad {
         why: String,
@@ -44,7 +44,7 @@ pub(crate) enum StagingPhase {
 
 /// Why a chunk was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotTaken {
+pub(crate) enum ChunkError {
     Full,
     /// An earlier chunk is missing: the client has to start again.
     Gap,
@@ -60,11 +60,11 @@ impl Staging {
         (offset, total): (u64, u64),
         mut bytes: Vec<u8>,
         ruleset: &Ruleset,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), ChunkError> {
         if !self.blobs.contains_key(&digest) {
             let held: u64 = self.blobs.values().map(|blob| blob.total).sum();
             if held.saturating_add(total) > u64::from(ruleset.staged_kib) << 10 {
-                return Err(NotTaken::Full);
+                return Err(ChunkError::Full);
             }
         }
         let blob = self.blobs.entry(digest).or_insert_with(|| Blob::new(part, total, now));
@@ -74,7 +74,7 @@ impl Staging {
             return Ok(());
         }
         if offset > blob.have || end > blob.total || (part, total) != (blob.part, blob.total) {
-            return Err(NotTaken::Gap);
+            return Err(ChunkError::Gap);
         }
         bytes.drain(..(blob.have - offset) as usize);
         blob.add(bytes, ruleset.level);
@@ -85,12 +85,12 @@ impl Staging {
     pub fn is_ready(&self, digest: Digest, part: StagedPart) -> bool {
         let blob = self.blobs.get(&digest).filter(|blob| blob.part == part);
         blob.is_some_and(|blob| {
-            matches!(blob.phase, StagingPhase::Whole | StagingPhase::Bad { .. })
+            matches!(blob.phase, StagingPhase::Complete | StagingPhase::Bad { .. })
         })
     }
 
     /// Whether the payload is staged and still being checked.
-    pub fn is_at_work(&self, payload: &Payload) -> bool {
+    pub fn is_validating(&self, payload: &Payload) -> bool {
         let Payload::Staged(digest) = payload else { return false };
         self.blobs.get(digest).is_some_and(Blob::is_checking)
     }
@@ -144,7 +144,7 @@ impl Staging {
 
 impl Blob {
     pub fn new(part: StagedPart, total: u64, touched: LogTime) -> Self {
-        let (have, chunks, phase, assembly) = (0, Vec::new(), StagingPhase::Coming, None);
+        let (have, chunks, phase, assembly) = (0, Vec::new(), StagingPhase::Receiving, None);
         Blob { part, total, have, chunks, touched, phase, assembly }
     }
 
@@ -159,7 +159,7 @@ impl Blob {
 
     fn add(&mut self, bytes: Vec<u8>, level: u32) {
         let read = match (self.part, &self.phase) {
-            (StagedPart::Graph, StagingPhase::Coming) => self
+            (StagedPart::Graph, StagingPhase::Receiving) => self
                 .work(|assembly| assembly.push(&bytes).and_then(|()| assembly.check_level(level))),
             _ => Ok(()),
         };
@@ -167,7 +167,7 @@ impl Blob {
         if let Err(error) = read {
             self.refuse(&error);
         }
-        if self.phase != StagingPhase::Coming {
+        if self.phase != StagingPhase::Receiving {
             return;
         }
         self.chunks.push(bytes.into());
@@ -175,7 +175,7 @@ impl Blob {
             self.phase = match self.part {
                 StagedPart::Graph => StagingPhase::Checking { done: 0 },
                 StagedPart::Parameters | StagedPart::Steps | StagedPart::List => {
-                    StagingPhase::Whole
+                    StagingPhase::Complete
                 }
             };
         }
@@ -187,7 +187,7 @@ impl Blob {
         match self.work(|assembly| assembly.work(units)) {
             Ok(0) => self.phase = StagingPhase::Checking { done: done + units },
             Ok(left) => {
-                self.phase = StagingPhase::Whole;
+                self.phase = StagingPhase::Complete;
                 return left;
             }
             Err(error) => self.refuse(&error),

@@ -53,34 +53,34 @@ impl Timers {
     pub fn set(&mut self, deadline: LogTime, due: Due) -> u32 {
         self.sequence += 1;
         let row = TimerRow { deadline, sequence: self.sequence, due: Some(due) };
-        let place = match self.free {
+        let index = match self.free {
             NONE => self.rows.push(row),
-            place => {
-                let slot = self.rows.get_mut(place);
+            index => {
+                let slot = self.rows.get_mut(index);
                 self.free = slot.sequence as u32;
                 *slot = row;
-                place
+                index
             }
         };
-        self.order.insert((deadline, self.sequence, place));
-        place
+        self.order.insert((deadline, self.sequence, index));
+        index
     }
 
-    pub fn remove(&mut self, place: u32) {
-        let row = self.rows.get_mut(place);
-        self.order.remove(&(row.deadline, row.sequence, place));
+    pub fn remove(&mut self, index: u32) {
+        let row = self.rows.get_mut(index);
+        self.order.remove(&(row.deadline, row.sequence, index));
         *row = TimerRow { deadline: LogTime::default(), sequence: u64::from(self.free), due: None };
-        self.free = place;
+        self.free = index;
     }
 
     /// Takes the earliest timer that is due at `now`.
     pub fn pop(&mut self, now: LogTime) -> Option<Due> {
-        let &(deadline, _, place) = self.order.first()?;
+        let &(deadline, _, index) = self.order.first()?;
         if deadline > now {
             return None;
         }
-        let due = self.rows.get(place).due;
-        self.remove(place);
+        let due = self.rows.get(index).due;
+        self.remove(index);
         due
     }
 
@@ -98,11 +98,11 @@ impl Timers {
         self.order = (0..)
             .zip(self.rows.iter())
             .filter(|(_, row)| row.due.is_some())
-            .map(|(place, row)| (row.deadline, row.sequence, place))
+            .map(|(index, row)| (row.deadline, row.sequence, index))
             .collect();
     }
 
-    pub fn is_order_true(&self) -> bool {
+    pub fn is_order_consistent(&self) -> bool {
         let mut derived = self.clone();
         derived.derive();
         derived.order == self.order

@@ -25,11 +25,11 @@ pub(crate) struct TrialRow {
     /// Values written by its ancestors when it was granted.
     pub seen: View,
     /// Details that few trials have.
-    pub rest: Option<Arc<TrialRest>>,
+    pub rest: Option<Arc<TrialDetails>>,
 }
 
 #[derive(Debug)]
-pub(crate) struct TrialRest {
+pub(crate) struct TrialDetails {
     pub outputs: Vec<OutputValue>,
     pub log: Option<LogPlace>,
     pub last_lines: Arc<str>,

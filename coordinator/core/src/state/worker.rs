@@ -31,7 +31,7 @@ pub(crate) struct WorkerRow {
     pub session: Session,
     pub readiness: Readiness,
     /// The leader epoch in which it became ready.
-    pub reign: u64,
+    pub leader_epoch: u64,
     /// Milli-cpus occupied by its charged leases.
     pub used: u64,
     pub leases: u32,
@@ -72,7 +72,7 @@ pub(crate) enum Readiness {
 /// The number of leaders so far, and the log time at which the latest one started. A worker that
 /// became ready in an earlier epoch is suspended, so `LeaderUp` need not visit all workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reign {
+pub(crate) struct LeaderEpoch {
     pub number: u64,
     pub since: LogTime,
 }
@@ -111,22 +111,22 @@ impl WorkerRow {
     }
 
     /// Log time since which the worker is away; None while it is ready.
-    pub fn away_since(&self, reign: Reign) -> Option<LogTime> {
+    pub fn away_since(&self, leader_epoch: LeaderEpoch) -> Option<LogTime> {
         match self.readiness {
-            Readiness::Ready if self.reign == reign.number => None,
-            Readiness::Ready => Some(reign.since),
+            Readiness::Ready if self.leader_epoch == leader_epoch.number => None,
+            Readiness::Ready => Some(leader_epoch.since),
             Readiness::Suspended { since } => Some(since),
             Readiness::Lost | Readiness::Removed => None,
         }
     }
 
-    pub fn is_ready(&self, reign: Reign) -> bool {
-        self.readiness == Readiness::Ready && self.reign == reign.number
+    pub fn is_ready(&self, leader_epoch: LeaderEpoch) -> bool {
+        self.readiness == Readiness::Ready && self.leader_epoch == leader_epoch.number
     }
 
     /// Whether the worker may be granted leases.
-    pub fn takes_work(&self, reign: Reign) -> bool {
-        self.is_ready(reign) && !self.drains && self.unhealthy.is_none()
+    pub fn is_schedulable(&self, leader_epoch: LeaderEpoch) -> bool {
+        self.is_ready(leader_epoch) && !self.drains && self.unhealthy.is_none()
     }
 
     /// Appends `fence` to the worker's list; its row must be in `leases`.
@@ -187,15 +187,15 @@ impl WorkerRow {
                 }
             }
         }
-        self.move_up(leases, classes);
+        self.charge_queued(leases, classes);
     }
 
     /// Gives free cpus to the oldest leases granted ahead.
-    pub fn move_up(&mut self, leases: &mut Leases, classes: &[Class]) {
+    pub fn charge_queued(&mut self, leases: &mut Leases, classes: &[Class]) {
         while self.ahead != 0 {
             let Some(row) = leases.get_mut(Fence(self.ahead)) else { return };
             let class = &classes[row.class as usize];
-            if class.room(self) == 0 {
+            if class.free_slots(self) == 0 {
                 return;
             }
             row.is_charged = true;

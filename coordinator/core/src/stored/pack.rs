@@ -15,7 +15,7 @@ use crate::state::run::SharedGraph;
 /// Size of one chunk with its envelope.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// Chunk number, and whether it is the last.
-const CHUNK_HEAD_BYTES: usize = 5;
+const CHUNK_HEADER_BYTES: usize = 5;
 /// Views are balanced: one of a million names is about fifty levels deep.
 const VIEW_DEPTH_MAX: u32 = 512;
 /// Shorter texts are repeated rather than shared.
@@ -124,9 +124,9 @@ impl<'a> Writer<'a> {
     }
 
     fn flush(&mut self, is_last: bool) {
-        let room = CHUNK_BYTES_MAX - envelope::HEAD_BYTES - CHUNK_HEAD_BYTES;
-        let length = self.buffer.len().min(room);
-        let mut body = Vec::with_capacity(length + CHUNK_HEAD_BYTES);
+        let capacity = CHUNK_BYTES_MAX - envelope::HEAD_BYTES - CHUNK_HEADER_BYTES;
+        let length = self.buffer.len().min(capacity);
+        let mut body = Vec::with_capacity(length + CHUNK_HEADER_BYTES);
         body.extend_from_slice(&self.chunks.to_le_bytes());
         body.push(u8::from(is_last));
         body.extend(self.buffer.drain(..length));

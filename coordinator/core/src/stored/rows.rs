@@ -1,4 +1,4 @@
-//! Stored forms of the state's rows, in snapshots.
+//! Stored forms of the state's rows in snapshots.
 
 use std::sync::Arc;
 
@@ -7,20 +7,25 @@ use dagmar_common::lease::{ExitReason, LogPlace, OutputValue, OutputWay};
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, Counts, NodeStatus, RunStatus};
 use dagmar_common::view::Scope;
 
-use super::forms::{fields, numbered};
+use super::basic_types::{fields, numbered};
 use super::pack::{Pack, Reader, RestoreError, Writer};
 use crate::command::StagedPart;
+use crate::effect::{Refusal, Reply};
 use crate::schedule::{Class, Schedule};
 use crate::state::Summary;
-use crate::state::frame::{FrameMarks, FrameRow};
+use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::group::{GroupRow, ItemsScope, Merge, MergedName, PastItems, Phase};
 use crate::state::imported::ImportedSteps;
 use crate::state::lease::{LeaseRow, Leases, Recorded};
-use crate::state::node::{NodeMarks, NodeRow, PastNode, Why};
-use crate::state::run::{Avoidance, Context, Larger, ReadyQueue, RunRow, StopReason};
+use crate::state::node::{EndReason, NodeFlags, NodeRow, PastNode};
+use crate::state::request::{AnsweredRequest, Requests};
+use crate::state::run::{
+    AgendaItem, Avoidance, Context, MemoryIncrease, ReadyQueue, RunRow, StopReason,
+};
 use crate::state::staging::{Blob, StagingPhase};
-use crate::state::trial::{TrialRest, TrialRow};
-use crate::state::worker::{Readiness, Reign, WorkerRow};
+use crate::state::timer::{Due, TimerRow, Timers};
+use crate::state::trial::{TrialDetails, TrialRow};
+use crate::state::worker::{LeaderEpoch, Readiness, WorkerRow};
 
 numbered!(NodeStatus {
     Waiting = 0,
@@ -43,7 +48,7 @@ numbered!(AttemptStatus {
 numbered!(Phase { Running = 0, Merging = 1, Ended = 2 });
 numbered!(StagedPart { Graph = 0, Parameters = 1, Steps = 2, List = 3 });
 numbered!(OutputWay { File = 0, Variable = 1 });
-numbered!(Why {
+numbered!(EndReason {
     Plain = 0,
     UpstreamFailed = 1,
     UpstreamSkipped = 2,
@@ -55,27 +60,27 @@ numbered!(Why {
     CancelUnconfirmed = 8,
     ItemsFailed = 9,
     Unknown = 10,
-    Kept = 11,
+    Reused = 11,
     NoBranch = 12,
     FailFast = 13,
-    SwitchedOff = 14,
-    PassedOver = 15,
+    Disabled = 14,
+    Bypassed = 15,
     Declined = 16,
     BadCondition = 17,
-    TooLate = 18,
+    ClosingTimeout = 18,
     BadSection = 19,
     Decided = 20,
 });
 
 fields!(ApprovalDecision { is_approved, by, comment, at });
-fields!(Reign { number, since });
+fields!(LeaderEpoch { number, since });
 fields!(Counts { waiting, active, succeeded, failed, skipped, cancelled });
 fields!(Summary { number, run_id, status, submitted, ended, last_index });
 fields!(NodeRow {
     status,
     failed,
     crashes,
-    marks,
+    flags,
     why,
     arrived,
     frame,
@@ -95,7 +100,7 @@ fields!(FrameRow {
     item_end,
     first,
     left,
-    marks,
+    flags,
     result,
     indices,
     steps_left,
@@ -186,15 +191,15 @@ fields!(RunRow {
     generation,
     imported,
     deciding,
-    faults,
+    decision_errors,
     closing_timers,
-    ends_now,
-    unread,
+    is_force_cancelled,
+    awaiting_content,
     awaiting_approval,
     approvals,
     lists,
     paused,
-    larger,
+    memory_increase,
     avoidances,
 });
 
@@ -209,7 +214,7 @@ impl Pack for Context {
 }
 
 fields!(Avoidance { workers, until, staging_failures });
-fields!(Larger { queue, memory, free });
+fields!(MemoryIncrease { queue, memory, free });
 fields!(ReadyQueue { class, head, tail, length, key, alone });
 fields!(WorkerRow {
     id,
@@ -220,7 +225,7 @@ fields!(WorkerRow {
     lost_after,
     session,
     readiness,
-    reign,
+    leader_epoch,
     used,
     leases,
     charged,
@@ -252,7 +257,7 @@ fields!(Recorded { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
 fields!(Care { exclusive, once });
-fields!(Schedule { classes, fresh, is_unfinished, mutexes, recheck_at });
+fields!(Schedule { classes, candidates, is_unfinished, mutexes, recheck_at });
 
 impl Pack for Blob {
     fn pack(&self, out: &mut Writer<'_>) {
@@ -277,45 +282,45 @@ impl Pack for Blob {
 impl Pack for StagingPhase {
     fn pack(&self, out: &mut Writer<'_>) {
         match self {
-            StagingPhase::Coming => out.number(0),
+            StagingPhase::Receiving => out.number(0),
             StagingPhase::Checking { done } => (1_u8, *done).pack(out),
-            StagingPhase::Whole => out.number(2),
+            StagingPhase::Complete => out.number(2),
             StagingPhase::Bad { why } => (3_u8, why.clone()).pack(out),
         }
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
         match from.number()? {
-            0 => Ok(StagingPhase::Coming),
+            0 => Ok(StagingPhase::Receiving),
             1 => Ok(StagingPhase::Checking { done: Pack::unpack(from)? }),
-            2 => Ok(StagingPhase::Whole),
+            2 => Ok(StagingPhase::Complete),
             3 => Ok(StagingPhase::Bad { why: Pack::unpack(from)? }),
             _ => Err(RestoreError::Malformed("an unknown phase of what is staged")),
         }
     }
 }
 
-impl Pack for NodeMarks {
+impl Pack for NodeFlags {
     fn pack(&self, out: &mut Writer<'_>) {
         self.0.pack(out);
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(from).map(NodeMarks)
+        u8::unpack(from).map(NodeFlags)
     }
 }
 
-impl Pack for FrameMarks {
+impl Pack for FrameFlags {
     fn pack(&self, out: &mut Writer<'_>) {
         self.0.pack(out);
     }
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        u8::unpack(from).map(FrameMarks)
+        u8::unpack(from).map(FrameFlags)
     }
 }
 
-impl Pack for Arc<TrialRest> {
+impl Pack for Arc<TrialDetails> {
     fn pack(&self, out: &mut Writer<'_>) {
         self.outputs.pack(out);
         self.log.pack(out);
@@ -324,7 +329,7 @@ impl Pack for Arc<TrialRest> {
 
     fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
         let (outputs, log) = (Pack::unpack(from)?, Pack::unpack(from)?);
-        Ok(Arc::new(TrialRest { outputs, log, last_lines: Pack::unpack(from)? }))
+        Ok(Arc::new(TrialDetails { outputs, log, last_lines: Pack::unpack(from)? }))
     }
 }
 
@@ -477,5 +482,166 @@ impl Pack for Class {
         class.mutex = Pack::unpack(from)?;
         class.placement = Pack::unpack(from)?;
         Ok(class)
+    }
+}
+
+fields!(TimerRow { deadline, sequence, due });
+
+impl Pack for AgendaItem {
+    fn pack(&self, out: &mut Writer<'_>) {
+        let (kind, first, second) = match *self {
+            AgendaItem::Begin { frame, from } => (0_u8, frame, from),
+            AgendaItem::Ended { node, edge } => (1, node, edge),
+            AgendaItem::FrameEnded { frame } => (2, frame, 0),
+            AgendaItem::Open { group } => (3, group, 0),
+            AgendaItem::GroupEnded { group } => (4, group, 0),
+            AgendaItem::Merge { group } => (5, group, 0),
+            AgendaItem::Sweep { row } => (6, row, 0),
+            AgendaItem::HaltFrames { group, frame } => (7, group, frame),
+            AgendaItem::Halt { frame, from } => (8, frame, from),
+            AgendaItem::Close { frame, from } => (9, frame, from),
+        };
+        (kind, (first, second)).pack(out);
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let (kind, (first, second)) = <(u8, (u32, u32))>::unpack(from)?;
+        Ok(match kind {
+            0 => AgendaItem::Begin { frame: first, from: second },
+            1 => AgendaItem::Ended { node: first, edge: second },
+            2 => AgendaItem::FrameEnded { frame: first },
+            3 => AgendaItem::Open { group: first },
+            4 => AgendaItem::GroupEnded { group: first },
+            5 => AgendaItem::Merge { group: first },
+            6 => AgendaItem::Sweep { row: first },
+            7 => AgendaItem::HaltFrames { group: first, frame: second },
+            8 => AgendaItem::Halt { frame: first, from: second },
+            9 => AgendaItem::Close { frame: first, from: second },
+            _ => return Err(RestoreError::Malformed("unknown work")),
+        })
+    }
+}
+
+impl Pack for Due {
+    fn pack(&self, out: &mut Writer<'_>) {
+        let (kind, run, node) = match *self {
+            Due::Backoff { run, node } => (0_u8, run, node),
+            Due::RunLimit { run } => (1, run, 0),
+            Due::Closing { run, node } => (2, run, node),
+        };
+        (kind, (run, node)).pack(out);
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match <(u8, (_, u32))>::unpack(from)? {
+            (0, (run, node)) => Ok(Due::Backoff { run, node }),
+            (1, (run, _)) => Ok(Due::RunLimit { run }),
+            (2, (run, node)) => Ok(Due::Closing { run, node }),
+            _ => Err(RestoreError::Malformed("an unknown timer")),
+        }
+    }
+}
+
+impl Pack for Timers {
+    fn pack(&self, out: &mut Writer<'_>) {
+        self.rows.pack(out);
+        self.free.pack(out);
+        self.sequence.pack(out);
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let mut timers = Timers::new();
+        timers.rows = Pack::unpack(from)?;
+        timers.free = Pack::unpack(from)?;
+        timers.sequence = Pack::unpack(from)?;
+        Ok(timers)
+    }
+}
+
+fields!(AnsweredRequest { at, request, content, reply });
+
+impl Pack for Requests {
+    fn pack(&self, out: &mut Writer<'_>) {
+        out.number(self.known.rows.len());
+        self.known.rows.iter().for_each(|(_, row)| row.pack(out));
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        let mut requests = Requests::default();
+        for _ in 0..from.number()? {
+            requests.known.push(Pack::unpack(from)?);
+        }
+        Ok(requests)
+    }
+}
+
+impl Pack for Reply {
+    fn pack(&self, out: &mut Writer<'_>) {
+        match self {
+            Reply::Done => out.number(0),
+            Reply::Dropped => out.number(1),
+            Reply::Later => out.number(4),
+            Reply::Submitted { run, number } => {
+                out.number(2);
+                run.pack(out);
+                number.pack(out);
+            }
+            Reply::Refused(refusal) => {
+                out.number(3);
+                refusal.pack(out);
+            }
+        }
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(match from.number()? {
+            0 => Reply::Done,
+            1 => Reply::Dropped,
+            4 => Reply::Later,
+            2 => Reply::Submitted { run: Pack::unpack(from)?, number: Pack::unpack(from)? },
+            3 => Reply::Refused(Pack::unpack(from)?),
+            _ => return Err(RestoreError::Malformed("an unknown reply")),
+        })
+    }
+}
+
+impl Pack for Refusal {
+    fn pack(&self, out: &mut Writer<'_>) {
+        match self {
+            Refusal::RunIdTaken { run } => (0_u8, run.clone()).pack(out),
+            Refusal::NoSuchRun { run } => (1_u8, run.clone()).pack(out),
+            Refusal::RunEnded { run, status } => (2_u8, (run.clone(), *status)).pack(out),
+            Refusal::BadGraph { why } => (3_u8, why.clone()).pack(out),
+            Refusal::BadParameters { why } => (4_u8, why.clone()).pack(out),
+            Refusal::NotStaged => out.number(5),
+            Refusal::StagingFull => out.number(6),
+            Refusal::RequestReused => out.number(7),
+            Refusal::BadSteps { why } => (8_u8, why.clone()).pack(out),
+            Refusal::OldReplicas => out.number(9),
+            Refusal::StepStays { path, why } => (10_u8, (path.clone(), why.clone())).pack(out),
+        }
+    }
+
+    fn unpack(from: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        Ok(match from.number()? {
+            0 => Refusal::RunIdTaken { run: Pack::unpack(from)? },
+            1 => Refusal::NoSuchRun { run: Pack::unpack(from)? },
+            2 => {
+                let (run, status) = Pack::unpack(from)?;
+                Refusal::RunEnded { run, status }
+            }
+            3 => Refusal::BadGraph { why: Pack::unpack(from)? },
+            4 => Refusal::BadParameters { why: Pack::unpack(from)? },
+            5 => Refusal::NotStaged,
+            6 => Refusal::StagingFull,
+            7 => Refusal::RequestReused,
+            8 => Refusal::BadSteps { why: Pack::unpack(from)? },
+            9 => Refusal::OldReplicas,
+            10 => {
+                let (path, why) = Pack::unpack(from)?;
+                Refusal::StepStays { path, why }
+            }
+            _ => return Err(RestoreError::Malformed("an unknown refusal")),
+        })
     }
 }

@@ -13,7 +13,7 @@ use crate::schedule::Head;
 use crate::state::column::Freeze;
 use crate::state::lease::LeaseRow;
 use crate::state::run::SharedGraph;
-use crate::state::{RunPlace, RunTable, State};
+use crate::state::{RunLocation, RunTable, State};
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.
 pub struct Frozen(Box<State>);
@@ -32,7 +32,7 @@ impl State {
             cluster: self.cluster,
             time: self.time,
             last_applied: self.last_applied,
-            reign: self.reign,
+            leader_epoch: self.leader_epoch,
             last_run: self.last_run,
             ready_sequence: self.ready_sequence,
             runs,
@@ -59,11 +59,11 @@ impl State {
             cluster: self.cluster,
             time: self.time,
             last_applied: self.last_applied,
-            reign: self.reign,
+            leader_epoch: self.leader_epoch,
             workers: self.workers.clone(),
             ..State::new()
         };
-        let Some(&RunPlace::Live(slot)) = self.runs.by_id.get(run) else { return copy };
+        let Some(&RunLocation::Live(slot)) = self.runs.by_id.get(run) else { return copy };
         let row = self.runs.get_mut(slot);
         row.freeze();
         let leases = self.leases.iter().filter(|(_, lease)| lease.slot == slot && lease.is_live);
@@ -84,14 +84,14 @@ impl State {
         let mut reader = Reader::new(&mut next);
         let mut state = State::unpack(&mut reader)?;
         reader.finish()?;
-        if !state.has_its_classes() {
+        if !state.has_valid_classes() {
             return Err(RestoreError::Malformed("a class that was not written"));
         }
         state.derive();
         Ok(state)
     }
 
-    fn has_its_classes(&self) -> bool {
+    fn has_valid_classes(&self) -> bool {
         let queues = self.runs.slots.iter().flatten().flat_map(|run| &run.queues);
         let leases = self.leases.iter().map(|(_, lease)| lease.class);
         let mut classes = queues.map(|queue| queue.class).chain(leases);
@@ -138,7 +138,7 @@ impl Pack for State {
         self.cluster.pack(out);
         self.time.pack(out);
         self.last_applied.pack(out);
-        self.reign.pack(out);
+        self.leader_epoch.pack(out);
         self.last_run.pack(out);
         self.ready_sequence.pack(out);
         pack_graphs(self, out);
@@ -163,7 +163,7 @@ impl Pack for State {
         state.cluster = Pack::unpack(from)?;
         state.time = Pack::unpack(from)?;
         state.last_applied = Pack::unpack(from)?;
-        state.reign = Pack::unpack(from)?;
+        state.leader_epoch = Pack::unpack(from)?;
         state.last_run = Pack::unpack(from)?;
         state.ready_sequence = Pack::unpack(from)?;
         unpack_graphs(from)?;

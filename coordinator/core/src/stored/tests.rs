@@ -21,7 +21,7 @@ use crate::command::{
     Batch, Command, Import, Payload, Position, RetryStep, StagedPart, Submit, Verdict, WorkerHello,
 };
 use crate::ruleset::Ruleset;
-use crate::tests::drawing::{graph as draw, map, stub, task};
+use crate::tests::builder::{graph as draw, map, stub, task};
 use crate::tests::world::{WORKER, World, hello};
 
 const WALL: WallTime = WallTime(1_700_000_000_000_000);

@@ -6,8 +6,8 @@ use dagmar_common::limits::{OTHER_WORKER_WAITS, STAGING_FAILURES_MAX};
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
 use dagmar_common::time::Span;
 
-use super::care::passes;
-use super::drawing::{Step, graph, task};
+use super::builder::{Step, graph, task};
+use super::exclusive::passes;
 use super::leases::attempts;
 use super::world::{WORKER, World, hello, life, outcome};
 use crate::ask::{Lack, Reason};

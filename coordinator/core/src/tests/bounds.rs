@@ -6,7 +6,7 @@ use dagmar_common::lease::Returned;
 use dagmar_common::limits::{ENTRY_UNITS_MAX, NOT_STARTED_WAITS, RUN_ID_BYTES_MAX};
 use dagmar_common::time::Span;
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::{WORKER, World, life};
 use crate::command::Command;
 use crate::effect::{Refusal, Reply};
@@ -26,7 +26,7 @@ fn a_lease_whose_start_fails_at_once_is_not_granted_again_at_once() {
     let mut world = World::new(1);
     world.submit(&graph(&[task("a")]), &[]);
     let first = world.fence("a");
-    world.give_back(first);
+    world.return_lease(first);
     assert!(world.paths().is_empty(), "it waits");
     world.time += NOT_STARTED_WAITS.0;
     world.apply(vec![Command::Continue]);

@@ -5,7 +5,7 @@ use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
 
-use super::drawing::{Kind, Step, graph as draw, map, stub, task, try_graph};
+use super::builder::{Kind, Step, graph as draw, map, stub, task, try_graph};
 use super::random::{self, Chance, GIVEN, records, seeds};
 use super::world::World;
 use crate::command::{Command as Order, Import, Payload};
@@ -176,7 +176,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
         let mut world = World::new(3);
         world.submit(&graph, &GIVEN);
         while !world.ended.contains_key(&run) {
-            random::happen(&mut world, &mut chance, seed);
+            random::random_event(&mut world, &mut chance, seed);
         }
         change(&mut chance, &mut steps);
         let Ok(mut changed) = try_graph(&steps) else { continue };
@@ -186,7 +186,7 @@ fn a_changed_run_ends_like_a_fresh_one() {
         }
         let mut next = begin(&plan(&world, &graph, &changed), &changed);
         while !next.ended.contains_key(&run) {
-            random::happen(&mut next, &mut chance, seed);
+            random::random_event(&mut next, &mut chance, seed);
         }
         random::expected(&changed, seed, false, |succeeds, wrote, model| {
             for record in records(&next, run) {

@@ -4,7 +4,7 @@ use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::lease::Ending;
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{Mode, Step, composite, graph, map, stub, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::random::records;
 use super::world::World;
 use crate::command::Command;
@@ -46,9 +46,9 @@ fn a_branch_fails() {
 
 /// Runs a `fail_fast` parallel step whose branch x fails while y runs.
 #[track_caller]
-fn hasty(left: &[Step]) -> (World, dagmar_common::ids::RunNo) {
+fn with_fail_fast(left: &[Step]) -> (World, dagmar_common::ids::RunNo) {
     let right = [task("b").next("c"), task("c")];
-    let steps = [both("p", left, &right).hasty().next("after"), task("after")];
+    let steps = [both("p", left, &right).with_fail_fast().next("after"), task("after")];
     let mut world = World::new(4);
     let run = world.submit(&graph(&steps), GIVEN);
     world.fail("p.x.a");
@@ -57,7 +57,7 @@ fn hasty(left: &[Step]) -> (World, dagmar_common::ids::RunNo) {
 
 #[test]
 fn a_handled_failure_stops_nothing() {
-    let (mut world, run) = hasty(&[task("a").fails("h"), task("h").next("success")]);
+    let (mut world, run) = with_fail_fast(&[task("a").fails("h"), task("h").next("success")]);
     assert!(world.cancels.is_empty());
     world.play(&[], &[]);
     assert_eq!(world.shape(run), "after✓ p✓ p.x.a✗ p.x.h✓ p.y.b✓ p.y.c✓");
@@ -65,7 +65,7 @@ fn a_handled_failure_stops_nothing() {
 
 #[test]
 fn an_unhandled_failure_stops_what_runs() {
-    let (mut world, run) = hasty(&[task("a")]);
+    let (mut world, run) = with_fail_fast(&[task("a")]);
     let running = world.fence("p.y.b");
     assert_eq!(world.cancels, [running]);
     assert!(!world.shape(run).contains("p✗"), "its process still runs");
@@ -77,7 +77,7 @@ fn an_unhandled_failure_stops_what_runs() {
 #[test]
 fn fail_fast_spares_a_started_handler() {
     let right = [task("b").fails("h"), task("h").next("success")];
-    let steps = [both("p", &[task("a")], &right).hasty()];
+    let steps = [both("p", &[task("a")], &right).with_fail_fast()];
     let mut world = World::new(4);
     let run = world.submit(&graph(&steps), GIVEN);
     world.fail("p.y.b");
@@ -90,7 +90,7 @@ fn fail_fast_spares_a_started_handler() {
 #[test]
 fn fail_fast_of_a_map_opens_no_more_items() {
     let mut world = World::new(1);
-    let steps = [map("m", "xs", &[task("s")]).parallel(1).hasty()];
+    let steps = [map("m", "xs", &[task("s")]).parallel(1).with_fail_fast()];
     let run = world.submit(&graph(&steps), GIVEN);
     world.fail("m.0.s");
     assert_eq!(world.shape(run), "m✗ m.0.s✗");
@@ -173,7 +173,7 @@ fn the_branch_declared_later_wins() {
 #[test]
 fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
     let mut world = World::new(1);
-    let items = map("m", "xs", &[task("s")]).hasty().parallel(1);
+    let items = map("m", "xs", &[task("s")]).with_fail_fast().parallel(1);
     let run = world.submit(&graph(&[items]), &[("xs", "[1, 2, 3]")]);
     world.apply(vec![Command::Cancel {
         request: RequestId(9),
@@ -189,20 +189,20 @@ fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
 /// `fail_fast` changes what runs, and never how the run ends.
 #[test]
 fn random_pipelines_end_alike_with_fail_fast() {
-    use super::drawing::Kind;
-    use super::random::{Chance, GIVEN, expected, happen, seeds, steps};
+    use super::builder::Kind;
+    use super::random::{Chance, GIVEN, expected, random_event, seeds, steps};
 
-    fn hurry(steps: &mut [Step], chance: &mut Chance) {
+    fn add_fail_fast(steps: &mut [Step], chance: &mut Chance) {
         for step in steps {
             match &mut step.kind {
                 Kind::Map { body, is_hasty, .. } => {
                     *is_hasty = chance.is(50);
-                    hurry(body, chance);
+                    add_fail_fast(body, chance);
                 }
                 Kind::Composite { mode, branches, is_hasty } => {
                     // A failed loop keeps what its iterations have written so far.
                     *is_hasty = chance.is(50) && !matches!(mode, Mode::Loop { .. });
-                    branches.iter_mut().for_each(|(_, body)| hurry(body, chance));
+                    branches.iter_mut().for_each(|(_, body)| add_fail_fast(body, chance));
                 }
                 _ => {}
             }
@@ -212,12 +212,12 @@ fn random_pipelines_end_alike_with_fail_fast() {
     for seed in 0..seeds() {
         let mut chance = Chance(seed << 32);
         let mut steps = steps(&mut chance, 0);
-        hurry(&mut steps, &mut chance);
+        add_fail_fast(&mut steps, &mut chance);
         let graph = graph(&steps);
         let mut world = World::new(3);
         let run = world.submit(&graph, &GIVEN);
         while !world.ended.contains_key(&run) {
-            happen(&mut world, &mut chance, seed);
+            random_event(&mut world, &mut chance, seed);
         }
         expected(&graph, seed, false, |succeeds, _, model| {
             let status = if succeeds { RunStatus::Succeeded } else { RunStatus::Failed };

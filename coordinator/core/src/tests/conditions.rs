@@ -5,7 +5,7 @@ use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::{ApprovalDecision, RunState};
 
-use super::drawing::{Mode, Step, approval, composite, graph, map, stub, task};
+use super::builder::{Mode, Step, approval, composite, graph, map, stub, task};
 use super::random::records;
 use super::world::World;
 use crate::ask::approvals;

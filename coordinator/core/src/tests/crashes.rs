@@ -4,7 +4,7 @@ use dagmar_common::lease::HeldAs;
 use dagmar_common::limits::{ALONE_AFTER, CRASH_LIMIT};
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::World;
 
 /// Runs a crashing step next to an innocent one until both end; returns the number of crashes.

@@ -2,7 +2,7 @@
 
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{Step, graph, map, stub, task};
+use super::builder::{Step, graph, map, stub, task};
 use super::world::World;
 
 const GIVEN: &[(&str, &str)] = &[

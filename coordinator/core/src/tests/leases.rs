@@ -7,7 +7,7 @@ use dagmar_common::limits::{CRASH_LIMIT, LOST_AFTER, LOST_AFTER_MIN, LOST_ATTEMP
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, RunStatus};
 use dagmar_common::time::{Span, WallTime};
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::{WORKER, World, hello, life, outcome};
 use crate::ask::{Lack, Reason, RunView, RunningTrials};
 use crate::command::Command;
@@ -145,7 +145,7 @@ fn a_returned_trial_may_still_be_recorded_until_it_is_granted_again() {
     let mut world = World::new(1);
     let run = world.submit(&graph(&[task("a"), task("b")]), &[]);
     let first = world.fence("a");
-    world.give_back(first);
+    world.return_lease(first);
     // The trial now waits behind b, and the outcome on its way still carries the trial's latest
     // fence.
     world.end(first, Ending::Succeeded, &[]);
@@ -322,7 +322,7 @@ fn short_trials_are_granted_ahead_and_recalled_for_an_idle_worker() {
     assert_eq!(recalls.len(), 2, "as many as the idle one can run now");
     let latest = world.state.leases_of(WorkerNo(0)).last();
     assert_eq!(recalls.first().copied(), latest);
-    world.give_back(recalls[0]);
+    world.return_lease(recalls[0]);
     assert_eq!(world.state.leases_of(WorkerNo(2)).count(), 1, "the idle one runs it");
 }
 

@@ -4,8 +4,8 @@ use dagmar_common::ids::{Fence, Session, WorkerId, WorkerNo};
 use dagmar_common::record::{AttemptStatus, RunStatus};
 use dagmar_common::time::{LogTime, Span};
 
-use super::care::{next_life, passes};
-use super::drawing::{Step, graph, task};
+use super::builder::{Step, graph, task};
+use super::exclusive::{next_incarnation, passes};
 use super::leases::{attempts, ready};
 use super::world::{WORKER, World, hello};
 use crate::command::{Command, WorkerHello};
@@ -82,7 +82,7 @@ fn a_shortened_lease_ends_by_the_same_rules() {
 #[test]
 fn an_exclusive_trial_with_a_time_limit_still_waits_a_minute() {
     let ends: [fn(&mut World); 2] = [
-        |world| next_life(world, 2, &[]),
+        |world| next_incarnation(world, 2, &[]),
         |world| _ = world.apply(vec![Command::RemoveWorker { worker: WORKER }]),
     ];
     for end in ends {

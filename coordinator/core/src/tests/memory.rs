@@ -5,7 +5,7 @@ use dagmar_common::ids::WorkerId;
 use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::{World, hello};
 use crate::command::{Command, WorkerHello};
 

@@ -1,28 +1,28 @@
 //! Tests of the whole state machine: a small test language, worked examples, and a model.
 
-mod again;
 mod avoidance;
 mod bounds;
-mod care;
+pub mod builder;
 mod changed;
 mod composites;
 mod conditions;
 mod crashes;
-pub mod drawing;
+mod exclusive;
+mod generated;
 mod joins;
 mod leases;
+mod locality;
 mod lost_after;
 mod memory;
 mod model;
 mod mutexes;
-mod near;
 mod placement;
 mod random;
 mod regain;
 mod requests;
 mod retry;
+mod retry_step;
 mod scale;
 mod upgrade;
 mod values;
 pub mod world;
-mod written;

@@ -3,8 +3,8 @@
 use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::time::Span;
 
-use super::care::{next_life, passes};
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
+use super::exclusive::{next_incarnation, passes};
 use super::world::World;
 use crate::ask::Reason;
 
@@ -35,7 +35,7 @@ fn a_mutex_is_held_while_a_lost_process_may_run() {
     let mut world = World::new(2);
     world.submit(&graph(&[task("a").mutex("db"), task("b").mutex("db")]), &[]);
     assert_eq!(world.paths(), ["a"]);
-    next_life(&mut world, 2, &[]);
+    next_incarnation(&mut world, 2, &[]);
     assert_eq!(world.paths(), [""; 0]);
     passes(&mut world, Span(LOST_AFTER.0 - 1));
     assert_eq!(world.paths(), [""; 0]);

@@ -4,7 +4,7 @@ use dagmar_common::graph::{Placement, STAY};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::Span;
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::{World, hello};
 use crate::ask::{Lack, Passed, Reason, misfits};
 use crate::command::{Command, WorkerHello};

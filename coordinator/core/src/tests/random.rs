@@ -12,7 +12,7 @@ use dagmar_common::record::{NodeRecord, RunStatus};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 
-use super::drawing::{Mode, Step, composite, graph, map, stub, task};
+use super::builder::{Mode, Step, composite, graph, map, stub, task};
 use super::model::{Model, Values};
 use super::world::{World, snapshot};
 use crate::State;
@@ -204,7 +204,7 @@ fn attempts_by_name(graph: &Graph) -> BTreeMap<String, u32> {
 }
 
 /// Makes one random event happen: an outcome, a returned lease, a pause, or time passing.
-pub fn happen(world: &mut World, chance: &mut Chance, seed: u64) {
+pub fn random_event(world: &mut World, chance: &mut Chance, seed: u64) {
     let running: Vec<Fence> = world.running.keys().copied().collect();
     // The run is paused occasionally, and resumed once nothing is running.
     let is_paused = Fence(world.state.last_applied().0 ^ seed << 20).hash().is_multiple_of(40);
@@ -220,7 +220,7 @@ pub fn happen(world: &mut World, chance: &mut Chance, seed: u64) {
     }
     let fence = running[chance.of(running.len() as u64) as usize];
     if chance.is(8) {
-        return world.give_back(fence);
+        return world.return_lease(fence);
     }
     if chance.is(4) {
         return world.restart_worker(2 + chance.of(3) as u32);
@@ -241,7 +241,7 @@ fn play(seed: u64) {
     let mut world = World::new(3);
     let run = world.submit(&graph, &GIVEN);
     while !world.ended.contains_key(&run) {
-        happen(&mut world, &mut chance, seed);
+        random_event(&mut world, &mut chance, seed);
     }
     records(&world, run).iter().for_each(|record| check_parameters(&world, record, seed));
     expected(&graph, seed, false, |succeeds, wrote, model| {
@@ -329,7 +329,7 @@ fn random_pipelines_end_as_the_model_says() {
 }
 
 /// Checks that the state and one restored from its snapshot give the same run log.
-fn check_told_alike(world: &mut World, run: RunNo, seed: u64) {
+fn check_same_run_log(world: &mut World, run: RunNo, seed: u64) {
     let restored = State::restore(snapshot(&mut world.state)).expect("a snapshot can be restored");
     let told = |state: &State| -> Vec<record::RunLogEntry> {
         state.node_records(run).expect("it is not archived").collect()
@@ -361,7 +361,7 @@ fn a_restored_state_gives_the_same_run_log() {
                 _ => world.end(fence, Ending::Succeeded, &writes),
             }
             if chance.is(10) {
-                check_told_alike(&mut world, run, seed);
+                check_same_run_log(&mut world, run, seed);
             }
             if world.running.is_empty()
                 && let Some(deadline) = world.state.next_deadline()
@@ -370,7 +370,7 @@ fn a_restored_state_gives_the_same_run_log() {
                 world.apply(vec![Command::Continue]);
             }
         }
-        check_told_alike(&mut world, run, seed);
+        check_same_run_log(&mut world, run, seed);
     }
 }
 
@@ -383,7 +383,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
         let run = world.submit(&graph, &GIVEN);
         for _ in 0..chance.of(12) {
             if !world.ended.contains_key(&run) {
-                happen(&mut world, &mut chance, seed);
+                random_event(&mut world, &mut chance, seed);
             }
         }
         if world.ended.contains_key(&run) {
@@ -407,7 +407,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 assert!(closes || is_first, "seed {seed}: {path} started after the cancel");
                 assert!(closes != world.cancels.contains(fence), "seed {seed}: {path}");
                 match chance.of(3) {
-                    0 if !closes => world.give_back(*fence),
+                    0 if !closes => world.return_lease(*fence),
                     1 => world.end(*fence, Ending::Failed(ExitReason::Code(1)), &[]),
                     _ => world.end(*fence, Ending::Cancelled, &[]),
                 }

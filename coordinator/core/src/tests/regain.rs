@@ -5,7 +5,7 @@ use dagmar_common::lease::Ending;
 use dagmar_common::limits::{CRASH_LIMIT, LOST_AFTER};
 use dagmar_common::record::{AttemptStatus, RunStatus};
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::leases::attempts;
 use super::world::{WORKER, World, hello, life};
 use crate::command::Command;

@@ -5,7 +5,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
 use dagmar_common::limits::{REQUEST_MEMORY, STAGE_CHUNK_BYTES};
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{Step, graph as draw, stub, task};
+use super::builder::{Step, graph as draw, stub, task};
 use super::world::World;
 use crate::ask::Reason;
 use crate::command::{Command, Payload, StagedPart};

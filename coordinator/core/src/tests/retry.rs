@@ -5,7 +5,7 @@ use dagmar_common::ids::{RunId, RunNo};
 use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::record::{Folder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
-use super::drawing::{Mode, Step, composite, graph as draw, map, stub, task};
+use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
 use super::random::{self, Chance, records, seeds};
 use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
@@ -355,7 +355,7 @@ fn a_retried_run_ends_as_if_nothing_had_failed() {
         loop {
             let mut left = if chance.is(30) { chance.of(12) } else { u64::MAX };
             while !world.ended.contains_key(&run) {
-                random::happen(&mut world, &mut chance, seed);
+                random::random_event(&mut world, &mut chance, seed);
                 left = left.saturating_sub(1);
                 if left == 0 && !world.ended.contains_key(&run) {
                     world.cancel(run);
@@ -414,7 +414,7 @@ fn a_retry_reuses_many_items_at_once() {
     assert_eq!(next.ended[&RunNo(1)], RunStatus::Succeeded);
     for (before, now) in records(&world, RunNo(1)).iter().zip(records(&next, RunNo(1))) {
         assert_eq!((&before.path, now.status), (&now.path, NodeStatus::Succeeded));
-        let is_kept = before.status == NodeStatus::Succeeded && before.path.starts_with("m.");
-        assert!(!is_kept || before.attempts == now.attempts, "{before:?} {now:?}");
+        let is_reused = before.status == NodeStatus::Succeeded && before.path.starts_with("m.");
+        assert!(!is_reused || before.attempts == now.attempts, "{before:?} {now:?}");
     }
 }

@@ -8,7 +8,7 @@ use crate::command::{Command, Payload, StagedPart};
 use crate::effect::{Refusal, Reply};
 use crate::ruleset::Ruleset;
 
-use super::drawing::{graph as draw, stub, task};
+use super::builder::{graph as draw, stub, task};
 use super::leases::ready;
 use super::world::{WORKER, World, hello};
 

@@ -5,7 +5,7 @@ use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::lease::{Ending, ExitReason};
 
-use super::drawing::{Step, graph, map, stub, task};
+use super::builder::{Step, graph, map, stub, task};
 use super::world::World;
 
 #[test]

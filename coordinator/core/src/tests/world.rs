@@ -245,7 +245,7 @@ impl World {
         self.settle();
     }
 
-    pub fn give_back(&mut self, fence: Fence) {
+    pub fn return_lease(&mut self, fence: Fence) {
         self.running.remove(&fence);
         let returned = vec![Returned::new(fence, false)];
         let incarnation = life(self.lives);

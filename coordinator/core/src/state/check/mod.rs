@@ -9,7 +9,7 @@ use dagmar_common::record::NodeStatus;
 
 use super::State;
 use super::lease::RECORDED_OUTCOMES_MAX;
-use super::node::NodeMarks;
+use super::node::NodeFlags;
 use super::timer::Due;
 use crate::schedule::Head;
 
@@ -27,8 +27,8 @@ impl State {
     /// Checks every invariant; returns the first violation.
     pub fn check(&self) -> Result<(), String> {
         holds!(self.touched.is_empty(), "runs are marked as touched between entries");
-        holds!(self.timers.is_order_true(), "the order of timers is not that of their rows");
-        holds!(self.requests.is_true(), "a request is not found by its id");
+        holds!(self.timers.is_order_consistent(), "the order of timers is not that of their rows");
+        holds!(self.requests.is_consistent(), "a request is not found by its id");
         self.check_runs()?;
         self.check_leases()?;
         for number in (0..self.workers.rows.len() as u32).map(WorkerNo) {
@@ -80,7 +80,7 @@ impl State {
             let fits = match node.status {
                 NodeStatus::Leased => lease.is_live,
                 NodeStatus::Ready => !lease.is_live,
-                NodeStatus::Waiting => !lease.is_live && node.marks.has(NodeMarks::BACKOFF),
+                NodeStatus::Waiting => !lease.is_live && node.flags.has(NodeFlags::BACKOFF),
                 _ => false,
             };
             holds!(fits, "fence {fence}: its node is {:?}", node.status);
@@ -105,7 +105,7 @@ impl State {
     fn check_worker(&self, number: WorkerNo) -> Result<(), String> {
         let worker = self.workers.get(number);
         let (mut leases, mut charged, mut recalled, mut used) = (0, 0, 0, 0);
-        let (mut previous, mut ahead, mut has_alone) = (0, 0, false);
+        let (mut previous, mut ahead, mut has_isolated) = (0, 0, false);
         let mut fence = worker.first;
         while fence != 0 {
             let Some(lease) = self.leases.live(Fence(fence)) else {
@@ -116,7 +116,7 @@ impl State {
             holds!(previous < fence, "fence {fence} stands behind {previous}");
             leases += 1;
             recalled += u32::from(lease.is_recalled);
-            has_alone |= self.schedule.classes[lease.class as usize].is_alone;
+            has_isolated |= self.schedule.classes[lease.class as usize].is_alone;
             if lease.is_charged {
                 holds!(ahead == 0, "fence {fence} is charged behind one that is not");
                 charged += 1;
@@ -128,7 +128,7 @@ impl State {
             fence = lease.next;
         }
         holds!(worker.last == previous, "its list does not end where it says");
-        holds!(!has_alone || leases == 1, "a trial that runs alone is one of {leases}");
+        holds!(!has_isolated || leases == 1, "a trial that runs alone is one of {leases}");
         let counted = (leases, charged, recalled, used, ahead);
         let written = (worker.leases, worker.charged, worker.recalled, worker.used, worker.ahead);
         holds!(counted == written, "{written:?} is written and {counted:?} is true");
@@ -181,19 +181,20 @@ impl State {
         if !self.schedule.is_free(class, self.log_time()) {
             return None;
         }
-        let wanted = &self.schedule.classes[class as usize];
+        let required = &self.schedule.classes[class as usize];
         let mut workers = (0..).map(WorkerNo).zip(&self.workers.rows);
-        let is_avoided =
-            |number| self.schedule.recheck_at.is_some() && self.schedule.fresh.contains(&number);
+        let is_avoided = |number| {
+            self.schedule.recheck_at.is_some() && self.schedule.candidates.contains(&number)
+        };
         let idle = workers.find(|(number, worker)| {
-            worker.takes_work(self.reign)
+            worker.is_schedulable(self.leader_epoch)
                 && !is_avoided(*number)
                 && worker.ahead == 0
-                && wanted.fits(worker)
-                && wanted.has_time(worker, self.log_time())
-                && wanted.room(worker) > 0
+                && required.fits(worker)
+                && required.has_time(worker, self.log_time())
+                && required.free_slots(worker) > 0
                 && worker.leases < self.ruleset.worker_leases
-                && self.is_compatible(worker, wanted)
+                && self.is_compatible(worker, required)
                 && worker.reserved_for.is_none_or(|reserved| reserved == class)
         });
         idle.map(|(number, _)| number)

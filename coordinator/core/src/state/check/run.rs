@@ -6,7 +6,7 @@ use dagmar_common::record::{Counts, NodeStatus};
 use super::holds;
 use crate::state::frame::FrameRow;
 use crate::state::group::Phase;
-use crate::state::node::{NONE, NodeMarks};
+use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::RunRow;
 
 impl RunRow {
@@ -86,7 +86,7 @@ impl RunRow {
                 holds!(decided, "{name} in frame {number} went ahead of its edges");
             }
             let is_backoff =
-                node.status == NodeStatus::Waiting && node.marks.has(NodeMarks::BACKOFF);
+                node.status == NodeStatus::Waiting && node.flags.has(NodeFlags::BACKOFF);
             own.backoffs += u32::from(is_backoff);
             match section.kind(no) {
                 NodeKind::Success | NodeKind::Fail => continue,
@@ -180,7 +180,7 @@ impl RunRow {
             for frame in &group.again {
                 sum.waiting += self.graph.steps[self.body(group, *frame).0 as usize];
             }
-            let steps = self.steps_ahead(group);
+            let steps = self.unopened_steps(group);
             match (group.is_cut(), group.is_halted) {
                 (true, true) => sum.skipped += steps,
                 (true, false) => sum.cancelled += steps,

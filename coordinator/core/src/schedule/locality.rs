@@ -33,38 +33,44 @@ type Input = (u64, u64);
 
 impl State {
     /// Records the large files that a worker produced.
-    pub(crate) fn note_made(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
-        if !self.has_choice()
+    pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
+        if !self.has_several_workers()
             || !outputs.iter().any(|output| OutputKind::File.matches(&output.name))
         {
             return;
         }
         let files = outputs.iter().filter_map(|it| large(&DataFile::read(&it.name, &it.value)?));
         let files: Vec<Input> = files.collect();
-        self.note_holder(worker, &files, self.last_applied);
+        self.record_holder(worker, &files, self.last_applied);
     }
 
     /// Among the workers with capacity that the trial does not avoid, chooses the one with the most
     /// bytes of its inputs. None if no worker has any.
-    pub(super) fn nearest(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
-        if !self.has_choice() || self.holders.is_empty() {
+    pub(super) fn best_by_locality(&mut self, trial: ReadyTrial, class: u32) -> Option<WorkerNo> {
+        if !self.has_several_workers() || self.holders.is_empty() {
             return None;
         }
         let run = self.runs.get(trial.slot);
         let inputs = inputs(run, trial.row);
         let held = self.held_bytes(&inputs, self.last_applied).into_iter();
-        let with_room = held.filter(|(worker, _)| {
-            self.room_at(class, *worker, false).is_some()
+        let available = held.filter(|(worker, _)| {
+            self.capacity_at(class, *worker, false).is_some()
                 && self.avoids(run, trial.row, class, *worker).is_none()
         });
-        let (nearest, _) = with_room.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
+        let (best_by_locality, _) =
+            available.max_by_key(|(worker, bytes)| (*bytes, Reverse(*worker)))?;
         // By the next entry the worker will have fetched the others, too.
-        self.note_holder(nearest, &inputs, LogIndex(self.last_applied.0 + 1));
-        Some(nearest)
+        self.record_holder(best_by_locality, &inputs, LogIndex(self.last_applied.0 + 1));
+        Some(best_by_locality)
     }
 
     /// The bytes of a trial's inputs that its worker had when the trial was granted.
-    pub(crate) fn was_near(&self, run: &RunRow, row: u32, lease: (WorkerNo, LogIndex)) -> u64 {
+    pub(crate) fn local_input_bytes(
+        &self,
+        run: &RunRow,
+        row: u32,
+        lease: (WorkerNo, LogIndex),
+    ) -> u64 {
         match self.holders.is_empty() {
             true => 0,
             false => {
@@ -75,7 +81,7 @@ impl State {
     }
 
     /// Whether there is a choice between workers.
-    fn has_choice(&self) -> bool {
+    fn has_several_workers(&self) -> bool {
         self.workers.rows.len() > 1
     }
 
@@ -91,7 +97,7 @@ impl State {
         held
     }
 
-    fn note_holder(&mut self, worker: WorkerNo, files: &[Input], since: LogIndex) {
+    fn record_holder(&mut self, worker: WorkerNo, files: &[Input], since: LogIndex) {
         for (file, _) in files {
             let holders = self.holders.entry(*file).or_default();
             if holders.iter().any(|(known, _)| *known == worker) {

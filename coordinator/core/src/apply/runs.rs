@@ -1,4 +1,4 @@
-//! Cancelling, pausing and resuming runs.
+//! Commands that control a run: cancel, pause, resume and archive.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use dagmar_common::ids::{Digest, RequestId, RunId};
 use crate::effect::{Refusal, Reply};
 use crate::rules::EntryContext;
 use crate::state::run::{AgendaItem, StopReason};
-use crate::state::{RunPlace, State};
+use crate::state::{RunLocation, State};
 
 impl State {
     pub(super) fn cancel(
@@ -27,9 +27,9 @@ impl State {
             let is_second = row.stop.is_some();
             if !is_second {
                 state.stop(slot, StopReason::Cancelled { reason: reason.into() });
-            } else if !row.graph.closings.is_empty() && !row.ends_now {
+            } else if !row.graph.closings.is_empty() && !row.is_force_cancelled {
                 // Closing steps survive the first cancel and end with the second.
-                state.runs.get_mut(slot).ends_now = true;
+                state.runs.get_mut(slot).is_force_cancelled = true;
                 state.sweep(slot);
             }
             Reply::Done
@@ -60,8 +60,8 @@ impl State {
         let ended = |status| Err(Refusal::RunEnded { run: run.clone(), status });
         match self.runs.by_id.get(run) {
             None => Err(Refusal::NoSuchRun { run: run.clone() }),
-            Some(RunPlace::Archived(place)) => ended(self.runs.summaries.get(*place).status),
-            Some(RunPlace::Live(slot)) => match self.runs.get(*slot) {
+            Some(RunLocation::Archived(index)) => ended(self.runs.summaries.get(*index).status),
+            Some(RunLocation::Live(slot)) => match self.runs.get(*slot) {
                 row if row.is_live() => Ok(*slot),
                 row => ended(row.status),
             },
@@ -86,6 +86,32 @@ impl State {
         if !run.is_touched {
             run.is_touched = true;
             self.touched.push(slot);
+        }
+    }
+
+    pub(super) fn archived(&mut self, run: &RunId) -> Reply {
+        match self.runs.by_id.get(run) {
+            None => Reply::Refused(Refusal::NoSuchRun { run: run.clone() }),
+            Some(RunLocation::Archived(_)) => Reply::Done,
+            Some(RunLocation::Live(slot)) if self.runs.get(*slot).is_live() => Reply::Dropped,
+            Some(RunLocation::Live(slot)) => {
+                let slot = *slot;
+                self.touched.retain(|touched| *touched != slot);
+                self.leave_classes(slot);
+                self.runs.archive(slot);
+                Reply::Done
+            }
+        }
+    }
+
+    /// Removes the run from every scheduling class.
+    pub(super) fn leave_classes(&mut self, slot: u32) {
+        let run = self.runs.get_mut(slot);
+        for queue in &mut run.queues {
+            if let Some(leases) = queue.key.take() {
+                let head = crate::schedule::Head { leases, run: run.number, slot };
+                self.schedule.classes[queue.class as usize].waiting.remove(&head);
+            }
         }
     }
 }

@@ -4,7 +4,7 @@ use dagmar_common::data::DataFile;
 use dagmar_common::ids::{Digest, RunNo, WorkerId};
 use dagmar_common::lease::Ending;
 
-use super::drawing::{graph, task};
+use super::builder::{graph, task};
 use super::world::{World, hello, outcome};
 use crate::ask::Reason;
 use crate::command::Command;

@@ -9,7 +9,7 @@ use dagmar_common::lease::{Returned, ToWorker};
 use dagmar_common::limits::{HEARTBEAT_EVERY, HEARTBEATS_LATE, HELLO_BACK_WITHIN};
 
 use super::facts::{Facts, WorkerFacts};
-use super::known::KnownWorker;
+use super::known_worker::KnownWorker;
 use super::session::{Phase, Session};
 use super::{CloseReason, Leader, LeaderOutput};
 use crate::command::Command;
@@ -23,9 +23,9 @@ impl Leader {
         for stream in heartbeats {
             let Some(session) = self.sessions.get_mut(&stream) else { continue };
             let settled = session.beats.iter().rposition(|beat| self.rounds.is_settled(beat.1));
-            let Some(place) = settled else { continue };
-            let (number, _) = session.beats[place];
-            session.beats.drain(..=place);
+            let Some(index) = settled else { continue };
+            let (number, _) = session.beats[index];
+            session.beats.drain(..=index);
             if session.beats.is_empty() {
                 self.heartbeats.remove(&stream);
             }
@@ -35,7 +35,7 @@ impl Leader {
             let ends = known.is_none_or(|known| known.ending > 0);
             let is_ready = ready == Some(answered.number);
             if self.is_up && is_ready && !ends {
-                session.say(ToWorker::HeartbeatAcknowledged { number });
+                session.enqueue_message(ToWorker::HeartbeatAcknowledged { number });
                 self.to_flush.insert(stream);
             }
         }
@@ -49,7 +49,7 @@ impl Leader {
         for worker in state.workers() {
             match worker.ready {
                 Some(_) => self.check_ready(&worker, out),
-                None => self.check_away(&worker, out),
+                None => self.check_disconnected(&worker, out),
             }
         }
         self.close_silent(state, out);
@@ -68,7 +68,7 @@ impl Leader {
         let live = self.current_stream(worker.id).and_then(|stream| self.sessions.get(&stream));
         let live = live
             .filter(|live| live.answered().is_some_and(|answered| answered.number == session))
-            .map(|live| live.heard + HEARTBEATS_LATE);
+            .map(|live| live.last_heard + HEARTBEATS_LATE);
         let until = live.or(disconnected.map(|at| at + HELLO_BACK_WITHIN));
         match until {
             Some(until) if self.now.boot < until => self.next_check = self.next_check.min(until),
@@ -90,15 +90,16 @@ impl Leader {
         }
     }
 
-    fn check_away(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
+    fn check_disconnected(&mut self, worker: &WorkerFacts, out: &mut Vec<LeaderOutput>) {
         let is_early = |at| self.now.log < at;
         if worker.lost_at.is_none_or(is_early) {
             return;
         }
         // A worker with a live stream is about to be ready again, and keeps its leases.
-        let is_here = self.has_pending_hello(worker) || self.current_stream(worker.id).is_some();
+        let is_connected =
+            self.has_pending_hello(worker) || self.current_stream(worker.id).is_some();
         let known = self.workers.entry(worker.id).or_default();
-        if is_here || known.is_busy() {
+        if is_connected || known.is_busy() {
             return;
         }
         let started = known.begun.fences().collect();
@@ -108,23 +109,23 @@ impl Leader {
 
     /// Whether a hello of this worker waits for its answer.
     fn has_pending_hello(&self, worker: &WorkerFacts) -> bool {
-        let greets = |stream: &StreamNo| {
+        let has_hello = |stream: &StreamNo| {
             let session = self.sessions.get(stream).filter(|one| one.answered().is_none());
             session.and_then(Session::worker) == Some((worker.id, worker.incarnation))
         };
-        self.workers.get(&worker.id).is_some_and(|known| known.streams.iter().any(greets))
+        self.workers.get(&worker.id).is_some_and(|known| known.streams.iter().any(has_hello))
     }
 
     /// Closes silent streams, except ready sessions, which are suspended first, and those whose
     /// hello waits for an answer: that worker gives up by itself.
     fn close_silent(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
-        let late = |session: &Session| self.now.boot >= session.heard + HEARTBEATS_LATE;
+        let late = |session: &Session| self.now.boot >= session.last_heard + HEARTBEATS_LATE;
         let is_ready = |worker: WorkerId, number| {
             state.worker(worker).is_some_and(|facts| facts.ready == Some(number))
         };
         let is_silent = |session: &Session| match &session.phase {
             Phase::Open => late(session),
-            Phase::Greeted(_) => false,
+            Phase::HelloReceived(_) => false,
             Phase::Answered(answered) => {
                 late(session) && !is_ready(answered.worker, answered.number)
             }
@@ -177,8 +178,8 @@ impl Leader {
     /// Panics if an invariant between two turns is broken.
     pub fn check(&self) {
         for (stream, session) in &self.sessions {
-            let greeted = matches!(session.phase, Phase::Greeted(_));
-            assert_eq!(greeted, self.hellos.contains(stream), "greeted {stream}");
+            let hello_received = matches!(session.phase, Phase::HelloReceived(_));
+            assert_eq!(hello_received, self.hellos.contains(stream), "greeted {stream}");
             let reports =
                 session.answered().is_some_and(|one| !one.is_stale && !one.is_ready_proposed);
             assert_eq!(reports, self.not_ready.contains(stream), "not_ready {stream}");

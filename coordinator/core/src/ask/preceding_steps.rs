@@ -9,19 +9,19 @@ use dagmar_common::value::Value;
 
 use super::records::Source;
 use crate::rules::items;
-use crate::state::frame::FrameMarks;
+use crate::state::frame::FrameFlags;
 use crate::state::group::GroupRow;
-use crate::state::node::{NONE, NodeMarks, PastNode};
+use crate::state::node::{NONE, NodeFlags, PastNode};
 use crate::state::run::{Context, RunRow, StopReason};
 
 /// The size in bytes of the longest list that is searched for an item.
-const SEARCHED_MAX: usize = 64 << 10;
+const SEARCHED_LIST_BYTES_MAX: usize = 64 << 10;
 
 /// Failed steps, found depth first.
 struct Failures<'a> {
     run: &'a RunRow,
     /// Each as a JSON object.
-    told: Vec<String>,
+    entries: Vec<String>,
     /// The item around the current step, as JSON.
     item: Option<String>,
 }
@@ -42,7 +42,7 @@ impl RunRow {
 
     fn before_itself(&self, row: u32) -> Option<Before> {
         let closes = self.closing(row).is_some();
-        if !closes && !self.nodes.get(row).marks.has(NodeMarks::HANDLES) {
+        if !closes && !self.nodes.get(row).flags.has(NodeFlags::HANDLES) {
             return None;
         }
         let frame = self.frames.get(self.nodes.get(row).frame);
@@ -51,22 +51,22 @@ impl RunRow {
         let is_handled = |no: NodeNo| {
             rows.edges(no).iter().any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
         };
-        let mut failures = Failures { run: self, told: Vec::new(), item: None };
+        let mut failures = Failures { run: self, entries: Vec::new(), item: None };
         for no in rows.nodes().filter(|no| closes || is_handled(*no)) {
             failures.node(source, section, no, &frame.indices);
         }
         // A later step in a handler's chain does not directly follow a failure.
-        if !closes && failures.told.is_empty() {
+        if !closes && failures.entries.is_empty() {
             return None;
         }
-        let fails = !closes || frame.marks.has(FrameMarks::FAILED_BEFORE_END);
+        let fails = !closes || frame.flags.has(FrameFlags::FAILED_BEFORE_END);
         let state = match &self.stop {
             Some(StopReason::Cancelled { .. }) => "cancelled",
             Some(StopReason::TimeLimit) => "failed",
             None if fails => "failed",
             None => "succeeded",
         };
-        Some(Before { state: state.into(), failures: Before::list(&failures.told).into() })
+        Some(Before { state: state.into(), failures: Before::list(&failures.entries).into() })
     }
 }
 
@@ -84,26 +84,26 @@ impl Context {
 impl Failures<'_> {
     fn node(&mut self, source: Source, section: SectionNo, no: NodeNo, indices: &[u32]) {
         let (run, facts) = (self.run, self.run.facts(source, no));
-        if facts.status != NodeStatus::Failed || self.told.len() == FAILURES_TOLD_MAX {
+        if facts.status != NodeStatus::Failed || self.entries.len() == FAILURES_TOLD_MAX {
             return;
         }
         let kind = run.graph.graph.section(section).kind(no);
-        let before = self.told.len();
+        let before = self.entries.len();
         if matches!(kind, NodeKind::Composite(_)) && facts.group != NONE {
             self.group(facts.group);
         }
         // A composite itself is reported only if nothing in it failed.
-        if self.told.len() == before {
-            self.tell(source, section, no, &facts, indices);
+        if self.entries.len() == before {
+            self.record(source, section, no, &facts, indices);
         }
     }
 
     fn group(&mut self, group: u32) {
         let row = self.run.groups.get(group);
         // In item order, not in order of completion.
-        for place in row.order.iter().filter(|place| **place != NONE) {
-            let past = row.past.get(*place);
-            if self.told.len() == FAILURES_TOLD_MAX {
+        for index in row.order.iter().filter(|index| **index != NONE) {
+            let past = row.past.get(*index);
+            if self.entries.len() == FAILURES_TOLD_MAX {
                 return;
             }
             let section = self.run.body(row, past.first);
@@ -122,7 +122,7 @@ impl Failures<'_> {
         }
     }
 
-    fn tell(
+    fn record(
         &mut self,
         source: Source,
         section: SectionNo,
@@ -145,13 +145,13 @@ impl Failures<'_> {
                 (earlier.reason, Some(earlier.last_lines.to_string()))
             }),
         };
-        let told = self.run.reason(source, section, no, facts, indices);
+        let text = self.run.reason(source, section, no, facts, indices);
         let reason = match reason {
-            Some(reason) if told.is_empty() => words::exit_reason(reason),
-            _ => told,
+            Some(reason) if text.is_empty() => words::exit_reason(reason),
+            _ => text,
         };
         let about = (number, &*reason, &*lines.unwrap_or_default());
-        self.told.push(Before::failure(&path, self.item.as_deref(), about));
+        self.entries.push(Before::failure(&path, self.item.as_deref(), about));
     }
 }
 
@@ -175,7 +175,7 @@ impl RunRow {
 /// The text of an item; None if the list is too long to search.
 fn item(row: &GroupRow, frame: u32) -> Option<String> {
     let list = row.items.spelled();
-    if list.len() > SEARCHED_MAX {
+    if list.len() > SEARCHED_LIST_BYTES_MAX {
         return None;
     }
     let (start, end) = items::nth(list, frame)?;

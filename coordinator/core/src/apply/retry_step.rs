@@ -9,7 +9,7 @@ use crate::command::RetryStep;
 use crate::effect::{Applied, Refusal, Reply};
 use crate::retry::{NoRetry, Plan, Planner};
 use crate::rules::EntryContext;
-use crate::rules::again::Part;
+use crate::rules::restart::Part;
 use crate::state::State;
 use dagmar_common::record::retry::RetrySelection;
 
@@ -31,7 +31,7 @@ impl State {
             if !state.runs.get(slot).agenda.is_empty() {
                 return Reply::Later;
             }
-            let (part, plan) = match state.plan_again(slot, path) {
+            let (part, plan) = match state.plan_restart(slot, path) {
                 Ok(planned) => planned,
                 Err(why) => {
                     return Reply::Refused(Refusal::StepStays { path: path.clone(), why });
@@ -42,17 +42,17 @@ impl State {
             let imported = state.runs.get_mut(slot).imported.get_or_insert_default();
             let records = records.into_iter().map(|(path, record)| (path, record.into()));
             Arc::make_mut(imported).records.extend(records);
-            state.turn(slot, entry, out).run_again(part);
+            state.turn(slot, entry, out).restart(part);
             state.enter_round(slot);
             Reply::Done
         })
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.
-    fn plan_again(&self, slot: u32, path: &str) -> Result<(Part, Plan), String> {
+    fn plan_restart(&self, slot: u32, path: &str) -> Result<(Part, Plan), String> {
         let run = self.runs.get(slot);
-        let part = run.part_around(path)?;
-        run.may_run_again(part, self.ruleset.entry_units)?;
+        let part = run.part_containing(path)?;
+        run.check_restartable(part, self.ruleset.entry_units)?;
         let wanted = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
         let mut planner = Planner::new(&run.graph.graph, wanted);
         let entries = run.part(self, part);

@@ -207,7 +207,7 @@ impl Step {
     }
 
     /// Marks the composite `fail_fast`.
-    pub fn hasty(mut self) -> Self {
+    pub fn with_fail_fast(mut self) -> Self {
         if let Kind::Composite { is_hasty, .. } | Kind::Map { is_hasty, .. } = &mut self.kind {
             *is_hasty = true;
         }

@@ -11,9 +11,9 @@ use dagmar_common::record::{Counts, NodeStatus};
 use dagmar_common::view::View;
 
 use crate::rules::RunTurn;
-use crate::state::frame::{FrameMarks, FrameRow};
+use crate::state::frame::{FrameFlags, FrameRow};
 use crate::state::group::Phase;
-use crate::state::node::{NONE, NodeMarks, NodeRow, Why};
+use crate::state::node::{EndReason, NONE, NodeFlags, NodeRow};
 use crate::state::run::{AgendaItem, RunRow};
 
 /// The outermost ended part of a run on the path to a step.
@@ -27,36 +27,36 @@ pub(crate) enum Part {
 
 impl RunRow {
     /// The part to restart in order to retry the step or item at `path`, or why there is none.
-    pub fn part_around(&self, path: &str) -> Result<Part, &'static str> {
-        const NOT_THERE: &str = "the run has no such step, or has not come to it";
+    pub fn part_containing(&self, path: &str) -> Result<Part, &'static str> {
+        const NOT_FOUND: &str = "the run has no such step, or has not come to it";
         let (mut section, mut first) = (SectionNo(0), self.frames.get(0).first);
         let mut parts = path.split('.');
         loop {
             let name = parts.next().ok_or("it has not ended")?;
-            let no = self.graph.graph.section(section).find(name).ok_or(NOT_THERE)?;
+            let no = self.graph.graph.section(section).find(name).ok_or(NOT_FOUND)?;
             let node = self.nodes.get(first + no.0);
             let Some(key) = parts.next().filter(|_| !node.status.has_ended()) else {
                 return Ok(Part::Step(first + no.0));
             };
             if self.composite_at(first + no.0).is_none() || node.link == NONE {
-                return Err(NOT_THERE);
+                return Err(NOT_FOUND);
             }
             let group = self.groups.get(node.link);
             let frames = self.composite(group).frames(key);
-            let (item, _) = frames.first().ok_or(NOT_THERE)?;
-            let is_meant = |frame: &&FrameRow| {
+            let (item, _) = frames.first().ok_or(NOT_FOUND)?;
+            let is_match = |frame: &&FrameRow| {
                 !frame.is_free() && frame.group == node.link && frame.item == *item
             };
-            match self.frames.iter().find(is_meant) {
+            match self.frames.iter().find(is_match) {
                 Some(frame) => (section, first) = (frame.section, frame.first),
-                None if group.past_from(*item).is_none() => return Err(NOT_THERE),
+                None if group.past_from(*item).is_none() => return Err(NOT_FOUND),
                 None => return Ok(Part::Item { group: node.link, item: *item }),
             }
         }
     }
 
     /// Checks that a part with at most `max_steps` steps can be restarted.
-    pub fn may_run_again(&self, part: Part, most: u32) -> Result<(), String> {
+    pub fn check_restartable(&self, part: Part, max_steps: u32) -> Result<(), String> {
         if self.stop.is_some() {
             return Err("the run is being stopped".to_owned());
         }
@@ -68,20 +68,22 @@ impl RunRow {
             Part::Item { group, item } => self.check_item(group, item)?,
         };
         // A cancel opens all items but not the composites in them, whose results would be lost.
-        if counts.succeeded > 0 && self.nests(part) {
+        if counts.succeeded > 0 && self.has_nested_composites(part) {
             return Err(
                 "a map, branch or section in it has results, which would run again".to_owned()
             );
         }
         let steps = counts.all();
-        if steps > u64::from(most) {
-            return Err(format!("it has {steps} steps, and this is possible with up to {most}"));
+        if steps > u64::from(max_steps) {
+            return Err(format!(
+                "it has {steps} steps, and this is possible with up to {max_steps}"
+            ));
         }
         Ok(())
     }
 
     /// Whether there are composites in the part.
-    fn nests(&self, part: Part) -> bool {
+    fn has_nested_composites(&self, part: Part) -> bool {
         let bodies = match part {
             Part::Item { group, item } => vec![self.body(self.groups.get(group), item)],
             Part::Step(row) => match self.composite_at(row) {
@@ -106,9 +108,12 @@ impl RunRow {
         if frame.steps_left == 0 && self.graph.closings.contains_key(&frame.section) {
             return Err("the steps that close its section have begun".to_owned());
         }
-        let begun = self.behind(row).into_iter().find(|other| *other != row && self.began(*other));
-        if let Some(begun) = begun {
-            let path = self.graph.graph.path(frame.section, frame.node(begun), &frame.indices);
+        let started = self
+            .downstream(row)
+            .into_iter()
+            .find(|other| *other != row && self.has_started(*other));
+        if let Some(started) = started {
+            let path = self.graph.graph.path(frame.section, frame.node(started), &frame.indices);
             return Err(format!("{path} has begun because it failed"));
         }
         let has_frames = matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE;
@@ -136,26 +141,26 @@ impl RunRow {
     }
 
     /// Whether a node has done anything that cannot be undone.
-    fn began(&self, row: u32) -> bool {
+    fn has_started(&self, row: u32) -> bool {
         let node = self.nodes.get(row);
-        let waits = NodeMarks(NodeMarks::BACKOFF.0 | NodeMarks::DECIDING.0);
+        let waits = NodeFlags(NodeFlags::BACKOFF.0 | NodeFlags::DECIDING.0);
         matches!(node.status, NodeStatus::Ready | NodeStatus::Leased)
-            || node.marks.has(waits)
-            || node.why == Why::Kept
+            || node.flags.has(waits)
+            || node.why == EndReason::Reused
             || node.fence != 0
             || matches!(self.kind(row), NodeKind::Composite(_)) && node.link != NONE
     }
 
     /// The node at `row` and all rows downstream of it.
-    fn behind(&self, row: u32) -> BTreeSet<u32> {
+    fn downstream(&self, row: u32) -> BTreeSet<u32> {
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = self.graph.graph.section(frame.section);
-        let (mut behind, mut open) = (BTreeSet::from([row]), vec![frame.node(row)]);
+        let (mut downstream, mut open) = (BTreeSet::from([row]), vec![frame.node(row)]);
         while let Some(no) = open.pop() {
             let targets = section.edges(no).targets.iter().copied();
-            open.extend(targets.filter(|target| behind.insert(frame.row(*target))));
+            open.extend(targets.filter(|target| downstream.insert(frame.row(*target))));
         }
-        behind
+        downstream
     }
 
     /// Counts the steps of an ended frame, including nested ones.
@@ -175,16 +180,16 @@ impl RunRow {
 }
 
 impl RunTurn<'_> {
-    pub fn run_again(&mut self, part: Part) {
+    pub fn restart(&mut self, part: Part) {
         match part {
-            Part::Step(row) => self.step_again(row),
-            Part::Item { group, item } => self.item_again(group, item),
+            Part::Step(row) => self.restart_step(row),
+            Part::Item { group, item } => self.restart_item(group, item),
         }
     }
 
-    fn step_again(&mut self, row: u32) {
-        let (frame, behind) = (self.run.nodes.get(row).frame, self.run.behind(row));
-        behind.iter().for_each(|row| self.take_back(*row));
+    fn restart_step(&mut self, row: u32) {
+        let (frame, downstream) = (self.run.nodes.get(row).frame, self.run.downstream(row));
+        downstream.iter().for_each(|row| self.reset_node(*row));
         let section = self.run.section(frame);
         let first = self.run.frames.get(frame).first;
         let fails = section.nodes().any(|no| match self.run.nodes.get(first + no.0).status {
@@ -193,14 +198,14 @@ impl RunTurn<'_> {
             _ => false,
         });
         if !fails {
-            self.run.frames.get_mut(frame).marks.clear(FrameMarks::FAILED);
+            self.run.frames.get_mut(frame).flags.clear(FrameFlags::FAILED);
         }
-        self.tell_again(frame, &behind);
+        self.replay_edges(frame, &downstream);
         self.run_node(row);
     }
 
     /// Resets a node as if none of its predecessors had ended.
-    fn take_back(&mut self, row: u32) {
+    fn reset_node(&mut self, row: u32) {
         let node = self.run.nodes.get(row);
         let (before, link, frame) = (node.status, node.link, node.frame);
         let is_composite = matches!(self.run.kind(row), NodeKind::Composite(_));
@@ -221,14 +226,14 @@ impl RunTurn<'_> {
     }
 
     /// Queues an ended item to be opened again.
-    fn item_again(&mut self, group: u32, item: u32) {
+    fn restart_item(&mut self, group: u32, item: u32) {
         let inside = self.run.counts_in(group, item);
         let has_failed = self.run.has_failed(group, item);
         let steps =
             self.run.graph.steps[self.run.body(self.run.groups.get(group), item).0 as usize];
         let row = self.run.groups.get_mut(group);
-        let place = std::mem::replace(row.order.get_mut(item), NONE);
-        let past = row.past.get_mut(place);
+        let index = std::mem::replace(row.order.get_mut(item), NONE);
+        let past = row.past.get_mut(index);
         (past.count, past.result) = (0, View::default());
         row.ended -= 1;
         row.failed -= u32::from(has_failed);

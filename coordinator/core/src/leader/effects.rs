@@ -28,32 +28,32 @@ impl Leader {
                 }
                 Effect::Recall { worker, fence } => {
                     if let Some(id) = find(worker) {
-                        self.tell_current(id, ToWorker::Recall, fence);
+                        self.send_to_current(id, ToWorker::Recall, fence);
                     }
                 }
                 Effect::Cancel { worker, fence } => {
                     if let Some(id) = find(worker) {
-                        self.tell_current(id, ToWorker::Cancel, fence);
+                        self.send_to_current(id, ToWorker::Cancel, fence);
                     }
                 }
                 Effect::Kill { worker, fence } => {
                     if let Some(id) = find(worker) {
-                        self.tell_current(id, ToWorker::Kill, fence);
+                        self.send_to_current(id, ToWorker::Kill, fence);
                     }
                 }
                 Effect::Recorded { worker, fence } => {
                     if let Some(id) = find(worker) {
-                        self.tell_all(id, ToWorker::Recorded, fence);
+                        self.send_to_all(id, ToWorker::Recorded, fence);
                     }
                 }
                 Effect::Refused { worker, fence } => {
                     if let Some(id) = find(worker) {
-                        self.tell_all(id, ToWorker::Refused, fence);
+                        self.send_to_all(id, ToWorker::Refused, fence);
                     }
                 }
                 Effect::Stale { worker } => {
                     if let Some(id) = find(worker) {
-                        self.tell_stale(id, state);
+                        self.notify_stale(id, state);
                     }
                 }
                 Effect::Event(_) | Effect::Archive { .. } | Effect::Decide { .. } => {}
@@ -78,21 +78,26 @@ impl Leader {
         // None: the same entry already ended the lease.
         let Some(start) = state.start(number, fence) else { return };
         if let Some(session) = self.sessions.get_mut(&stream) {
-            session.say_start(start);
+            session.send_start(start);
             self.to_flush.insert(stream);
         }
     }
 
-    fn tell_current(&mut self, worker: WorkerId, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
+    fn send_to_current(
+        &mut self,
+        worker: WorkerId,
+        kind: fn(Vec<Fence>) -> ToWorker,
+        fence: Fence,
+    ) {
         let Some(stream) = self.current_stream(worker) else { return };
         if let Some(session) = self.sessions.get_mut(&stream) {
-            session.say_fence(kind, fence);
+            session.send_fence(kind, fence);
             self.to_flush.insert(stream);
         }
     }
 
     /// Sends an answer to every stream of a worker: the log does not say which stream reported.
-    fn tell_all(&mut self, worker: WorkerId, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
+    fn send_to_all(&mut self, worker: WorkerId, kind: fn(Vec<Fence>) -> ToWorker, fence: Fence) {
         let Some(known) = self.workers.get(&worker) else { return };
         for stream in &known.streams {
             let Some(session) = self.sessions.get_mut(stream) else { continue };
@@ -103,7 +108,7 @@ impl Leader {
         }
     }
 
-    fn tell_stale(&mut self, worker: WorkerId, state: &impl Facts) {
+    fn notify_stale(&mut self, worker: WorkerId, state: &impl Facts) {
         let Some(facts) = state.worker(worker) else { return };
         let Some(known) = self.workers.get(&worker) else { return };
         for stream in &known.streams {
@@ -112,7 +117,7 @@ impl Leader {
             let is_over = facts.is_removed || answered.incarnation != facts.incarnation;
             if is_over && !answered.is_stale {
                 answered.is_stale = true;
-                session.say(ToWorker::Stale);
+                session.enqueue_message(ToWorker::Stale);
                 self.not_ready.remove(stream);
                 self.to_flush.insert(*stream);
             }

@@ -7,16 +7,16 @@ use dagmar_common::record::NodeStatus;
 
 use crate::effect::Effect;
 use crate::rules::RunTurn;
-use crate::state::frame::FrameMarks;
-use crate::state::node::{NONE, NodeMarks, Why};
+use crate::state::frame::FrameFlags;
+use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::AgendaItem;
 
 impl RunTurn<'_> {
     /// Marks a frame as certain to fail.
     pub(super) fn will_fail(&mut self, frame: u32) {
         let row = self.run.frames.get_mut(frame);
-        row.marks.set(FrameMarks::FAILED);
-        if !self.run.graph.may_halt || row.marks.has(FrameMarks::STOPPED) {
+        row.flags.set(FrameFlags::FAILED);
+        if !self.run.graph.may_halt || row.flags.has(FrameFlags::STOPPED) {
             return;
         }
         let (section, group, left) = (row.section, row.group, row.left);
@@ -30,18 +30,18 @@ impl RunTurn<'_> {
     /// Whether this node must not start, because its run or an enclosing section was stopped.
     pub(super) fn is_stopped(&self, row: u32) -> bool {
         let frame = self.run.nodes.get(row).frame;
-        let is_halted = self.run.frames.get(frame).marks.has(FrameMarks::STOPPED);
+        let is_halted = self.run.frames.get(frame).flags.has(FrameFlags::STOPPED);
         (self.run.stop.is_some() || is_halted) && !self.is_spared(row)
     }
 
     /// The end reason of a node for which [`RunTurn::is_stopped`] holds.
-    pub(super) fn why_stopped(&self) -> Why {
-        if self.run.stop.is_some() { Why::RunStopped } else { Why::FailFast }
+    pub(super) fn why_stopped(&self) -> EndReason {
+        if self.run.stop.is_some() { EndReason::RunStopped } else { EndReason::FailFast }
     }
 
     /// Whether the node continues after a stop: it handles a failure, or closes its section.
     pub(super) fn is_spared(&self, row: u32) -> bool {
-        let handles = self.run.nodes.get(row).marks.has(NodeMarks::HANDLES);
+        let handles = self.run.nodes.get(row).flags.has(NodeFlags::HANDLES);
         (handles && self.run.stop.is_none()) || self.closes_after_stop(row)
     }
 
@@ -63,7 +63,7 @@ impl RunTurn<'_> {
     }
 
     fn halt_frame(&mut self, frame: u32) {
-        self.run.frames.get_mut(frame).marks.set(FrameMarks::STOPPED);
+        self.run.frames.get_mut(frame).flags.set(FrameFlags::STOPPED);
         self.run.agenda.push(AgendaItem::Halt { frame, from: 0 });
     }
 
@@ -71,7 +71,7 @@ impl RunTurn<'_> {
         let mut passed = 0;
         while (frame as usize) < self.run.frames.len() {
             let row = self.run.frames.get(frame);
-            let is_stopped = row.is_free() || row.marks.has(FrameMarks::STOPPED);
+            let is_stopped = row.is_free() || row.flags.has(FrameFlags::STOPPED);
             let is_mine = row.group == group && !is_stopped;
             frame += 1;
             passed += 1;
@@ -92,9 +92,9 @@ impl RunTurn<'_> {
 
     pub(super) fn halt(&mut self, frame: u32, from: u32, end: u32) {
         let row = self.run.frames.get(frame);
-        let (first, length, marks) = (row.first, self.run.section(frame).len(), row.marks);
+        let (first, length, flags) = (row.first, self.run.section(frame).len(), row.flags);
         // The rows may have been reused by a later frame.
-        if marks.has(FrameMarks::FREE) || !marks.has(FrameMarks::STOPPED) {
+        if flags.has(FrameFlags::FREE) || !flags.has(FrameFlags::STOPPED) {
             return;
         }
         for no in from..length {
@@ -105,7 +105,7 @@ impl RunTurn<'_> {
             let node = self.run.nodes.get(first + no);
             let begins = match node.status {
                 NodeStatus::Waiting => {
-                    node.marks.has(NodeMarks::BACKOFF) || node.marks.has(NodeMarks::DECIDING)
+                    node.flags.has(NodeFlags::BACKOFF) || node.flags.has(NodeFlags::DECIDING)
                 }
                 NodeStatus::Ready | NodeStatus::Leased => true,
                 _ => false,
@@ -125,19 +125,19 @@ impl RunTurn<'_> {
             NodeStatus::Leased => self.cancel_trial(row),
             // A node with a failed attempt counts as started.
             _ if node.trials != NONE => {
-                self.end_waiting(row, NodeStatus::Cancelled, Why::FailFast);
+                self.end_waiting(row, NodeStatus::Cancelled, EndReason::FailFast);
             }
-            _ => self.end_waiting(row, NodeStatus::Skipped, Why::FailFast),
+            _ => self.end_waiting(row, NodeStatus::Skipped, EndReason::FailFast),
         }
     }
 
     /// Tells the worker of a running trial to stop it.
     pub(super) fn cancel_trial(&mut self, row: u32) {
         let node = self.run.nodes.get_mut(row);
-        if node.marks.has(NodeMarks::CANCELLING) && self.run.stop.is_none() {
+        if node.flags.has(NodeFlags::CANCELLING) && self.run.stop.is_none() {
             return;
         }
-        node.marks.set(NodeMarks::CANCELLING);
+        node.flags.set(NodeFlags::CANCELLING);
         let fence = dagmar_common::ids::Fence(node.fence);
         if let Some(lease) = self.leases.live(fence) {
             self.out.effects.push(Effect::Cancel { worker: lease.worker, fence });

@@ -70,7 +70,7 @@ impl State {
             // Another item has asked for the same section.
             return Ok(());
         }
-        let grown = run.graph.graph.grown(run.place(row), source, section)?;
+        let grown = run.graph.graph.grown(run.locate(row), source, section)?;
         let digest = Digest::of(&graph::encode(&grown));
         let graph = Arc::new(SharedGraph::new(grown, digest));
         let queues = run.queues.clone();

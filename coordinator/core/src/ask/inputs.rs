@@ -13,36 +13,42 @@ use dagmar_common::view::{Rank, View};
 #[derive(Default)]
 pub(super) struct Seen {
     /// Parameters already written to a record of this frame: name, and rank of the writer.
-    told: BTreeSet<(Arc<str>, Rank)>,
+    emitted: BTreeSet<(Arc<str>, Rank)>,
     /// Subtrees of views already written whole, by identity; they are skipped.
-    passed: BTreeSet<usize>,
+    visited: BTreeSet<usize>,
     /// Whether only one record of this frame is requested. Watchers get one on every change, so its
     /// cost must not grow with the number of parameters.
-    pub is_alone: bool,
+    pub is_single_record: bool,
 }
 
 impl Seen {
     /// Marks the outputs of a record of this frame as emitted.
-    pub fn wrote<'a>(&mut self, outputs: impl Iterator<Item = (&'a Arc<str>, Rank)>) {
-        self.told.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
+    pub fn mark_emitted<'a>(&mut self, outputs: impl Iterator<Item = (&'a Arc<str>, Rank)>) {
+        self.emitted.extend(outputs.map(|(name, rank)| (name.clone(), rank)));
     }
 
     /// Everything a step saw beyond the run's initial values. If that is too large, only what no
     /// earlier record of this frame contains, or a long chain would repeat it at every step; a
     /// single record then gets none of it. Files are included only if they match `input_patterns`.
-    pub fn by(&mut self, around: &[View], view: &View, got: &[Pattern]) -> Vec<(Arc<str>, Value)> {
-        let (mut all, mut room) = (BTreeMap::new(), ATTEMPT_SEEN_BYTES_MAX);
+    pub fn inputs(
+        &mut self,
+        around: &[View],
+        view: &View,
+        input_patterns: &[Pattern],
+    ) -> Vec<(Arc<str>, Value)> {
+        let (mut all, mut budget) = (BTreeMap::new(), ATTEMPT_SEEN_BYTES_MAX);
         let mut views = around.iter().chain([view]);
-        let is_whole = views.all(|view| gather(view, &mut all, &mut room));
-        let mut untold = BTreeMap::new();
-        if !self.is_alone {
-            self.tell(view, &mut untold);
+        let is_whole = views.all(|view| gather(view, &mut all, &mut budget));
+        let mut unemitted = BTreeMap::new();
+        if !self.is_single_record {
+            self.collect_unemitted(view, &mut unemitted);
         }
-        let mut seen = if is_whole { all } else { untold };
-        if !got.is_empty() {
+        let mut seen = if is_whole { all } else { unemitted };
+        if !input_patterns.is_empty() {
             let mut add = |name: &Arc<str>, _, value: &Value| {
                 let file = DataFile::read(name, value);
-                if file.is_some_and(|file| got.iter().any(|one| one.matches(&file.path))) {
+                if file.is_some_and(|file| input_patterns.iter().any(|one| one.matches(&file.path)))
+                {
                     seen.insert(name.clone(), value.clone());
                 }
             };
@@ -53,32 +59,32 @@ impl Seen {
 
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
     /// identity, so a view that many steps share costs once; the result does not depend on sharing.
-    fn tell(&mut self, view: &View, untold: &mut BTreeMap<Arc<str>, Value>) {
+    fn collect_unemitted(&mut self, view: &View, unemitted: &mut BTreeMap<Arc<str>, Value>) {
         let (Some(identity), Some((name, rank, value, left, right))) =
             (view.identity(), view.parts())
         else {
             return;
         };
-        if !self.passed.insert(identity) {
+        if !self.visited.insert(identity) {
             return;
         }
-        self.tell(left, untold);
-        if !OutputKind::File.matches(name) && self.told.insert((name.clone(), rank)) {
-            untold.insert(name.clone(), value.clone());
+        self.collect_unemitted(left, unemitted);
+        if !OutputKind::File.matches(name) && self.emitted.insert((name.clone(), rank)) {
+            unemitted.insert(name.clone(), value.clone());
         }
-        self.tell(right, untold);
+        self.collect_unemitted(right, unemitted);
     }
 }
 
 /// Overlays the parameters of `view` on `all`; false if they exceed the remaining budget.
-fn gather(view: &View, all: &mut BTreeMap<Arc<str>, Value>, room: &mut usize) -> bool {
+fn gather(view: &View, all: &mut BTreeMap<Arc<str>, Value>, budget: &mut usize) -> bool {
     let Some((name, _, value, left, right)) = view.parts() else { return true };
     if !OutputKind::File.matches(name) {
-        let Some(rest) = room.checked_sub(name.len() + value.spelled().len() + 1) else {
+        let Some(rest) = budget.checked_sub(name.len() + value.spelled().len() + 1) else {
             return false;
         };
-        *room = rest;
+        *budget = rest;
         all.insert(name.clone(), value.clone());
     }
-    gather(left, all, room) && gather(right, all, room)
+    gather(left, all, budget) && gather(right, all, budget)
 }

@@ -9,7 +9,7 @@ use dagmar_common::limits::LOST_AFTER;
 use dagmar_common::record::{AttemptStatus, RunStatus};
 use dagmar_common::time::Span;
 
-use super::drawing::{Step, graph, task};
+use super::builder::{Step, graph, task};
 use super::leases::{attempts, ready};
 use super::world::{WORKER, World, hello, life, outcome};
 use crate::ask::{Lack, Reason};
@@ -26,7 +26,7 @@ fn world(steps: &[Step]) -> (World, RunNo) {
 }
 
 /// The worker's daemon restarts and lists only these leases.
-pub(super) fn next_life(world: &mut World, number: u64, held: &[(Fence, HeldAs)]) {
+pub(super) fn next_incarnation(world: &mut World, number: u64, held: &[(Fence, HeldAs)]) {
     let mut hello = hello(WORKER, number, 2);
     hello.born_ready = None;
     hello.held =
@@ -63,7 +63,7 @@ fn lost(world: &mut World, started: &[Fence], unsent: &[Fence]) {
 fn an_exclusive_trial_waits_until_its_older_process_has_stopped() {
     let (mut world, _) = world(&[task("a").exclusive(), task("b")]);
     let (a, b) = (world.fence("a"), world.fence("b"));
-    next_life(&mut world, 2, &[]);
+    next_incarnation(&mut world, 2, &[]);
     assert_eq!(world.paths(), ["b"], "what is not exclusive runs again at once");
     assert!(world.fence("b") > b);
     passes(&mut world, Span(LOST_AFTER.0 - 1));
@@ -99,7 +99,7 @@ fn unstarted_leases_of_a_worker_with_intact_records_are_regranted() {
 fn an_outcome_of_the_older_process_of_an_exclusive_trial_still_counts() {
     let (mut world, run) = world(&[task("a").exclusive()]);
     let a = world.fence("a");
-    next_life(&mut world, 2, &[]);
+    next_incarnation(&mut world, 2, &[]);
     world.end(a, Ending::Succeeded, &[]);
     assert_eq!(world.answers, [(a, true)]);
     assert_eq!(world.ended.get(&run), Some(&RunStatus::Succeeded));
@@ -129,7 +129,7 @@ fn a_trial_that_may_have_run_and_is_not_idempotent_never_runs_again() {
     let steps = [task("a").once().attempts(3)];
     let (mut new_life, run) = world(&steps);
     let late = new_life.fence("a");
-    next_life(&mut new_life, 2, &[]);
+    next_incarnation(&mut new_life, 2, &[]);
     check_unknown(&new_life, run);
     new_life.end(late, Ending::Succeeded, &[]);
     assert_eq!(new_life.answers, [(late, false)], "the attempt has its end");
@@ -168,7 +168,7 @@ fn a_lease_never_sent_or_returned_unstarted_is_granted_again() {
 
     let (mut kept, _) = world(&steps);
     let fence = kept.fence("a");
-    next_life(&mut kept, 2, &[(fence, HeldAs::Running)]);
+    next_incarnation(&mut kept, 2, &[(fence, HeldAs::Running)]);
     assert_eq!(kept.fence("a"), fence, "a new life that lists it keeps it");
 }
 
@@ -206,7 +206,7 @@ fn losing_an_unstarted_lease_does_not_count_as_a_crash() {
 fn commands_of_another_incarnation_or_an_older_session_are_ignored() {
     let (mut world, _) = world(&[task("a")]);
     let a = world.fence("a");
-    next_life(&mut world, 2, &[(a, HeldAs::Running)]);
+    next_incarnation(&mut world, 2, &[(a, HeldAs::Running)]);
     // A stale incarnation, copied with its disk, returns what the newer one runs.
     let given = vec![Returned::new(a, false)];
     let older = Command::Returned { worker: WORKER, incarnation: life(1), returned: given.clone() };
@@ -253,7 +253,7 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     world.apply(vec![Command::Drain { worker: WORKER, is_on: true }]);
     let recall = |fence: &Fence| Effect::Recall { worker: WorkerNo(0), fence: *fence };
     assert_eq!(world.applied.effects, held.iter().map(recall).collect::<Vec<_>>());
-    world.give_back(held[1]);
+    world.return_lease(held[1]);
     world.succeed("t0", &[]);
     assert!(world.paths().is_empty());
     let Some(Reason::Needs { workers, .. }) = world.why(run, Some("t4")).into_iter().next() else {
@@ -261,7 +261,7 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     };
     assert_eq!(workers, [("w7".into(), Lack::Draining)]);
     // Only the opposite command clears a drain.
-    next_life(&mut world, 2, &[]);
+    next_incarnation(&mut world, 2, &[]);
     assert!(world.paths().is_empty());
     world.apply(vec![Command::Drain { worker: WORKER, is_on: false }]);
     world.settle();

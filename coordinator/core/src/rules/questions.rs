@@ -12,7 +12,7 @@ use dagmar_common::record::NodeStatus;
 use crate::command::Verdict;
 use crate::effect::Effect;
 use crate::rules::RunTurn;
-use crate::state::node::{NONE, NodeMarks, Why};
+use crate::state::node::{EndReason, NONE, NodeFlags};
 use crate::state::run::RunRow;
 
 impl RunRow {
@@ -21,7 +21,7 @@ impl RunRow {
         if self.graph.graph.conditions.is_empty() {
             return None;
         }
-        let (section, node) = self.place(row);
+        let (section, node) = self.locate(row);
         self.graph.graph.condition(section, node)
     }
 }
@@ -31,7 +31,7 @@ impl RunTurn<'_> {
     pub(super) fn ask(&mut self, row: u32) {
         let Some(condition) = self.run.condition(row) else { return self.start_node(row) };
         if condition.when.is_none() {
-            return self.end_node(row, NodeStatus::Skipped, Why::SwitchedOff, NONE);
+            return self.end_node(row, NodeStatus::Skipped, EndReason::Disabled, NONE);
         }
         self.ask_leader(row);
     }
@@ -44,15 +44,15 @@ impl RunTurn<'_> {
     }
 
     /// Requests the generated section or the list of the composite at `row`.
-    pub(super) fn ask_for_text(&mut self, row: u32) {
-        self.run.unread.insert(row);
+    pub(super) fn request_content(&mut self, row: u32) {
+        self.run.awaiting_content.insert(row);
         self.ask_leader(row);
     }
 
     fn ask_leader(&mut self, row: u32) {
         *self.ready_sequence += 1;
         let node = self.run.nodes.get_mut(row);
-        node.marks.set(NodeMarks::DECIDING);
+        node.flags.set(NodeFlags::DECIDING);
         node.at = *self.ready_sequence;
         self.run.deciding.insert(row);
         self.out.effects.push(Effect::Decide { run: self.run.number, node: row });
@@ -60,7 +60,7 @@ impl RunTurn<'_> {
 
     /// Applies the answer to an open question.
     pub fn decided(&mut self, row: u32, verdict: Verdict) {
-        let is_section = self.run.unread.contains(&row);
+        let is_section = self.run.awaiting_content.contains(&row);
         self.leave_deciding(row);
         match verdict {
             Verdict::Approval(decision) => {
@@ -68,48 +68,48 @@ impl RunTurn<'_> {
                     if decision.is_approved { NodeStatus::Succeeded } else { NodeStatus::Failed };
                 let path = self.path(row);
                 self.run.approvals.insert(path, decision);
-                self.end_node(row, status, Why::Decided, NONE);
+                self.end_node(row, status, EndReason::Decided, NONE);
             }
             Verdict::True | Verdict::Section(_) | Verdict::List(_) => self.start_node(row),
             Verdict::False => {
-                let why = match self.passes_over(row) {
-                    true => Why::PassedOver,
-                    false => Why::Declined,
+                let why = match self.bypasses(row) {
+                    true => EndReason::Bypassed,
+                    false => EndReason::Declined,
                 };
                 self.end_node(row, NodeStatus::Skipped, why, NONE);
             }
-            Verdict::Fault(fault) => {
+            Verdict::Fault(error) => {
                 let path = self.path(row);
-                self.run.faults.insert(path, fault);
-                let why = if is_section { Why::BadSection } else { Why::BadCondition };
+                self.run.decision_errors.insert(path, error);
+                let why = if is_section { EndReason::BadSection } else { EndReason::BadCondition };
                 self.end_node(row, NodeStatus::Failed, why, NONE);
             }
         }
     }
 
     fn path(&self, row: u32) -> Arc<str> {
-        let (section, node) = self.run.place(row);
+        let (section, node) = self.run.locate(row);
         let indices = &self.run.frames.get(self.run.nodes.get(row).frame).indices;
         self.run.graph.graph.path(section, node, indices).into()
     }
 
     /// Whether the chain continues after a node whose condition is false. A node whose condition
     /// overrides its join may not have been reached at all.
-    fn passes_over(&self, row: u32) -> bool {
-        let (section, node) = self.run.place(row);
+    fn bypasses(&self, row: u32) -> bool {
+        let (section, node) = self.run.locate(row);
         let Some(condition) = self.run.condition(row) else { return true };
-        let decides_alone = !condition.states.is_empty() || condition.closing.is_some();
+        let overrides_join = !condition.states.is_empty() || condition.closing.is_some();
         let is_head = self.run.graph.graph.section(section).is_head(node);
-        let is_reached = !is_head && self.run.nodes.get(row).marks.has(NodeMarks::TAKEN);
-        !decides_alone || is_reached
+        let is_reached = !is_head && self.run.nodes.get(row).flags.has(NodeFlags::TAKEN);
+        !overrides_join || is_reached
     }
 
     pub(super) fn leave_deciding(&mut self, row: u32) {
         self.run.deciding.remove(&row);
-        self.run.unread.remove(&row);
+        self.run.awaiting_content.remove(&row);
         self.run.awaiting_approval.remove(&row);
         let node = self.run.nodes.get_mut(row);
-        node.marks.clear(NodeMarks::DECIDING);
+        node.flags.clear(NodeFlags::DECIDING);
         node.at = 0;
     }
 }

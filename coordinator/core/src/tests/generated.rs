@@ -3,7 +3,7 @@
 use dagmar_common::graph::{CompositeMode, Graph, SecretSource};
 use dagmar_common::record::RunStatus;
 
-use super::drawing::{Mode, Step, composite, graph, map, task};
+use super::builder::{Mode, Step, composite, graph, map, task};
 use super::world::World;
 use crate::ask::Asked;
 use crate::command::Command;

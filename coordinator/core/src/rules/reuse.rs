@@ -7,22 +7,22 @@ use dagmar_common::view::View;
 
 use crate::rules::{RunTurn, items};
 use crate::state::group::PastItems;
-use crate::state::node::{NONE, PastNode, Why};
+use crate::state::node::{EndReason, NONE, PastNode};
 
 impl RunTurn<'_> {
     /// The imported record whose result a task, approval or stub reuses.
-    pub(super) fn kept(&self, row: u32) -> Option<NodeRecord> {
-        let may_keep: fn(NodeStatus) -> bool = match self.run.kind(row) {
+    pub(super) fn reusable_record(&self, row: u32) -> Option<NodeRecord> {
+        let may_reuse: fn(NodeStatus) -> bool = match self.run.kind(row) {
             NodeKind::Task(_) => NodeStatus::has_ended,
             NodeKind::Approval(_) | NodeKind::Stub => |status| status == NodeStatus::Succeeded,
             _ => return None,
         };
-        self.run.imported_at(row).filter(|record| may_keep(record.status))
+        self.run.imported_at(row).filter(|record| may_reuse(record.status))
     }
 
     /// Reuses the next items of a map as one range, if they ended identically in an earlier
     /// generation. Returns false if the next item must be opened.
-    pub(super) fn keep_alike(&mut self, group: u32) -> bool {
+    pub(super) fn reuse_item_range(&mut self, group: u32) -> bool {
         let row = self.run.groups.get(group);
         let Some(imported) = &self.run.imported else { return false };
         let (next, left) = (row.next, row.count.saturating_sub(row.next));
@@ -44,8 +44,8 @@ impl RunTurn<'_> {
         let section = graph.graph.section(section);
         for no in section.nodes() {
             let (status, why) = match section.kind(no).is_terminal() {
-                true => (NodeStatus::Skipped, Why::NotReached),
-                false => (NodeStatus::Succeeded, Why::Kept),
+                true => (NodeStatus::Skipped, EndReason::NotReached),
+                false => (NodeStatus::Succeeded, EndReason::Reused),
             };
             let (cause, trials, group) = (NONE, NONE, NONE);
             self.run.past.push(PastNode { status, why, cause, trials, group, ended });
@@ -53,8 +53,8 @@ impl RunTurn<'_> {
         let (is_special, result) = (false, View::default());
         let past = PastItems { first: next, count, block, is_special, ended, result };
         let row = self.run.groups.get_mut(group);
-        let place = row.past.push(past);
-        row.note(next, place);
+        let index = row.past.push(past);
+        row.note(next, index);
         row.next += count;
         row.ended += count;
         row.cursor = cursor;
@@ -68,7 +68,7 @@ impl RunTurn<'_> {
 
     /// Ends the node according to its record. Everything downstream is recomputed, so joins, views
     /// and map results need not be imported.
-    pub(super) fn keep(&mut self, row: u32, record: &NodeRecord) {
+    pub(super) fn reuse(&mut self, row: u32, record: &NodeRecord) {
         let outputs = record.outputs.iter().map(|(name, value)| OutputValue {
             name: name.clone(),
             value: value.clone(),
@@ -79,8 +79,8 @@ impl RunTurn<'_> {
             let own = self.own_view(row, &outputs);
             self.write(row, own);
         } else {
-            self.hand_on_files(row, &outputs);
+            self.publish_files(row, &outputs);
         }
-        self.end_node(row, record.status, Why::Kept, NONE);
+        self.end_node(row, record.status, EndReason::Reused, NONE);
     }
 }

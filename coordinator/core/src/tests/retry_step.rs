@@ -6,7 +6,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 
-use super::drawing::{Mode, Step, composite, graph as draw, map, stub, task};
+use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
 use super::random::{self, Chance, records, seeds};
 use super::retry::retried_with;
 use super::world::World;
@@ -79,8 +79,11 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
             world.cancel(RUN);
             world.play(&[], &[]);
             let after = attempts(&world);
-            let is_told = |(path, count)| after.get(path) >= Some(count);
-            assert!(before.iter().all(is_told), "{part}, room for {room}: {before:?}, {after:?}");
+            let is_cancelling = |(path, count)| after.get(path) >= Some(count);
+            assert!(
+                before.iter().all(is_cancelling),
+                "{part}, room for {room}: {before:?}, {after:?}"
+            );
         }
     }
 }
@@ -151,10 +154,10 @@ fn a_cancel_after_a_retry_loses_no_result() {
         world.settle();
         world.play(&[], &[]);
         let records = records(&world, RUN);
-        let is_kept = |it: &&NodeRecord| {
+        let is_reused = |it: &&NodeRecord| {
             it.path.ends_with(".s") && it.status == NodeStatus::Succeeded && it.attempts.len() == 1
         };
-        assert_eq!(records.iter().filter(is_kept).count(), 3, "{records:?}");
+        assert_eq!(records.iter().filter(is_reused).count(), 3, "{records:?}");
     }
 }
 
@@ -192,7 +195,7 @@ fn a_failure_with_consequences_cannot_be_retried() {
     world.cancel(RUN);
     stays(&mut world, "a", "the run is being stopped");
 
-    let mut world = begun(&[map("m", "xs", &[task("s")]).hasty(), task("o")], 1);
+    let mut world = begun(&[map("m", "xs", &[task("s")]).with_fail_fast(), task("o")], 1);
     world.fail("m.0.s");
     stays(&mut world, "m.0", "the pipeline has `fail_fast`, which stops other steps");
 
@@ -214,7 +217,7 @@ fn failures_that_are_retried_at_once_leave_no_trace() {
             |it: &NodeRecord| it.status == NodeStatus::Failed && !it.attempts.is_empty();
         loop {
             while !world.ended.contains_key(&RUN) {
-                random::happen(&mut world, &mut chance, seed);
+                random::random_event(&mut world, &mut chance, seed);
                 for failed in records(&world, RUN).into_iter().filter(has_failed) {
                     if world.ended.contains_key(&RUN) || world.retry(RUN, &failed.path).is_err() {
                         refused += 1;

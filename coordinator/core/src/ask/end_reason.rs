@@ -9,7 +9,7 @@ use dagmar_common::record::{ApprovalDecision, NodeStatus};
 
 use super::records::Source;
 use crate::state::group::GroupRow;
-use crate::state::node::{NONE, PastNode, Why};
+use crate::state::node::{EndReason, NONE, PastNode};
 use crate::state::run::RunRow;
 
 impl RunRow {
@@ -25,56 +25,60 @@ impl RunRow {
         let rows = self.graph.graph.section(section);
         let name = |cause: u32| rows.name(NodeNo(cause));
         let group = || (facts.group != NONE).then(|| self.groups.get(facts.group));
-        let fault = || {
+        let error = || {
             let path = self.graph.graph.path(section, no, indices);
-            self.faults.get(&*path).map_or("", |fault| fault)
+            self.decision_errors.get(&*path).map_or("", |error| error)
         };
         if !facts.status.has_ended() {
             return match source {
-                Source::Open { first } => self.asks_for_approval(first + no.0),
+                Source::Open { first } => self.approval_prompt(first + no.0),
                 _ => String::new(),
             };
         }
         match facts.why {
-            Why::Plain => String::new(),
-            Why::UpstreamFailed => format!("upstream failed: {}", name(facts.cause)),
-            Why::UpstreamSkipped => {
+            EndReason::Plain => String::new(),
+            EndReason::UpstreamFailed => format!("upstream failed: {}", name(facts.cause)),
+            EndReason::UpstreamSkipped => {
                 let is_cancelled =
                     self.facts(source, NodeNo(facts.cause)).status == NodeStatus::Cancelled;
                 let how = if is_cancelled { "cancelled" } else { "skipped" };
                 format!("upstream {how}: {}", name(facts.cause))
             }
-            Why::NotReached => "not reached".into(),
-            Why::CrashLimit => "crash limit".into(),
-            Why::NoParameter => self.no_parameter(rows.kind(no)),
-            Why::NotAList => match self.parameter_of(rows.kind(no)) {
+            EndReason::NotReached => "not reached".into(),
+            EndReason::CrashLimit => "crash limit".into(),
+            EndReason::NoParameter => self.no_parameter(rows.kind(no)),
+            EndReason::NotAList => match self.parameter_of(rows.kind(no)) {
                 Some(name) => format!("parameter `{name}` is not a list"),
                 None => String::new(),
             },
-            Why::RunStopped => "the run was stopped".into(),
-            Why::CancelUnconfirmed => "cancel unconfirmed".into(),
-            Why::ItemsFailed => group().map(|group| self.failed_inside(group)).unwrap_or_default(),
-            Why::NoBranch => match group() {
+            EndReason::RunStopped => "the run was stopped".into(),
+            EndReason::CancelUnconfirmed => "cancel unconfirmed".into(),
+            EndReason::ItemsFailed => {
+                group().map(|group| self.failed_inside(group)).unwrap_or_default()
+            }
+            EndReason::NoBranch => match group() {
                 Some(group) if large::text_of(&group.items).is_some() => {
                     let name = self.parameter_of(rows.kind(no)).unwrap_or_default();
-                    let most = LARGE_VALUE_BYTES >> 10;
-                    format!("`{name}` is longer than {most} KiB, too long for the name of a branch")
+                    let max_kib = LARGE_VALUE_BYTES >> 10;
+                    format!(
+                        "`{name}` is longer than {max_kib} KiB, too long for the name of a branch"
+                    )
                 }
                 Some(group) => format!("no branch for {}", shown(group.items.spelled())),
                 None => String::new(),
             },
-            Why::FailFast => "stopped by `fail_fast`".into(),
-            Why::SwitchedOff => "switched off: `enabled` is false".into(),
-            Why::PassedOver | Why::Declined => "its condition is false".into(),
-            Why::Decided => {
+            EndReason::FailFast => "stopped by `fail_fast`".into(),
+            EndReason::Disabled => "switched off: `enabled` is false".into(),
+            EndReason::Bypassed | EndReason::Declined => "its condition is false".into(),
+            EndReason::Decided => {
                 self.decision(section, no, indices).map(ToString::to_string).unwrap_or_default()
             }
-            Why::BadCondition => format!("its condition has no value: {}", fault()),
-            Why::BadSection => format!("its section cannot run: {}", fault()),
-            Why::TooLate => "it had no time left after the stop".into(),
+            EndReason::BadCondition => format!("its condition has no value: {}", error()),
+            EndReason::BadSection => format!("its section cannot run: {}", error()),
+            EndReason::ClosingTimeout => "it had no time left after the stop".into(),
             // The reason is in the imported record.
-            Why::Kept => String::new(),
-            Why::Unknown => "it may have run, and may not be started twice".into(),
+            EndReason::Reused => String::new(),
+            EndReason::Unknown => "it may have run, and may not be started twice".into(),
         }
     }
 
@@ -108,13 +112,18 @@ impl RunRow {
                 format!("no parameter `{parameter}` to choose a branch by")
             }
             CompositeMode::Nested { with, .. } => {
-                format!("not every parameter of `with` exists: {}", taken_from(with).join(", "))
+                format!(
+                    "not every parameter of `with` exists: {}",
+                    referenced_parameters(with).join(", ")
+                )
             }
-            CompositeMode::Written { parameter, with, .. } if taken_from(with).is_empty() => {
+            CompositeMode::Written { parameter, with, .. }
+                if referenced_parameters(with).is_empty() =>
+            {
                 format!("no parameter `{parameter}` with a section")
             }
             CompositeMode::Written { parameter, with, .. } => {
-                let names = taken_from(with).join(", ");
+                let names = referenced_parameters(with).join(", ");
                 format!("not all of these parameters exist: `{parameter}`, {names}")
             }
             CompositeMode::Parallel { .. } | CompositeMode::Loop { .. } => String::new(),
@@ -141,7 +150,7 @@ impl RunRow {
 }
 
 /// The parameters that a section's `with` refers to.
-fn taken_from(with: &[Given]) -> Vec<String> {
+fn referenced_parameters(with: &[Given]) -> Vec<String> {
     let from = with.iter().filter_map(|given| match given {
         Given::Parameter { from, .. } => Some(format!("`{from}`")),
         Given::Value { .. } => None,

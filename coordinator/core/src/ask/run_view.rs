@@ -1,18 +1,19 @@
-//! Read access to one run: its record, graph, counts and status.
+//! Read access to one run: its record, graph, counts, status and progress.
 
 use std::sync::Arc;
 
-use dagmar_common::graph::Graph;
-use dagmar_common::ids::{LogIndex, NodeNo, RunId, RunNo, SectionNo};
+use dagmar_common::graph::{Graph, NodeKind};
+use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, SectionNo};
 use dagmar_common::record::follow::StepProgress;
-use dagmar_common::record::{Counts, NodeRecord, RunHold, RunRecord, RunStatus, words};
+use dagmar_common::record::{Counts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus, words};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
 use super::records::Source;
 use super::{NodeRecords, RunningTrials};
+use crate::state::node::{EndReason, NONE, PastNode};
 use crate::state::run::{RunRow, StopReason};
-use crate::state::{RunPlace, State, Summary};
+use crate::state::{RunLocation, State, Summary};
 
 /// A run in the state: live, or ended and not archived yet.
 #[derive(Clone, Copy)]
@@ -32,18 +33,18 @@ impl State {
     /// Finds a run in the state by its id.
     pub fn find_run(&self, run: &RunId) -> Option<RunView<'_>> {
         match self.runs.by_id.get(run)? {
-            RunPlace::Live(slot) => {
+            RunLocation::Live(slot) => {
                 Some(RunView { state: self, run: self.runs.get(*slot), begun: None })
             }
-            RunPlace::Archived(_) => None,
+            RunLocation::Archived(_) => None,
         }
     }
 
     /// Finds the summary of an archived run.
     pub fn find_summary(&self, run: &RunId) -> Option<&Summary> {
         match self.runs.by_id.get(run)? {
-            RunPlace::Live(_) => None,
-            RunPlace::Archived(place) => Some(self.runs.summaries.get(*place)),
+            RunLocation::Live(_) => None,
+            RunLocation::Archived(index) => Some(self.runs.summaries.get(*index)),
         }
     }
 
@@ -187,4 +188,67 @@ impl<'a> RunView<'a> {
 
 fn parameters(scope: &Scope) -> Vec<(Arc<str>, Value)> {
     scope.flatten().into_iter().collect()
+}
+
+impl RunRow {
+    /// The root's steps in order of declaration.
+    pub(super) fn root_steps<'a>(
+        &'a self,
+        begun: Option<&'a RunningTrials>,
+    ) -> impl Iterator<Item = StepProgress> + use<'a> {
+        let section = self.graph.graph.root();
+        let steps = section.nodes().filter(|no| !section.kind(*no).is_terminal());
+        steps.map(move |no| self.step_progress(no, begun))
+    }
+
+    pub(super) fn root_len(&self) -> u64 {
+        let section = self.graph.graph.root();
+        section.nodes().filter(|no| !section.kind(*no).is_terminal()).count() as u64
+    }
+
+    fn step_progress(&self, no: NodeNo, begun: Option<&RunningTrials>) -> StepProgress {
+        let section = self.graph.graph.root();
+        let first = self.frames.get(0).first;
+        let node = self.nodes.get(first + no.0);
+        let (fence, facts) = (Fence(node.fence), PastNode::of(node));
+        let is_group = matches!(section.kind(no), NodeKind::Composite(_)) && facts.group != NONE;
+        let group = is_group.then(|| self.groups.get(facts.group));
+        let trial = (facts.trials != NONE).then(|| self.trials.get(facts.trials));
+        let is_leased = facts.status == NodeStatus::Leased && !is_group;
+        let runs = is_leased && begun.is_none_or(|begun| begun.has(fence));
+        let imported = self.imported(SectionNo(0), no, &[]);
+        let earlier = imported.as_ref().map_or(0, NodeRecord::last_attempt);
+        let reused = imported.filter(|_| facts.why == EndReason::Reused);
+        let own = trial.map(|trial| {
+            (earlier + u32::from(trial.number), trial.began, trial.status, trial.took)
+        });
+        let last = own.or_else(|| {
+            let last = reused.as_ref()?.attempts.last()?;
+            Some((last.number, last.began, last.status, last.took))
+        });
+        let reason = match reused {
+            Some(reused) => reused.reason,
+            None => self.reason(Source::Open { first }, SectionNo(0), no, &facts, &[]).into(),
+        };
+        StepProgress {
+            name: section.name(no).into(),
+            status: if is_leased && !runs { NodeStatus::Ready } else { facts.status },
+            // A lost attempt has the same number as the next one.
+            attempt: match last {
+                _ if runs => earlier + u32::from(node.failed) + 1,
+                last => last.map_or(0, |(number, ..)| number),
+            },
+            began: match last {
+                _ if runs => begun.and_then(|begun| begun.at(fence)),
+                last => last.map(|(_, began, ..)| began),
+            },
+            took: last
+                .filter(|(.., status, _)| facts.status.has_ended() && status.has_duration())
+                .map(|(.., took)| took),
+            frames: group.map_or(0, |group| group.frames()),
+            frames_ended: group.map_or(0, |group| group.ended.min(group.frames())),
+            counts: group.map_or_else(Counts::default, |group| group.counts),
+            reason,
+        }
+    }
 }
