@@ -97,12 +97,13 @@ fn play(bench: &mut Bench, waiting: &mut Vec<Fence>, before: u64) -> Played {
         }
         played.outcomes += waiting.len() as u64;
         played.entries += 1;
-        let command = match waiting.is_empty() {
-            true => Command::Continue,
-            false => Command::Outcomes {
+        let command = if waiting.is_empty() {
+            Command::Continue
+        } else {
+            Command::Outcomes {
                 worker: WORKER,
                 outcomes: waiting.drain(..).map(|fence| outcome(fence, 1)).collect(),
-            },
+            }
         };
         bench.apply(vec![command]);
         waiting.extend(bench.starts());

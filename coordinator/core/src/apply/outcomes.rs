@@ -37,9 +37,10 @@ impl State {
     fn outcome(&mut self, entry: EntryContext, by: WorkerNo, outcome: Outcome, out: &mut Applied) {
         let (fence, digest) = (outcome.fence, outcome.digest());
         let Some(lease) = self.leases.get(fence).cloned() else {
-            out.effects.push(match self.leases.is_recorded(fence, digest) {
-                true => Effect::Recorded { worker: by, fence },
-                false => Effect::Refused { worker: by, fence },
+            out.effects.push(if self.leases.is_recorded(fence, digest) {
+                Effect::Recorded { worker: by, fence }
+            } else {
+                Effect::Refused { worker: by, fence }
             });
             return;
         };

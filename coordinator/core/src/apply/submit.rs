@@ -66,9 +66,10 @@ impl State {
         act: impl FnOnce(&mut Self) -> Reply,
     ) -> Reply {
         if let Some(known) = self.requests.known.get(&request) {
-            return match known.content == content {
-                true => known.reply.clone(),
-                false => Reply::Refused(Refusal::RequestReused),
+            return if known.content == content {
+                known.reply.clone()
+            } else {
+                Reply::Refused(Refusal::RequestReused)
             };
         }
         let reply = act(self);

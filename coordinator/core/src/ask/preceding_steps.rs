@@ -165,9 +165,10 @@ impl RunRow {
             return None;
         }
         let row = self.groups.get(group);
-        match self.composite(row).is_map() {
-            true => item(row, *frame).map(|text| Value::from_spelled(text).bare()),
-            false => self.item_around(above, around),
+        if self.composite(row).is_map() {
+            item(row, *frame).map(|text| Value::from_spelled(text).bare())
+        } else {
+            self.item_around(above, around)
         }
     }
 }

@@ -92,9 +92,10 @@ impl State {
         Some(question(Asked::Condition {
             parameters: scope::of(row, node),
             states: condition.states.iter().map(state).collect(),
-            fails: match condition.ends_section {
-                true => fails(row, node),
-                false => needs_failure && causes_failure(row, node, section),
+            fails: if condition.ends_section {
+                fails(row, node)
+            } else {
+                needs_failure && causes_failure(row, node, section)
             },
             when,
         }))

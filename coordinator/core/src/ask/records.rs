@@ -191,9 +191,10 @@ impl Items {
         let frame = FrameRecord { path: path.into(), label: self.take_label(run), status };
         let mut block = Block::new(source, body, indices);
         let given = group.initial_values(item, composite.is_loop());
-        block.around = match given.is_empty() {
-            true => self.around.clone(),
-            false => self.around.iter().cloned().chain([given]).collect(),
+        block.around = if given.is_empty() {
+            self.around.clone()
+        } else {
+            self.around.iter().cloned().chain([given]).collect()
         };
         Next::Frame(frame, block)
     }
@@ -230,17 +231,15 @@ impl Items {
         self.next += 1;
         let group = run.groups.get(self.group);
         let list = group.items.spelled();
-        let found = match run.composite(group).is_map() {
-            true => items::next(list, self.cursor),
-            false => Some((0, list.len() as u32, 0)),
+        let found = if run.composite(group).is_map() {
+            items::next(list, self.cursor)
+        } else {
+            Some((0, list.len() as u32, 0))
         };
         let Some((start, end, after)) = found else { return Arc::default() };
         self.cursor = after;
         let item = &list[start as usize..end as usize];
-        match item.starts_with('"') {
-            true => Value::from_spelled(item).bare().into(),
-            false => item.into(),
-        }
+        if item.starts_with('"') { Value::from_spelled(item).bare().into() } else { item.into() }
     }
 }
 

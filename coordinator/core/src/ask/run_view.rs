@@ -167,10 +167,7 @@ impl<'a> RunView<'a> {
             reason,
             submitted: run.submitted,
             ended: run.ended,
-            parameters_at_end: match run.is_live() {
-                true => start.clone(),
-                false => self.parameters_at_end(),
-            },
+            parameters_at_end: if run.is_live() { start.clone() } else { self.parameters_at_end() },
             parameters_at_start: start,
             context: (*run.context.fields).clone(),
             counts: self.counts(),

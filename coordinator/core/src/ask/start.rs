@@ -22,9 +22,10 @@ impl State {
         let frame = run.frames.get(node.frame);
         let no = frame.node(row);
         let task = run.task_of(row)?;
-        let path: Arc<str> = match frame.is_root() {
-            true => run.section(node.frame).name(no).into(),
-            false => run.graph.graph.path(frame.section, no, &frame.indices).into(),
+        let path: Arc<str> = if frame.is_root() {
+            run.section(node.frame).name(no).into()
+        } else {
+            run.graph.graph.path(frame.section, no, &frame.indices).into()
         };
         let context = &run.context.fields;
         let code = context.step_snapshots.get(&*path).copied().or(context.code_snapshot);
@@ -38,9 +39,10 @@ impl State {
                 path,
                 node: no,
                 attempt: run.earlier_attempts(row) + u32::from(node.failed) + 1,
-                indices: match frame.is_root() {
-                    true => Arc::default(),
-                    false => scope::item_numbers(run, node.frame),
+                indices: if frame.is_root() {
+                    Arc::default()
+                } else {
+                    scope::item_numbers(run, node.frame)
                 },
                 maps: scope::map_names(run, node.frame),
                 granted: LogIndex(lease.granted),

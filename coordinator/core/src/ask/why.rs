@@ -501,11 +501,11 @@ pub(crate) fn find(run: &RunRow, path: &str) -> Option<Found> {
         // A composite runs only one of the sections that were generated for it.
         let mut frames = composite.frames(key).into_iter();
         let (item, body) = frames.find(|(_, body)| !composite.is_written() || *body == row.body)?;
-        let item = match composite.reducer() == Some(body) {
-            true if row.reduces => row.count - 1,
-            true => return Some(Found::Unopened { group }),
-            false => item,
-        };
+        let is_reducer = composite.reducer() == Some(body);
+        if is_reducer && !row.reduces {
+            return Some(Found::Unopened { group });
+        }
+        let item = if is_reducer { row.count - 1 } else { item };
         if item >= row.count {
             return None;
         }

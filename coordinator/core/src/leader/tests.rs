@@ -340,8 +340,8 @@ fn outcomes_of_one_turn_become_one_command_and_never_too_large_a_one() {
     let large = |fence| Outcome { last_lines: "x".repeat(60 << 10).into(), ..outcome(fence) };
     harness.send_message(1, FromWorker::Outcomes((4..=6).map(large).collect()));
     harness.check("proposes Outcomes 2, proposes Outcomes 1");
-    let memory_increase = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
-    harness.send_message(1, FromWorker::Outcomes(vec![memory_increase]));
+    let larger = Outcome { last_lines: "x".repeat(70 << 10).into(), ..outcome(7) };
+    harness.send_message(1, FromWorker::Outcomes(vec![larger]));
     harness.check("closes 1 TooMuch");
 }
 

@@ -1,5 +1,5 @@
-//! A changed graph compared with that of an earlier run: the steps that cannot keep their results,
-//! and the reasons.
+//! Compares a changed graph with that of an earlier run: which steps cannot reuse their results,
+//! and why.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,22 +13,22 @@ use dagmar_common::view::Rank;
 
 /// The changes outside of the graph.
 pub struct ExternalChanges<'a> {
-    /// The parameters that are not the same, each with its edit if it is a list in both runs.
+    /// The changed parameters, each with its edit if it is a list in both runs.
     pub given: BTreeMap<Arc<str>, Option<ListEdit>>,
     /// Whether a task in a map may read the whole list of this name, beside its item.
     pub reads_list: &'a dyn Fn(&Task, &str) -> bool,
-    /// Names what a task at a path reads and what is not the same any more, such as `file a.csv`.
+    /// Lists the changed inputs of the task at a path, such as `file a.csv`.
     pub files: &'a dyn Fn(&str, &Task) -> Vec<String>,
-    /// A stub stands for the step that the earlier run had in its place.
+    /// Whether a stub stands in for the earlier run's step of the same name.
     pub has_stand_ins: bool,
-    /// Collects what the steps of the earlier run wrote. Called only if steps have changed places.
+    /// Collects the outputs of the earlier run's steps. Called only if steps were reordered.
     pub written: &'a dyn Fn() -> Written,
 }
 
 /// The difference between two lists.
 #[derive(Clone, Debug)]
 pub struct ListEdit {
-    /// The places of the earlier list that have another item now, or none.
+    /// The indices of the earlier list whose item was replaced or removed.
     changed: BTreeSet<usize>,
     /// The items that the list has gained, or lost if negative.
     pub(super) growth: i64,
@@ -58,13 +58,13 @@ impl Written {
 pub struct Changes {
     /// Without a reason, a step that has succeeded keeps its result.
     pub(super) reasons: BTreeMap<String, Vec<String>>,
-    /// Steps that hold others, of which only some have changed.
+    /// Composites of which only some nested steps have changed.
     partly: BTreeSet<String>,
     /// Maps whose unchanged items keep their results, each with the name of its list and the edit.
     lists: BTreeMap<String, (Arc<str>, ListEdit)>,
     /// The paths of all tasks, in order of declaration.
     pub(super) tasks: Vec<String>,
-    /// Non-idempotent steps of the earlier run in sections that a step is going to write again. The
+    /// Non-idempotent steps of the earlier run in sections that will be generated again. The
     /// changed graph does not have them yet.
     pub(super) rewritten_once: BTreeSet<String>,
 }
@@ -96,9 +96,9 @@ impl Changes {
         changes
     }
 
-    /// The reasons for which a task runs again: its own, or those of a step that holds it.
+    /// Why a task runs again: its own reasons, or those of an enclosing step.
     pub(super) fn why(&self, path: &str) -> Vec<String> {
-        let mut reasons = way_to(path).filter_map(|step| self.reasons.get(step));
+        let mut reasons = self_and_ancestors(path).filter_map(|step| self.reasons.get(step));
         reasons.find(|reasons| !reasons.is_empty()).cloned().unwrap_or_default()
     }
 
@@ -116,10 +116,10 @@ impl Changes {
         self.partly.contains(&general(path))
     }
 
-    /// Whether the step, or one that holds it, has to run again, or is there no more.
+    /// Whether the step or an enclosing one must run again or was removed.
     pub(super) fn contains(&self, path: &str) -> bool {
         let general = general(path);
-        let mut steps = way_to(&general).map(|step| self.reasons.get(step));
+        let mut steps = self_and_ancestors(&general).map(|step| self.reasons.get(step));
         steps.any(|reasons| reasons.is_none_or(|reasons| !reasons.is_empty()))
             || self.has_other_item(path)
     }
@@ -129,12 +129,12 @@ impl Changes {
         self.has_other_item(path) || enclosing(path).any(|step| self.is_changed(step))
     }
 
-    /// Whether a step lies in an item that its list does not have at this place any more.
+    /// Whether a step is in an item that its list no longer has at this index.
     pub(super) fn has_other_item(&self, path: &str) -> bool {
-        let Some(place) = path.split('.').nth(1).and_then(|key| key.parse().ok()) else {
+        let Some(index) = path.split('.').nth(1).and_then(|key| key.parse().ok()) else {
             return false;
         };
-        self.list_around(&general(path)).is_some_and(|(_, edit)| edit.changed.contains(&place))
+        self.list_around(&general(path)).is_some_and(|(_, edit)| edit.changed.contains(&index))
     }
 
     /// The edited list in whose items a step lies.
@@ -149,12 +149,12 @@ pub(super) fn enclosing(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('.').step_by(2).map(|(end, _)| &path[..end])
 }
 
-fn way_to(path: &str) -> impl Iterator<Item = &str> {
+fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
     enclosing(path).chain([path])
 }
 
 struct Comparison<'a> {
-    /// That of the earlier run, and the changed one.
+    /// The earlier graph and the changed one.
     graphs: [&'a Graph; 2],
     surroundings: &'a ExternalChanges<'a>,
     written: OnceCell<Written>,
@@ -207,8 +207,8 @@ impl Comparison<'_> {
         differs
     }
 
-    /// Steps that write the same value as others and have changed places with them: the last one
-    /// counts. Returns the value of each.
+    /// Finds steps that write the same value and were reordered, which matters because the last
+    /// writer wins. Returns the value for each step.
     fn moved<'g>(
         &self,
         around: &str,
@@ -349,24 +349,23 @@ impl Comparison<'_> {
         let earlier_bodies = earlier.map_or(0, |earlier| earlier.sections().len());
         differs |= earlier_bodies != bodies.len();
         let is_same = earlier.is_some_and(|earlier| shape(&earlier.mode) == shape(&composite.mode));
-        match () {
-            () if composite.is_written() && earlier_bodies != bodies.len() => {
-                vec!["a step writes the steps in it".to_owned()]
-            }
-            () if !is_same => vec!["how it runs its steps".to_owned()],
+        if composite.is_written() && earlier_bodies != bodies.len() {
+            vec!["a step writes the steps in it".to_owned()]
+        } else if !is_same {
+            vec!["how it runs its steps".to_owned()]
+        } else if differs && composite.is_loop() {
             // Each iteration starts with the values of the one before.
-            () if differs && composite.is_loop() => vec!["the steps in it".to_owned()],
-            () => {
-                if differs {
-                    self.changes.partly.insert(path.to_owned());
-                }
-                Vec::new()
+            vec!["the steps in it".to_owned()]
+        } else {
+            if differs {
+                self.changes.partly.insert(path.to_owned());
             }
+            Vec::new()
         }
     }
 }
 
-/// Adds the steps that come after others which run again.
+/// Marks the steps downstream of those that run again.
 fn spread(
     graph: &Graph,
     number: SectionNo,
@@ -392,7 +391,7 @@ fn spread(
     }
 }
 
-/// A composite without the numbers of its sections, and without what only its speed depends on.
+/// A composite's mode without its section numbers and its concurrency limit.
 fn shape(mode: &CompositeMode) -> CompositeMode {
     let none = SectionNo(0);
     let mut mode = mode.clone();
@@ -411,7 +410,7 @@ fn shape(mode: &CompositeMode) -> CompositeMode {
     mode
 }
 
-/// A node with all that decides about it besides itself.
+/// A node with its incoming edges and its condition.
 struct Facts<'a> {
     kind: NodeKind,
     rank: Rank,

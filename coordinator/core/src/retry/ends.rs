@@ -1,4 +1,4 @@
-//! How the steps of an archived run ended, as far as a retry has to know it.
+//! How the steps of an archived run ended, as far as a retry needs to know.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(super) struct Ends {
     steps: BTreeMap<Arc<str>, End>,
     /// By the path of a composite: the keys of frames to look into.
     frames: BTreeMap<String, BTreeSet<Box<str>>>,
-    /// Paths that were asked for and did not appear yet.
+    /// Selected paths that have not appeared yet.
     unseen: BTreeSet<String>,
     /// The steps that must not run twice, by path with `*` for the numbers of frames.
     once: BTreeSet<String>,
@@ -48,7 +48,7 @@ impl Ends {
                 .map(move |node| general(&graph.path(number, node, &[])))
         });
         let mut ends = Ends { unseen: paths.clone(), once: once.collect(), ..Ends::default() };
-        paths.iter().for_each(|path| ends.note_frames(path));
+        paths.iter().for_each(|path| ends.mark_frames(path));
         ends
     }
 
@@ -66,7 +66,7 @@ impl Ends {
             RunLogEntry::Frame(frame) => {
                 self.unseen.remove(&*frame.path);
                 if frame.status != NodeStatus::Succeeded {
-                    self.note_frames(&frame.path);
+                    self.mark_frames(&frame.path);
                 }
             }
             RunLogEntry::Node(node) => self.push_node(node),
@@ -107,28 +107,28 @@ impl Ends {
             return;
         }
         let is_in_frame = node.path.contains('.');
-        if end == End::Skipped && is_in_frame && !self.is_noted(&node.path) {
+        if end == End::Skipped && is_in_frame && !self.is_marked(&node.path) {
             return;
         }
-        self.note_frames(&node.path);
+        self.mark_frames(&node.path);
         self.steps.insert(node.path.clone(), end);
     }
 
     /// Whether the frame around a step is one to look into.
-    fn is_noted(&self, path: &str) -> bool {
+    fn is_marked(&self, path: &str) -> bool {
         let Some((frame, _)) = path.rsplit_once('.') else { return true };
         let Some((composite, key)) = frame.rsplit_once('.') else { return true };
         self.frames.get(composite).is_some_and(|keys| keys.contains(key))
     }
 
     /// Notes every frame that the path leads through.
-    fn note_frames(&mut self, path: &str) {
+    fn mark_frames(&mut self, path: &str) {
         let parts: Vec<&str> = path.split('.').collect();
-        // Names of steps and keys of frames take turns.
-        for place in (1..parts.len()).step_by(2) {
-            let frames = self.frames.entry(parts[..place].join(".")).or_default();
-            if !frames.contains(parts[place]) {
-                frames.insert(parts[place].into());
+        // Names of steps and keys of frames alternate.
+        for index in (1..parts.len()).step_by(2) {
+            let frames = self.frames.entry(parts[..index].join(".")).or_default();
+            if !frames.contains(parts[index]) {
+                frames.insert(parts[index].into());
             }
         }
     }
@@ -152,7 +152,7 @@ impl Ends {
         self.frames.get(composite).into_iter().flatten().map(|key| &**key)
     }
 
-    /// A path that was asked for and is not in the run.
+    /// A selected path that is not in the run.
     pub fn unseen(&self) -> Option<String> {
         self.unseen.first().cloned()
     }

@@ -1,5 +1,5 @@
-//! Running an ended run again, as it was or with a changed graph: which steps run again, and what
-//! the next generation or a new run imports.
+//! Retrying an ended run, unchanged or with a changed graph: which steps run again, and what the
+//! next generation or a new run imports.
 
 mod changes;
 mod ends;
@@ -41,24 +41,24 @@ pub enum NoRetry {
     },
 }
 
-/// Why a step that was cancelled does not run again by itself.
+/// Why a cancelled step is not retried automatically.
 const MAY_HAVE_RUN: &str = "cancelled while it ran, and must not run twice";
 
-/// Reads the run log of an ended run for the first time, to see how its steps ended.
+/// The first pass over the run log of an ended run, which finds how its steps ended.
 #[derive(Debug)]
 pub struct Planner<'a> {
     graph: &'a Graph,
-    wanted: RetrySelection,
+    selection: RetrySelection,
     ends: Ends,
     changes: Option<Changes>,
-    /// The run whose results a new run takes.
+    /// The run whose results a new run reuses.
     source: Option<RunId>,
 }
 
 /// The steps that run again.
 #[derive(Debug, Default)]
-struct Again {
-    /// Steps, composites and items, by dot path. All that lies inside of them runs again.
+struct RerunSet {
+    /// Steps, composites and items, by dot path. Everything nested in them runs again.
     paths: BTreeSet<Arc<str>>,
     /// The items in which something runs again, by the path of their composite.
     items: BTreeSet<(Arc<str>, u32)>,
@@ -73,10 +73,10 @@ struct Again {
     protected: BTreeSet<Arc<str>>,
 }
 
-/// A plan of what runs again. Reads the run log for the second time, and collects what to import.
+/// A retry plan. It makes the second pass over the run log, and collects what to import.
 #[derive(Debug, Default)]
 pub struct Plan {
-    again: Again,
+    again: RerunSet,
     /// By path; items that ended alike and keep their results share one record.
     steps: BTreeMap<Arc<str>, Vec<u8>>,
     kept: u64,
@@ -86,16 +86,16 @@ pub struct Plan {
     is_empty: bool,
     summary: Summary,
     /// By the path of the step without numbers of frames, and the name of the file: the newest one.
-    files: BTreeMap<(String, Arc<str>), HandedOn>,
+    files: BTreeMap<(String, Arc<str>), OutputFile>,
     /// The steps that run again, by path without numbers of frames.
     reruns: BTreeSet<String>,
     /// The blobs of kept results, each with its step and the name of the output.
     blobs: BTreeMap<Digest, (Arc<str>, Arc<str>)>,
 }
 
-/// A file that a kept step has handed on.
+/// An output file of a reused step.
 #[derive(Debug)]
-struct HandedOn {
+struct OutputFile {
     ended: Option<LogIndex>,
     by: Arc<str>,
     file: DataFile,
@@ -114,15 +114,15 @@ fn encode(node: NodeRecord) -> Vec<u8> {
 }
 
 impl<'a> Planner<'a> {
-    pub fn new(graph: &'a Graph, wanted: RetrySelection) -> Self {
+    pub fn new(graph: &'a Graph, selection: RetrySelection) -> Self {
         let none = BTreeSet::new();
-        let ends = Ends::watching(graph, wanted.named().unwrap_or(&none));
-        Planner { graph, wanted, ends, changes: None, source: None }
+        let ends = Ends::watching(graph, selection.named().unwrap_or(&none));
+        Planner { graph, selection, ends, changes: None, source: None }
     }
 
     /// Plans the next generation of a run, in which changed steps run besides the selected ones.
-    pub fn with_changes(graph: &'a Graph, wanted: RetrySelection, changes: Changes) -> Self {
-        let mut planner = Planner::new(graph, wanted);
+    pub fn with_changes(graph: &'a Graph, selection: RetrySelection, changes: Changes) -> Self {
+        let mut planner = Planner::new(graph, selection);
         planner.ends.add_non_idempotent(&changes.rewritten_once);
         Planner { changes: Some(changes), ..planner }
     }
@@ -147,20 +147,20 @@ impl<'a> Planner<'a> {
             let step = changes::enclosing(path).last().filter(|_| path.split('.').count() % 2 == 0);
             self.changes.as_ref().is_some_and(|changes| !changes.has(step.unwrap_or(path)))
         };
-        if let Some(path) = self.wanted.named().into_iter().flatten().find(is_removed) {
+        if let Some(path) = self.selection.named().into_iter().flatten().find(is_removed) {
             return Err(NoRetry::NoSuchStep { path: path.clone() });
         }
-        let again = plan::again(self.graph, &self.wanted, &self.ends, self.changes.as_ref());
+        let again = plan::again(self.graph, &self.selection, &self.ends, self.changes.as_ref());
         let is_empty = again.is_none();
         if is_empty && self.changes.is_none() {
             return Err(NoRetry::NothingToRun);
         }
-        let mut again = Again { changes: self.changes, ..again.unwrap_or_default() };
+        let mut again = RerunSet { changes: self.changes, ..again.unwrap_or_default() };
         again.items = again.paths.iter().flat_map(|path| items_around(path)).collect();
-        for path in self.ends.done_once().filter(|path| !self.wanted.names(path)) {
+        for path in self.ends.done_once().filter(|path| !self.selection.names(path)) {
             again.protect(path)?;
         }
-        let (source, selection) = (self.source, self.wanted);
+        let (source, selection) = (self.source, self.selection);
         Ok(Plan { again, source, selection, is_empty, ..Plan::default() })
     }
 }
@@ -174,7 +174,7 @@ fn items_around(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
     })
 }
 
-impl Again {
+impl RerunSet {
     /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
     /// from scratch, because the step may then stand for another item.
     fn protect(&mut self, path: &Arc<str>) -> Result<(), NoRetry> {
@@ -194,8 +194,8 @@ impl Again {
 
     /// Whether something runs again in items that ended alike.
     fn is_in(&self, alike: &Alike) -> bool {
-        let place = |item| (alike.composite.clone(), item);
-        let mut items = self.items.range(place(alike.first)..place(alike.first + alike.count));
+        let key = |item| (alike.composite.clone(), item);
+        let mut items = self.items.range(key(alike.first)..key(alike.first + alike.count));
         items.next().is_some()
             || self.loops.contains_key(&alike.composite)
             || self.contains(&alike.composite)
@@ -239,7 +239,7 @@ impl Plan {
         })
     }
 
-    /// Whether each of the items succeeded without leaving anything, and stays as it is.
+    /// Whether all the items succeeded without outputs and are not retried.
     fn keeps_all(&self, alike: &Alike) -> bool {
         let is_plain =
             |node: &NodeRecord| node.status == NodeStatus::Succeeded && node.outputs.is_empty();
@@ -280,7 +280,7 @@ impl Plan {
     }
 
     /// Keeps the result of a step that does not run again, and the attempts of every step. Skipped
-    /// steps are decided anew, and so are stubs and composites, which have no attempts.
+    /// steps are evaluated again, as are stubs and composites, which have no attempts.
     fn import(&mut self, mut node: NodeRecord) -> Result<(), Unreadable> {
         let runs_again = self.again.contains(&node.path);
         if self.again.changes.as_ref().is_some_and(|changes| !changes.has(&node.path)) {
@@ -289,7 +289,7 @@ impl Plan {
         if runs_again {
             self.reruns.insert(general(&node.path));
         } else if node.status == NodeStatus::Succeeded {
-            self.note_files(&node);
+            self.record_files(&node);
         }
         if node.status == NodeStatus::Cancelled && !node.attempts.is_empty() && !runs_again {
             node.status = NodeStatus::Failed;
@@ -297,9 +297,10 @@ impl Plan {
         }
         let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
         let is_reused = has_result && !runs_again;
-        let is_taken = node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
+        let is_cache_hit =
+            node.outputs.iter().any(|(name, _)| OutputKind::CacheStatus.matches(name));
         if node.attempts.is_empty()
-            && !(is_reused && (node.status == NodeStatus::Failed || is_taken))
+            && !(is_reused && (node.status == NodeStatus::Failed || is_cache_hit))
         {
             return Ok(());
         }
@@ -328,14 +329,14 @@ impl Plan {
         Ok(())
     }
 
-    fn note_files(&mut self, node: &NodeRecord) {
+    fn record_files(&mut self, node: &NodeRecord) {
         let files = node.outputs.iter().filter_map(|(name, value)| DataFile::read(name, value));
         for file in files.filter(|file| file.is_stored && !is_object(&file.path)) {
-            let place = (general(&node.path), file.path.clone());
-            let is_newest = self.files.get(&place).is_none_or(|known| known.ended <= node.ended);
+            let key = (general(&node.path), file.path.clone());
+            let is_newest = self.files.get(&key).is_none_or(|known| known.ended <= node.ended);
             if is_newest {
                 let (ended, by) = (node.ended, node.path.clone());
-                self.files.insert(place, HandedOn { ended, by, file });
+                self.files.insert(key, OutputFile { ended, by, file });
             }
         }
     }
@@ -358,8 +359,8 @@ impl Plan {
         self.is_empty
     }
 
-    /// The files that kept steps have handed on, with the path of each step. A later one takes the
-    /// place of an earlier one.
+    /// The output files of reused steps, each with its step's path. Later ones replace earlier
+    /// ones.
     pub fn files(&self) -> Vec<(&str, &DataFile)> {
         let mut files: Vec<_> = self.files.values().collect();
         files.sort_by_key(|one| one.ended);
@@ -402,7 +403,7 @@ impl Plan {
         Ok(nodes)
     }
 
-    /// The same steps for a coordinator elsewhere, which has none of their output.
+    /// The same steps for another coordinator, which has none of their logs.
     pub fn transferred(&self, generation: u32) -> Result<TransferredSteps, Unreadable> {
         let mut steps = self.nodes()?;
         let attempts = steps.iter_mut().flat_map(|node| &mut node.attempts);

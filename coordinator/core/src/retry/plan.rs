@@ -8,12 +8,11 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_common::record::NodeStatus;
 
 use super::ends::{End, Ends};
-use super::{Again, Changes};
+use super::{Changes, RerunSet};
 use crate::rules::behind_fail;
 use dagmar_common::record::retry::RetrySelection;
 
-/// Steps that are causes by themselves, besides those that were asked for by name. Cancelled steps
-/// always are.
+/// Which steps are retried besides those selected by name. Cancelled steps always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Causes {
     Cancelled,
@@ -26,24 +25,24 @@ struct Search<'a> {
     ends: &'a Ends,
     named: BTreeSet<&'a str>,
     changes: Option<&'a Changes>,
-    again: Again,
+    again: RerunSet,
 }
 
-/// Returns what runs again; None if nothing is left to run, not even an item that never began.
+/// Returns what runs again; None if nothing is left to run, not even an unstarted item.
 pub(super) fn again(
     graph: &Graph,
-    wanted: &RetrySelection,
+    selection: &RetrySelection,
     ends: &Ends,
     changes: Option<&Changes>,
-) -> Option<Again> {
-    let (causes, named) = match wanted {
+) -> Option<RerunSet> {
+    let (causes, named) = match selection {
         RetrySelection::Failed => (Causes::Failed, BTreeSet::new()),
         RetrySelection::AllFailed => (Causes::AllFailed, BTreeSet::new()),
         RetrySelection::Named(paths) => {
             (Causes::Cancelled, paths.iter().map(String::as_str).collect())
         }
     };
-    let mut search = Search { graph, ends, named, changes, again: Again::default() };
+    let mut search = Search { graph, ends, named, changes, again: RerunSet::default() };
     search.frame(SectionNo(0), &[], causes).then_some(search.again)
 }
 
@@ -67,7 +66,7 @@ impl Search<'_> {
                     Causes::Failed => is_unhandled(),
                     Causes::AllFailed => true,
                 },
-                // Only by name: the task may not be started twice without being asked for.
+                // Only by name: the task must not be started twice automatically.
                 End::Unknown | End::Succeeded | End::Skipped => false,
             };
             let is_changed = self.changes.is_some_and(|changes| changes.is_changed(&path));
@@ -153,7 +152,7 @@ impl Search<'_> {
         is_source
     }
 
-    /// The nearest failed steps behind each `fail` that was reached, back over taken edges.
+    /// The nearest failed steps upstream of each reached `fail`, following taken edges backwards.
     fn led_to_fail(&self, number: SectionNo, indices: &[u32]) -> BTreeSet<NodeNo> {
         let section = self.graph.section(number);
         behind_fail(section, |node| match self.ends.of(&self.graph.path(number, node, indices)) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use dagmar_common::record::compare::general;
 use dagmar_common::record::{NodeRecord, NodeStatus};
 
-use super::Again;
+use super::RerunSet;
 use super::changes::{Changes, enclosing};
 
 const NEW_ITEM: &str = "its item is new";
@@ -51,7 +51,7 @@ struct Instances {
 }
 
 impl Summary {
-    pub fn push(&mut self, node: &NodeRecord, again: &Again, is_selected: bool) {
+    pub fn push(&mut self, node: &NodeRecord, again: &RerunSet, is_selected: bool) {
         let Some(changes) = &again.changes else { return };
         let instances = self.steps.entry(general(&node.path)).or_default();
         let reason = match (node.status, again.contains(&node.path)) {
@@ -105,7 +105,7 @@ impl Summary {
     /// Whether the nearest step around `path` that the earlier run reached ends as it did then, as a
     /// conditional does that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
-        let best_by_locality = enclosing(path).filter_map(|step| self.steps.get(step)).last();
-        best_by_locality.is_some_and(|step| step.rerun + step.failed == 0)
+        let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();
+        nearest.is_some_and(|step| step.rerun + step.failed == 0)
     }
 }

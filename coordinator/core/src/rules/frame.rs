@@ -84,16 +84,10 @@ impl RunTurn<'_> {
                 if !stays && at < length {
                     self.run.agenda.push(AgendaItem::Begin { frame, from: at });
                 }
-                match runs {
-                    true => self.run_node(first + no.0),
-                    false => {
-                        self.end_node(
-                            first + no.0,
-                            NodeStatus::Skipped,
-                            EndReason::NotReached,
-                            NONE,
-                        );
-                    }
+                if runs {
+                    self.run_node(first + no.0);
+                } else {
+                    self.end_node(first + no.0, NodeStatus::Skipped, EndReason::NotReached, NONE);
                 }
                 if !stays {
                     return;

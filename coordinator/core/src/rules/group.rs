@@ -105,9 +105,10 @@ impl RunTurn<'_> {
             }
             return;
         };
-        match item == row.next {
-            true => row.next += 1,
-            false => row.again.retain(|other| *other != item),
+        if item == row.next {
+            row.next += 1;
+        } else {
+            row.again.retain(|other| *other != item);
         }
         row.open += 1;
         row.cursor = after;
@@ -516,12 +517,11 @@ impl RunRow {
     pub fn unopened_steps(&self, group: &GroupRow) -> u64 {
         let (composite, steps) = (self.composite(group), &self.graph.steps);
         let of = |frame: u32| steps[composite.body(frame).0 as usize];
-        match composite.branches().is_empty() {
-            true => {
-                let body = self.body(group, group.next);
-                u64::from(group.count - group.next) * steps[body.0 as usize]
-            }
-            false => (group.next..group.count).map(of).sum(),
+        if composite.branches().is_empty() {
+            let body = self.body(group, group.next);
+            u64::from(group.count - group.next) * steps[body.0 as usize]
+        } else {
+            (group.next..group.count).map(of).sum()
         }
     }
 }

@@ -19,10 +19,7 @@ impl RunTurn<'_> {
         let graph = self.run.graph.clone();
         let row = self.run.groups.get(group);
         let makes_lists = self.run.makes_lists(row);
-        let declared = match makes_lists {
-            true => self.declared_lists(row.composite),
-            false => Vec::new(),
-        };
+        let declared = if makes_lists { self.declared_lists(row.composite) } else { Vec::new() };
         let row = self.run.groups.get_mut(group);
         let mut merged = 0;
         while row.merge.next < row.count {

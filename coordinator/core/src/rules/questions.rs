@@ -72,10 +72,8 @@ impl RunTurn<'_> {
             }
             Verdict::True | Verdict::Section(_) | Verdict::List(_) => self.start_node(row),
             Verdict::False => {
-                let why = match self.bypasses(row) {
-                    true => EndReason::Bypassed,
-                    false => EndReason::Declined,
-                };
+                let why =
+                    if self.bypasses(row) { EndReason::Bypassed } else { EndReason::Declined };
                 self.end_node(row, NodeStatus::Skipped, why, NONE);
             }
             Verdict::Fault(error) => {

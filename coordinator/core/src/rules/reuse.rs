@@ -43,9 +43,10 @@ impl RunTurn<'_> {
         let graph = self.run.graph.clone();
         let section = graph.graph.section(section);
         for no in section.nodes() {
-            let (status, why) = match section.kind(no).is_terminal() {
-                true => (NodeStatus::Skipped, EndReason::NotReached),
-                false => (NodeStatus::Succeeded, EndReason::Reused),
+            let (status, why) = if section.kind(no).is_terminal() {
+                (NodeStatus::Skipped, EndReason::NotReached)
+            } else {
+                (NodeStatus::Succeeded, EndReason::Reused)
             };
             let (cause, trials, group) = (NONE, NONE, NONE);
             self.run.past.push(PastNode { status, why, cause, trials, group, ended });

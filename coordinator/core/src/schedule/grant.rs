@@ -204,19 +204,18 @@ impl State {
                 return false;
             }
             turn.is_ahead = true;
-            turn.left = match self.schedule.classes[turn.class as usize].is_new {
-                true => self.workers.rows.len() as u32,
-                false => self.schedule.candidates.len() as u32,
+            turn.left = if self.schedule.classes[turn.class as usize].is_new {
+                self.workers.rows.len() as u32
+            } else {
+                self.schedule.candidates.len() as u32
             };
         }
-        turn.at = match self.schedule.classes[turn.class as usize].is_new {
-            true => WorkerNo((turn.at.0 + 1) % self.workers.rows.len() as u32),
-            false => {
-                let candidates = &self.schedule.candidates;
-                let next =
-                    candidates.range(WorkerNo(turn.at.0 + 1)..).next().or(candidates.first());
-                next.copied().unwrap_or(turn.at)
-            }
+        turn.at = if self.schedule.classes[turn.class as usize].is_new {
+            WorkerNo((turn.at.0 + 1) % self.workers.rows.len() as u32)
+        } else {
+            let candidates = &self.schedule.candidates;
+            let next = candidates.range(WorkerNo(turn.at.0 + 1)..).next().or(candidates.first());
+            next.copied().unwrap_or(turn.at)
         };
         true
     }

@@ -71,12 +71,11 @@ impl State {
         row: u32,
         lease: (WorkerNo, LogIndex),
     ) -> u64 {
-        match self.holders.is_empty() {
-            true => 0,
-            false => {
-                let held = self.held_bytes(&inputs(run, row), lease.1);
-                held.get(&lease.0).copied().unwrap_or(0)
-            }
+        if self.holders.is_empty() {
+            0
+        } else {
+            let held = self.held_bytes(&inputs(run, row), lease.1);
+            held.get(&lease.0).copied().unwrap_or(0)
         }
     }
 

@@ -235,9 +235,10 @@ impl Model<'_> {
             return (Failed, Values::new());
         }
         let written = merged.into_iter().map(|(name, (values, is_list))| {
-            let value = match is_list {
-                true => format!("[{}]", values.join(", ")),
-                false => values.last().cloned().unwrap_or_default(),
+            let value = if is_list {
+                format!("[{}]", values.join(", "))
+            } else {
+                values.last().cloned().unwrap_or_default()
             };
             (name, (value, is_list))
         });
