@@ -4,7 +4,7 @@ use dagmar_common::time::BootTime;
 use dagmar_coordinator_core::command::Position;
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::stored;
-use dagmar_replica::waiters::Fate;
+use dagmar_replica::waiters::ProposalOutcome;
 use dagmar_replica::{Body, Committed};
 
 use crate::checks::Checks;
@@ -87,13 +87,13 @@ impl<T, L> Member<T, L> {
         }
         for (fate, tickets) in self.waiters.applied(term, index, !is_batch) {
             match fate {
-                Fate::Applied => {
+                ProposalOutcome::Applied => {
                     let replies = tickets.into_iter().zip(self.applied.replies.drain(..));
                     self.outputs.extend(replies.filter_map(|(ticket, reply)| {
                         Some(MemberOutput::Reply { ticket: ticket?, reply })
                     }));
                 }
-                Fate::Dropped | Fate::Unknown => self.reply_dropped(tickets),
+                ProposalOutcome::Dropped | ProposalOutcome::Unknown => self.reply_dropped(tickets),
             }
         }
         if let Some(leadership) = &mut self.leadership {

@@ -11,7 +11,7 @@ use dagmar_coordinator_core::command::{Command, Position, WorkerHello};
 use dagmar_coordinator_core::effect::{Applied, Effect, Reply};
 use dagmar_coordinator_core::leader::Leader;
 use dagmar_coordinator_core::stored::Frozen;
-use dagmar_replica::durable::Incoherent;
+use dagmar_replica::durable::InconsistentLog;
 use dagmar_replica::gate::Gate;
 use dagmar_replica::waiters::Waiters;
 use dagmar_replica::{
@@ -116,7 +116,7 @@ impl<T, L> Member<T, L> {
         recovered: Recovered,
         state: State,
         now: Now,
-    ) -> Result<Self, Incoherent> {
+    ) -> Result<Self, InconsistentLog> {
         let base = recovered.base.clone();
         let tick = Span(config.elect_after.0 / ELECTION_TICKS);
         let replica = Replica::new(config.replica, recovered)?;
@@ -331,7 +331,7 @@ impl<T, L> Member<T, L> {
     pub fn begun(&self) -> RunningTrials {
         let Some(leadership) = &self.leadership else { return RunningTrials::default() };
         let mut begun = leadership.begun(self.now.boot);
-        begun.presume(&self.state);
+        begun.assume_running(&self.state);
         begun
     }
 

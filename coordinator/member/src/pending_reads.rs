@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::LogIndex;
-use dagmar_replica::{Read, ReadFate, ReadId, Replica};
+use dagmar_replica::{Read, ReadId, ReadResult, Replica};
 
 /// The origin of a read.
 #[derive(Debug)]
@@ -41,8 +41,8 @@ impl<L> PendingReads<L> {
     pub fn released(&mut self, read: Read) -> Option<(Reader<L>, LogIndex)> {
         let reader = self.waiting.remove(&read.id)?;
         match read.fate {
-            ReadFate::Released { index } => Some((reader, index)),
-            ReadFate::Dropped => {
+            ReadResult::Released { index } => Some((reader, index)),
+            ReadResult::Dropped => {
                 self.dropped.push(reader);
                 None
             }

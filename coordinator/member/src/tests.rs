@@ -167,7 +167,7 @@ fn a_new_leader_applies_all_older_entries_before_its_first_command() {
 }
 
 /// Members, their disks (every write is durable at once), and messages in flight.
-struct House {
+struct Cluster {
     now: u64,
     members: BTreeMap<ReplicaId, Member<u64, u64>>,
     saved: BTreeMap<LogIndex, Chunks>,
@@ -181,10 +181,10 @@ struct House {
     installs: usize,
 }
 
-impl House {
-    fn new(ids: &[ReplicaId]) -> House {
+impl Cluster {
+    fn new(ids: &[ReplicaId]) -> Cluster {
         let add = |id: &ReplicaId| (*id, member(*id, Recovered::bootstrap(ids)));
-        let mut house = House {
+        let mut cluster = Cluster {
             now: 0,
             members: ids.iter().map(add).collect(),
             saved: BTreeMap::new(),
@@ -195,10 +195,10 @@ impl House {
             timers_due: BTreeMap::new(),
             installs: 0,
         };
-        house.of(A).campaign();
-        house.flow();
-        assert!(house.of(A).leads());
-        house
+        cluster.of(A).campaign();
+        cluster.flow();
+        assert!(cluster.of(A).leads());
+        cluster
     }
 
     fn of(&mut self, id: ReplicaId) -> &mut Member<u64, u64> {
@@ -298,143 +298,143 @@ fn chunks(member: &mut Member<u64, u64>) -> Chunks {
 
 #[test]
 fn an_acknowledged_command_is_on_every_member_and_a_follower_refuses_at_once() {
-    let mut house = House::new(&[A, B, C]);
-    house.of(A).propose(cancel(1), Some(1));
-    house.of(B).propose(cancel(2), Some(2));
-    house.flow();
-    assert!(matches!(house.replies[&1], Reply::Refused(_)));
-    assert_eq!(house.replies[&2], Reply::Dropped);
-    house.of(C).read(3);
-    let leader = house.of(A).state().last_applied();
-    house.ticks(3);
-    assert!(house.timers_due[&3] >= leader);
-    house.agrees();
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.of(A).propose(cancel(1), Some(1));
+    cluster.of(B).propose(cancel(2), Some(2));
+    cluster.flow();
+    assert!(matches!(cluster.replies[&1], Reply::Refused(_)));
+    assert_eq!(cluster.replies[&2], Reply::Dropped);
+    cluster.of(C).read(3);
+    let leader = cluster.of(A).state().last_applied();
+    cluster.ticks(3);
+    assert!(cluster.timers_due[&3] >= leader);
+    cluster.agrees();
 }
 
 #[test]
 fn clients_are_notified_of_a_lost_leadership_and_the_next_leader_continues() {
-    let mut house = House::new(&[A, B, C]);
-    house.silent.insert(A);
-    house.of(A).propose(cancel(1), Some(1));
-    house.ticks(60);
-    assert!(!house.of(A).leads(), "a leader that hears nobody steps down");
-    assert_eq!(house.replies[&1], Reply::Dropped, "it is not known what became of it");
-    let next = if house.of(B).leads() { B } else { C };
-    house.of(next).propose(cancel(1), Some(2));
-    house.flow();
-    assert!(matches!(house.replies[&2], Reply::Refused(_)));
-    house.silent.clear();
-    house.ticks(10);
-    house.agrees();
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.silent.insert(A);
+    cluster.of(A).propose(cancel(1), Some(1));
+    cluster.ticks(60);
+    assert!(!cluster.of(A).leads(), "a leader that hears nobody steps down");
+    assert_eq!(cluster.replies[&1], Reply::Dropped, "it is not known what became of it");
+    let next = if cluster.of(B).leads() { B } else { C };
+    cluster.of(next).propose(cancel(1), Some(2));
+    cluster.flow();
+    assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
+    cluster.silent.clear();
+    cluster.ticks(10);
+    cluster.agrees();
 }
 
 #[test]
 fn a_leader_with_a_hung_disk_falls_silent_and_another_is_elected() {
-    let mut house = House::new(&[A, B, C]);
-    house.hung.insert(A);
-    house.of(A).propose(cancel(1), Some(1));
-    house.ticks(60);
-    assert!(house.of(B).leads() || house.of(C).leads());
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.hung.insert(A);
+    cluster.of(A).propose(cancel(1), Some(1));
+    cluster.ticks(60);
+    assert!(cluster.of(B).leads() || cluster.of(C).leads());
 }
 
 #[test]
 fn commands_survive_a_failed_transfer_of_the_leadership() {
-    let mut house = House::new(&[A, B, C]);
-    house.silent.insert(B);
-    house.of(A).transfer(B);
-    house.of(A).propose(cancel(1), None);
-    house.of(A).propose(cancel(2), Some(2));
-    house.flow();
-    assert!(house.of(A).leads() && house.replies.is_empty(), "nobody else leads yet");
-    house.ticks(30);
-    assert!(house.of(A).leads(), "B never answered");
-    assert!(matches!(house.replies[&2], Reply::Refused(_)), "{:?}", house.replies);
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.silent.insert(B);
+    cluster.of(A).transfer(B);
+    cluster.of(A).propose(cancel(1), None);
+    cluster.of(A).propose(cancel(2), Some(2));
+    cluster.flow();
+    assert!(cluster.of(A).leads() && cluster.replies.is_empty(), "nobody else leads yet");
+    cluster.ticks(30);
+    assert!(cluster.of(A).leads(), "B never answered");
+    assert!(matches!(cluster.replies[&2], Reply::Refused(_)), "{:?}", cluster.replies);
 }
 
 #[test]
 fn commands_wait_while_the_log_is_full() {
-    let mut house = House::new(&[A, B, C]);
-    house.silent.extend([B, C]);
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.silent.extend([B, C]);
     for ticket in 0..100 {
-        house.of(A).propose(chunk(ticket), Some(ticket));
-        house.flow();
+        cluster.of(A).propose(chunk(ticket), Some(ticket));
+        cluster.flow();
     }
-    assert!(house.of(A).has_proposals(), "the log takes 4 MiB that nobody else has");
-    assert!(house.replies.is_empty());
-    house.silent.clear();
-    house.ticks(5);
-    assert!((0..100).all(|ticket| house.replies.get(&ticket) == Some(&Reply::Done)));
-    house.agrees();
+    assert!(cluster.of(A).has_proposals(), "the log takes 4 MiB that nobody else has");
+    assert!(cluster.replies.is_empty());
+    cluster.silent.clear();
+    cluster.ticks(5);
+    assert!((0..100).all(|ticket| cluster.replies.get(&ticket) == Some(&Reply::Done)));
+    cluster.agrees();
 }
 
 #[test]
 fn a_new_member_starts_from_a_snapshot_that_contains_it() {
-    let mut house = House::new(&[A]);
-    house.of(A).propose(cancel(1), Some(1));
-    house.flow();
-    house.of(A).change(MembershipChange::AddLearner(B)).unwrap();
-    house.flow();
-    house.members.insert(B, member(B, Recovered::joining()));
-    house.ticks(10);
-    assert_eq!((house.installs, house.of(B).membership().learners.clone()), (1, vec![B]));
-    house.of(A).change(MembershipChange::Promote(B)).unwrap();
-    house.ticks(3);
-    house.of(A).transfer(B);
-    house.ticks(3);
-    assert!(house.of(B).leads());
-    house.of(B).propose(cancel(2), Some(2));
-    house.ticks(3);
-    assert!(matches!(house.replies[&2], Reply::Refused(_)));
-    house.agrees();
+    let mut cluster = Cluster::new(&[A]);
+    cluster.of(A).propose(cancel(1), Some(1));
+    cluster.flow();
+    cluster.of(A).change(MembershipChange::AddLearner(B)).unwrap();
+    cluster.flow();
+    cluster.members.insert(B, member(B, Recovered::joining()));
+    cluster.ticks(10);
+    assert_eq!((cluster.installs, cluster.of(B).membership().learners.clone()), (1, vec![B]));
+    cluster.of(A).change(MembershipChange::Promote(B)).unwrap();
+    cluster.ticks(3);
+    cluster.of(A).transfer(B);
+    cluster.ticks(3);
+    assert!(cluster.of(B).leads());
+    cluster.of(B).propose(cancel(2), Some(2));
+    cluster.ticks(3);
+    assert!(matches!(cluster.replies[&2], Reply::Refused(_)));
+    cluster.agrees();
 }
 
 #[test]
 fn state_hashes_detect_divergence() {
-    let mut house = House::new(&[A, B, C]);
-    house.work(0);
-    let first = house.last_check(A);
-    assert!(first.is_some() && first == house.last_check(B) && first == house.last_check(C));
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.work(0);
+    let first = cluster.last_check(A);
+    assert!(first.is_some() && first == cluster.last_check(B) && first == cluster.last_check(C));
     // The state of B has diverged: its time is an hour ahead.
     let (index, term) = (LogIndex(2), Term(1));
     let ahead = Batch { term, at: LogTime(3_600_000_000), wall: WallTime(0), commands: vec![] };
     let mut other = State::new();
     other.apply(Position { index, term }, ahead, &mut Applied::default());
-    house.of(B).replace_state(other);
-    house.work(512);
-    let second = house.last_check(A);
-    assert!(second != first && second == house.last_check(C));
-    assert!(second.map(|it| it.index) == house.last_check(B).map(|it| it.index));
-    assert_ne!(second, house.last_check(B));
+    cluster.of(B).replace_state(other);
+    cluster.work(512);
+    let second = cluster.last_check(A);
+    assert!(second != first && second == cluster.last_check(C));
+    assert!(second.map(|it| it.index) == cluster.last_check(B).map(|it| it.index));
+    assert_ne!(second, cluster.last_check(B));
 }
 
 #[test]
 fn a_leader_uses_the_level_of_the_oldest_member_until_it_is_gone() {
-    let mut house = House::new(&[A, B, C]);
+    let mut cluster = Cluster::new(&[A, B, C]);
     // A new log has no rules yet, so B runs the previous version from the start.
     let ids = [A, B, C];
-    house.members = ids.map(|id| (id, member(id, Recovered::bootstrap(&ids)))).into();
+    cluster.members = ids.map(|id| (id, member(id, Recovered::bootstrap(&ids)))).into();
     let own = |id| if id == B { LEVEL } else { TEST_LEVEL };
     for id in ids {
-        house.of(id).knows(Levels { own: own(id), common: LEVEL });
+        cluster.of(id).knows(Levels { own: own(id), common: LEVEL });
     }
-    house.of(A).campaign();
-    house.flow();
-    house.of(A).propose(Command::TestOnly, Some(1));
-    house.of(A).propose(cancel(1), Some(2));
-    house.flow();
-    assert_eq!(house.replies[&1], Reply::Refused(Refusal::OldReplicas));
-    assert!(matches!(house.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
-    assert_eq!(house.of(B).state().level(), LEVEL);
+    cluster.of(A).campaign();
+    cluster.flow();
+    cluster.of(A).propose(Command::TestOnly, Some(1));
+    cluster.of(A).propose(cancel(1), Some(2));
+    cluster.flow();
+    assert_eq!(cluster.replies[&1], Reply::Refused(Refusal::OldReplicas));
+    assert!(matches!(cluster.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
+    assert_eq!(cluster.of(B).state().level(), LEVEL);
     for id in ids {
-        house.of(id).knows(Levels { own: TEST_LEVEL, common: TEST_LEVEL });
+        cluster.of(id).knows(Levels { own: TEST_LEVEL, common: TEST_LEVEL });
     }
-    house.of(A).transfer(C);
-    house.ticks(3);
-    house.of(C).propose(Command::TestOnly, Some(3));
-    house.ticks(3);
-    assert_eq!(house.replies[&3], Reply::Done);
-    assert_eq!(house.of(B).state().level(), TEST_LEVEL);
-    house.agrees();
+    cluster.of(A).transfer(C);
+    cluster.ticks(3);
+    cluster.of(C).propose(Command::TestOnly, Some(3));
+    cluster.ticks(3);
+    assert_eq!(cluster.replies[&3], Reply::Done);
+    assert_eq!(cluster.of(B).state().level(), TEST_LEVEL);
+    cluster.agrees();
 }
 
 #[test]

@@ -88,7 +88,7 @@ pub struct Recovered {
 /// Inconsistent durable state: corruption, or files from different logs.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("the log does not hold together: {why}")]
-pub struct Incoherent {
+pub struct InconsistentLog {
     pub why: String,
 }
 
@@ -119,8 +119,8 @@ impl Recovered {
 
     /// Completes a snapshot installation that a crash interrupted, and rejects any other
     /// inconsistency between snapshot, log and hard state.
-    pub fn reconciled(mut self) -> Result<Self, Incoherent> {
-        let refuse = |why: String| Err(Incoherent { why });
+    pub fn reconciled(mut self) -> Result<Self, InconsistentLog> {
+        let refuse = |why: String| Err(InconsistentLog { why });
         for pair in self.entries.windows(2) {
             if pair[1].index.0 != pair[0].index.0 + 1 || pair[1].term < pair[0].term {
                 let (index, before) = (pair[1].index, pair[0].index);

@@ -27,7 +27,7 @@ pub use config::{
 pub use durable::{EntryKind, HardState, LogEntry, Persist, Recovered, SnapshotMeta, Token};
 pub use membership::{ChangeError, Membership, MembershipChange};
 pub use message::{ReceiveError, announced_snapshot};
-pub use reads::{Read, ReadFate, ReadId};
+pub use reads::{Read, ReadId, ReadResult};
 pub use ready::{Body, Committed, Work};
 pub use replica::{ProposeError, Proposed, Replica, Role, Standing, Status};
 pub use writes::Outgoing;

@@ -18,11 +18,11 @@ pub struct ReadId(u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Read {
     pub id: ReadId,
-    pub fate: ReadFate,
+    pub fate: ReadResult,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadFate {
+pub enum ReadResult {
     /// Everything up to `index` is applied, including all that was committed when the read was
     /// requested.
     Released { index: LogIndex },
@@ -112,11 +112,11 @@ impl Reads {
     }
 
     pub(crate) fn take(&mut self, applied: LogIndex) -> Vec<Read> {
-        let dropped = self.dropped.drain(..).map(|id| Read { id, fate: ReadFate::Dropped });
+        let dropped = self.dropped.drain(..).map(|id| Read { id, fate: ReadResult::Dropped });
         let mut taken: Vec<_> = dropped.collect();
         self.waiting.retain(|id, waiting| match waiting {
             Waiting::Confirmed { index } if *index <= applied => {
-                taken.push(Read { id: *id, fate: ReadFate::Released { index: *index } });
+                taken.push(Read { id: *id, fate: ReadResult::Released { index: *index } });
                 false
             }
             _ => true,
@@ -146,7 +146,7 @@ mod tests {
     }
 
     fn released(id: ReadId, index: u64) -> Vec<Read> {
-        vec![Read { id, fate: ReadFate::Released { index: LogIndex(index) } }]
+        vec![Read { id, fate: ReadResult::Released { index: LogIndex(index) } }]
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         let (unconfirmed, _) = asked(&mut reads);
         reads.confirm(&context, 5);
         reads.drop_unconfirmed();
-        let dropped = |id| Read { id, fate: ReadFate::Dropped };
+        let dropped = |id| Read { id, fate: ReadResult::Dropped };
         assert_eq!(reads.take(LogIndex(0)), [dropped(unconfirmed)]);
         let (old, _) = asked(&mut reads);
         for _ in 0..=ELECTION_TICKS {

@@ -8,7 +8,7 @@ use raft::{Error, RawNode, SnapshotStatus, StateRole};
 use thiserror::Error as ThisError;
 
 use crate::config::{ReplicaConfig, raft_config};
-use crate::durable::{Incoherent, Recovered, SnapshotMeta, Token};
+use crate::durable::{InconsistentLog, Recovered, SnapshotMeta, Token};
 use crate::jitter::Jitter;
 use crate::membership::{
     ChangeError, Membership, MembershipChange, PROMOTE_WITHIN_ENTRIES, hint_text,
@@ -77,14 +77,14 @@ pub struct Status {
 }
 
 impl Replica {
-    pub fn new(config: ReplicaConfig, recovered: Recovered) -> Result<Self, Incoherent> {
+    pub fn new(config: ReplicaConfig, recovered: Recovered) -> Result<Self, InconsistentLog> {
         let recovered = recovered.reconciled()?;
         let applied = recovered.base.index;
         let hard_state = recovered.hard_state;
         let raft_config = raft_config(config.id, applied.0);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&raft_config, LogTail::new(recovered), &logger)
-            .map_err(|error| Incoherent { why: error.to_string() })?;
+            .map_err(|error| InconsistentLog { why: error.to_string() })?;
         let standing = standing_of(&node);
         let mut jitter = Jitter::new(config.seed);
         let election_ticks = jitter.draw();

@@ -6,8 +6,8 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use crate::durable::{EntryKind, Persist, Recovered};
 use crate::{
-    Body, ChangeError, Committed, MembershipChange, ProposeError, Proposed, ReadFate, ReceiveError,
-    Replica, ReplicaConfig, Role, SnapshotMeta, Standing, Work,
+    Body, ChangeError, Committed, MembershipChange, ProposeError, Proposed, ReadResult,
+    ReceiveError, Replica, ReplicaConfig, Role, SnapshotMeta, Standing, Work,
 };
 
 const ALONE: &[u64] = &[1];
@@ -17,7 +17,7 @@ fn config() -> ReplicaConfig {
     ReplicaConfig { id: ReplicaId(1), seed: 5, boot_nonce: 9 }
 }
 
-fn born(voters: &[u64]) -> Replica {
+fn bootstrapped(voters: &[u64]) -> Replica {
     let voters: Vec<_> = voters.iter().map(|id| ReplicaId(*id)).collect();
     Replica::new(config(), Recovered::bootstrap(&voters)).unwrap()
 }
@@ -56,7 +56,7 @@ fn data(committed: &[Committed]) -> Vec<&[u8]> {
 
 /// A single replica that leads, with everything written and applied.
 fn leader() -> Replica {
-    let mut replica = born(ALONE);
+    let mut replica = bootstrapped(ALONE);
     replica.campaign();
     after_input(&mut replica);
     replica
@@ -85,7 +85,7 @@ fn heard(kind: MessageType, from: u64, change: impl FnOnce(&mut Message)) -> Vec
 
 #[test]
 fn a_single_replica_leads_after_one_turn_and_one_write() {
-    let mut replica = born(ALONE);
+    let mut replica = bootstrapped(ALONE);
     replica.campaign();
     let proposed = replica.propose(b"first".to_vec()).unwrap();
     assert_eq!(proposed, Proposed { term: Term(2), index: LogIndex(3) });
@@ -126,7 +126,7 @@ fn proposals_made_during_a_write_share_the_next() {
 
 #[test]
 fn a_restarted_replica_replays_its_whole_log() {
-    let mut replica = born(ALONE);
+    let mut replica = bootstrapped(ALONE);
     replica.campaign();
     replica.propose(b"first".to_vec()).unwrap();
     let persist = write(&mut turn(&mut replica));
@@ -164,20 +164,20 @@ fn a_restart_from_a_snapshot_replays_only_later_entries() {
 
 #[test]
 fn one_of_three_cannot_lead_propose_or_read_alone() {
-    let mut replica = born(THREE);
+    let mut replica = bootstrapped(THREE);
     replica.campaign();
     assert_eq!(replica.standing().role, Role::Candidate);
     assert_eq!(replica.propose(b"x".to_vec()), Err(ProposeError::NotLeader { hint: None }));
     let id = replica.read();
     let mut work = turn(&mut replica);
-    assert_eq!(work.reads, [crate::Read { id, fate: ReadFate::Dropped }]);
+    assert_eq!(work.reads, [crate::Read { id, fate: ReadResult::Dropped }]);
     assert_eq!(work.send.len(), 2, "asking whether it may stand changes nothing durable");
     assert!(work.persist.take().is_none());
 }
 
 #[test]
 fn a_vote_is_sent_only_when_it_is_durable() {
-    let mut replica = born(THREE);
+    let mut replica = bootstrapped(THREE);
     let request = |message: &mut Message| {
         (message.term, message.index, message.log_term) = (2, 1, 1);
     };
@@ -194,7 +194,7 @@ fn a_vote_is_sent_only_when_it_is_durable() {
 
 #[test]
 fn a_follower_names_the_leader_and_a_read_lost_on_the_way_is_dropped() {
-    let mut replica = born(THREE);
+    let mut replica = bootstrapped(THREE);
     let bytes = heard(MessageType::MsgHeartbeat, 3, |_| {});
     replica.receive(ReplicaId(3), &bytes).unwrap();
     let hint = Some(ReplicaId(3));
@@ -207,7 +207,7 @@ fn a_follower_names_the_leader_and_a_read_lost_on_the_way_is_dropped() {
     }
     let reads: Vec<_> =
         std::iter::from_fn(|| replica.ready()).flat_map(|work| work.reads).collect();
-    assert_eq!(reads, [crate::Read { id, fate: ReadFate::Dropped }]);
+    assert_eq!(reads, [crate::Read { id, fate: ReadResult::Dropped }]);
 }
 
 #[test]
@@ -221,12 +221,15 @@ fn a_read_of_a_leader_waits_until_its_index_is_applied() {
     assert!(replica.ready().is_none_or(|work| work.reads.is_empty()));
     let index = committed.last().unwrap().index;
     replica.applied(index);
-    assert_eq!(turn(&mut replica).reads, [crate::Read { id, fate: ReadFate::Released { index } }]);
+    assert_eq!(
+        turn(&mut replica).reads,
+        [crate::Read { id, fate: ReadResult::Released { index } }]
+    );
 }
 
 #[test]
 fn lost_data_is_noticed_by_a_heartbeat_and_halts_the_replica() {
-    let mut replica = born(THREE);
+    let mut replica = bootstrapped(THREE);
     let bytes = heard(MessageType::MsgHeartbeat, 2, |message| message.commit = 7);
     let error = replica.receive(ReplicaId(2), &bytes).unwrap_err();
     assert!(matches!(error, ReceiveError::LostData { acknowledged: LogIndex(7), .. }));
@@ -313,7 +316,7 @@ fn entries_keep_their_kind_on_the_way_to_the_disk_and_back() {
 
 #[test]
 fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
-    let mut replica = born(&[1, 2]);
+    let mut replica = bootstrapped(&[1, 2]);
     let appended = |index, kind, data: Vec<u8>| {
         let mut entry = Entry { index, term: 2, data: data.into(), ..Default::default() };
         entry.set_entry_type(kind);

@@ -8,7 +8,7 @@ use crate::replica::Proposed;
 
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum ProposalOutcome {
     /// The proposal is committed, and applied now.
     Applied,
     /// Another entry has its index: the proposal never took effect and never will.
@@ -36,24 +36,36 @@ impl<T> Waiters<T> {
 
     /// Returns the clients to answer when an entry is applied. `is_empty` means that the entry
     /// carries no commands, as when raft replaces a rejected membership change.
-    pub fn applied(&mut self, term: Term, index: LogIndex, is_empty: bool) -> Vec<(Fate, T)> {
+    pub fn applied(
+        &mut self,
+        term: Term,
+        index: LogIndex,
+        is_empty: bool,
+    ) -> Vec<(ProposalOutcome, T)> {
         let mut answered = self.passed(LogIndex(index.0.saturating_sub(1)));
         let here = self.waiting.remove(&index).unwrap_or_default();
         answered.extend(here.into_iter().map(|(proposed, tag)| {
-            (if proposed == term && !is_empty { Fate::Applied } else { Fate::Dropped }, tag)
+            (
+                if proposed == term && !is_empty {
+                    ProposalOutcome::Applied
+                } else {
+                    ProposalOutcome::Dropped
+                },
+                tag,
+            )
         }));
         answered
     }
 
     /// Returns the clients of all proposals up to `index`, which a snapshot replaced; their outcome
     /// is unknown.
-    pub fn passed(&mut self, index: LogIndex) -> Vec<(Fate, T)> {
+    pub fn passed(&mut self, index: LogIndex) -> Vec<(ProposalOutcome, T)> {
         let later = self.waiting.split_off(&LogIndex(index.0 + 1));
         unknown(std::mem::replace(&mut self.waiting, later))
     }
 
     /// Returns all clients, when the leadership is lost or the process ends.
-    pub fn abandon(&mut self) -> Vec<(Fate, T)> {
+    pub fn abandon(&mut self) -> Vec<(ProposalOutcome, T)> {
         unknown(std::mem::take(&mut self.waiting))
     }
 
@@ -62,8 +74,8 @@ impl<T> Waiters<T> {
     }
 }
 
-fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(Fate, T)> {
-    waiting.into_values().flatten().map(|(_, tag)| (Fate::Unknown, tag)).collect()
+fn unknown<T>(waiting: BTreeMap<LogIndex, Vec<(Term, T)>>) -> Vec<(ProposalOutcome, T)> {
+    waiting.into_values().flatten().map(|(_, tag)| (ProposalOutcome::Unknown, tag)).collect()
 }
 
 #[cfg(test)]
@@ -82,9 +94,9 @@ mod tests {
     #[test]
     fn the_same_entry_answers_applied_and_any_other_dropped() {
         let mut waiters = waiting(&[(2, 5, "a"), (2, 6, "b"), (2, 7, "c")]);
-        assert_eq!(waiters.applied(Term(2), LogIndex(5), false), [(Fate::Applied, "a")]);
-        assert_eq!(waiters.applied(Term(3), LogIndex(6), false), [(Fate::Dropped, "b")]);
-        assert_eq!(waiters.applied(Term(2), LogIndex(7), true), [(Fate::Dropped, "c")]);
+        assert_eq!(waiters.applied(Term(2), LogIndex(5), false), [(ProposalOutcome::Applied, "a")]);
+        assert_eq!(waiters.applied(Term(3), LogIndex(6), false), [(ProposalOutcome::Dropped, "b")]);
+        assert_eq!(waiters.applied(Term(2), LogIndex(7), true), [(ProposalOutcome::Dropped, "c")]);
         assert!(waiters.is_empty());
     }
 
@@ -92,14 +104,20 @@ mod tests {
     fn one_index_proposed_in_two_terms_answers_each_by_its_own() {
         let mut waiters = waiting(&[(2, 5, "old"), (4, 5, "new")]);
         let answered = waiters.applied(Term(4), LogIndex(5), false);
-        assert_eq!(answered, [(Fate::Dropped, "old"), (Fate::Applied, "new")]);
+        assert_eq!(
+            answered,
+            [(ProposalOutcome::Dropped, "old"), (ProposalOutcome::Applied, "new")]
+        );
     }
 
     #[test]
     fn proposals_covered_by_a_snapshot_or_a_lost_leadership_are_unknown() {
         let mut waiters = waiting(&[(2, 5, "a"), (2, 6, "b"), (2, 9, "c")]);
-        assert_eq!(waiters.passed(LogIndex(6)), [(Fate::Unknown, "a"), (Fate::Unknown, "b")]);
-        assert_eq!(waiters.abandon(), [(Fate::Unknown, "c")]);
+        assert_eq!(
+            waiters.passed(LogIndex(6)),
+            [(ProposalOutcome::Unknown, "a"), (ProposalOutcome::Unknown, "b")]
+        );
+        assert_eq!(waiters.abandon(), [(ProposalOutcome::Unknown, "c")]);
         assert!(waiters.abandon().is_empty());
     }
 }

@@ -15,7 +15,7 @@ const C: ReplicaId = ReplicaId(3);
 
 /// Replicas with fast disks and a reliable network, except for those that are cut off.
 #[derive(Default)]
-struct House {
+struct Cluster {
     replicas: BTreeMap<ReplicaId, Replica>,
     members: BTreeMap<ReplicaId, Membership>,
     data: BTreeMap<ReplicaId, Vec<Vec<u8>>>,
@@ -25,7 +25,7 @@ struct House {
     led: BTreeSet<ReplicaId>,
 }
 
-impl House {
+impl Cluster {
     fn add(&mut self, id: ReplicaId, recovered: Recovered) {
         let config = ReplicaConfig { id, seed: id.0, boot_nonce: id.0 };
         self.members.insert(id, recovered.base.membership.clone());
@@ -42,7 +42,7 @@ impl House {
     }
 
     #[track_caller]
-    fn tick_until(&mut self, done: impl Fn(&House) -> bool) {
+    fn tick_until(&mut self, done: impl Fn(&Cluster) -> bool) {
         for _ in 0..300 {
             if done(self) {
                 return;
@@ -116,68 +116,69 @@ impl House {
 }
 
 /// A cluster of A, B and C, in which B and C joined as learners one after another.
-fn house_of_three() -> House {
-    let mut house = House::default();
-    house.add(A, Recovered::bootstrap(&[A]));
-    house.lead(A).campaign();
-    house.pump();
-    house.lead(A).propose(b"before".to_vec()).unwrap();
-    house.pump();
+fn cluster_of_three() -> Cluster {
+    let mut cluster = Cluster::default();
+    cluster.add(A, Recovered::bootstrap(&[A]));
+    cluster.lead(A).campaign();
+    cluster.pump();
+    cluster.lead(A).propose(b"before".to_vec()).unwrap();
+    cluster.pump();
     for newcomer in [B, C] {
-        house.lead(A).change(MembershipChange::AddLearner(newcomer)).unwrap();
-        house.pump();
-        house.add(newcomer, Recovered::joining());
-        house.tick_until(|house| house.members[&newcomer].learners == [newcomer]);
-        house.lead(A).change(MembershipChange::Promote(newcomer)).unwrap();
-        house.tick_until(|house| house.members[&newcomer].voters.contains(&newcomer));
+        cluster.lead(A).change(MembershipChange::AddLearner(newcomer)).unwrap();
+        cluster.pump();
+        cluster.add(newcomer, Recovered::joining());
+        cluster.tick_until(|cluster| cluster.members[&newcomer].learners == [newcomer]);
+        cluster.lead(A).change(MembershipChange::Promote(newcomer)).unwrap();
+        cluster.tick_until(|cluster| cluster.members[&newcomer].voters.contains(&newcomer));
     }
-    house.tick_until(|house| house.members.values().all(|members| members.voters == [A, B, C]));
-    house
+    cluster
+        .tick_until(|cluster| cluster.members.values().all(|members| members.voters == [A, B, C]));
+    cluster
 }
 
 #[test]
 fn a_new_member_learns_from_a_snapshot_and_is_promoted() {
-    let mut house = house_of_three();
-    house.lead(A).propose(b"after".to_vec()).unwrap();
-    house.tick_until(|house| house.data.values().all(|data| data.len() == 2));
-    assert!(house.data.values().all(|data| data[..] == [b"before".to_vec(), b"after".to_vec()]));
+    let mut cluster = cluster_of_three();
+    cluster.lead(A).propose(b"after".to_vec()).unwrap();
+    cluster.tick_until(|cluster| cluster.data.values().all(|data| data.len() == 2));
+    assert!(cluster.data.values().all(|data| data[..] == [b"before".to_vec(), b"after".to_vec()]));
 }
 
 #[test]
 fn a_leader_transfers_leadership_and_is_removed_by_the_next() {
-    let mut house = house_of_three();
-    house.lead(A).transfer(B);
-    house.tick_until(|house| house.leader() == Some(B));
-    house.lead(B).change(MembershipChange::Remove(A)).unwrap();
-    house.tick_until(|house| house.members[&C].voters == [B, C]);
-    house.lead(B).propose(b"without A".to_vec()).unwrap();
-    house.tick_until(|house| house.data[&C].ends_with(&[b"without A".to_vec()]));
-    assert_eq!(house.leader(), Some(B));
+    let mut cluster = cluster_of_three();
+    cluster.lead(A).transfer(B);
+    cluster.tick_until(|cluster| cluster.leader() == Some(B));
+    cluster.lead(B).change(MembershipChange::Remove(A)).unwrap();
+    cluster.tick_until(|cluster| cluster.members[&C].voters == [B, C]);
+    cluster.lead(B).propose(b"without A".to_vec()).unwrap();
+    cluster.tick_until(|cluster| cluster.data[&C].ends_with(&[b"without A".to_vec()]));
+    assert_eq!(cluster.leader(), Some(B));
 }
 
 #[test]
 fn a_leader_that_finds_itself_removed_steps_down() {
-    let mut house = house_of_three();
-    house.lead(A).change(MembershipChange::Remove(B)).unwrap();
+    let mut cluster = cluster_of_three();
+    cluster.lead(A).change(MembershipChange::Remove(B)).unwrap();
     // One turn: the entry is sent, and durable at B and C; then A is cut off before it commits.
-    house.turn();
-    house.cut.insert(A);
+    cluster.turn();
+    cluster.cut.insert(A);
     // Just long enough for C to give up on A without a campaign of its own.
     for _ in 0..dagmar_replica::ELECTION_TICKS {
-        house.lead(B).tick();
-        house.lead(C).tick();
+        cluster.lead(B).tick();
+        cluster.lead(C).tick();
     }
-    house.lead(B).campaign();
-    house.pump();
+    cluster.lead(B).campaign();
+    cluster.pump();
     // B won, and committed its own removal.
-    assert!(house.led.contains(&B) && !house.replicas[&B].leads());
-    assert_eq!(house.members[&B].voters, [A, C]);
-    house.cut.clear();
-    house.tick_until(|house| house.members[&A].voters == [A, C]);
-    house.tick_until(|house| house.leader().is_some_and(|leader| leader != B));
-    let leader = house.leader().unwrap();
-    house.lead(leader).propose(b"without B".to_vec()).unwrap();
-    house.tick_until(|house| {
-        [A, C].iter().all(|id| house.data[id].ends_with(&[b"without B".to_vec()]))
+    assert!(cluster.led.contains(&B) && !cluster.replicas[&B].leads());
+    assert_eq!(cluster.members[&B].voters, [A, C]);
+    cluster.cut.clear();
+    cluster.tick_until(|cluster| cluster.members[&A].voters == [A, C]);
+    cluster.tick_until(|cluster| cluster.leader().is_some_and(|leader| leader != B));
+    let leader = cluster.leader().unwrap();
+    cluster.lead(leader).propose(b"without B".to_vec()).unwrap();
+    cluster.tick_until(|cluster| {
+        [A, C].iter().all(|id| cluster.data[id].ends_with(&[b"without B".to_vec()]))
     });
 }

@@ -43,7 +43,7 @@ fn each(workers: u32) -> f64 {
         if bench.applied.effects.iter().any(is_end) {
             break;
         }
-        let commands = said(&mut running, &mut ended);
+        let commands = outcome_commands(&mut running, &mut ended);
         let before = cpu();
         bench.apply(commands);
         std::hint::black_box((bench.state.has_agenda(), bench.state.next_deadline()));
@@ -59,7 +59,7 @@ fn each(workers: u32) -> f64 {
 }
 
 /// Ends the oldest running trials, with one command per worker.
-fn said(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) -> Vec<Command> {
+fn outcome_commands(running: &mut VecDeque<(WorkerNo, Fence)>, ended: &mut u64) -> Vec<Command> {
     let mut by_worker: BTreeMap<WorkerNo, Vec<_>> = BTreeMap::new();
     for (worker, fence) in running.drain(..running.len().min(OUTCOMES)) {
         by_worker.entry(worker).or_default().push(outcome(fence, TRIAL_US));

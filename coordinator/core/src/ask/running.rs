@@ -21,7 +21,7 @@ pub struct RunningTrials {
 impl RunningTrials {
     /// Assumes that trials with CPUs on a disconnected worker are running: a new leader has not
     /// been told of their starts, and a running step must not look idle.
-    pub fn presume(&mut self, state: &State) {
+    pub fn assume_running(&mut self, state: &State) {
         let numbered = (0..).map(WorkerNo).zip(&state.workers.rows);
         let away = numbered
             .filter(|(_, row)| row.leases > 0 && row.away_since(state.leader_epoch).is_some());

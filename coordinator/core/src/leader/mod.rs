@@ -192,7 +192,7 @@ impl Leader {
 
     /// Records a proposed command about a worker, which may end its readiness.
     pub fn is_proposed(&mut self, command: &Command) {
-        if let Some((worker, ends)) = known::about(command) {
+        if let Some((worker, ends)) = known_worker::about(command) {
             let known = self.workers.entry(worker).or_default();
             known.proposed += 1;
             known.ending += u32::from(ends);
@@ -258,7 +258,7 @@ impl Leader {
             LeaderInput::Confirmed { round, index } => self.rounds.confirmed(round, index),
             LeaderInput::NotProposed(command) => {
                 // The next hello repairs whatever the command would have changed.
-                if let Some((worker, _)) = known::about(&command) {
+                if let Some((worker, _)) = known_worker::about(&command) {
                     self.command_applied(&command);
                     self.close_all_of(worker, out);
                 }
@@ -423,7 +423,7 @@ impl Leader {
             self.is_up = true;
             self.next_check = self.now.boot;
         }
-        let Some((worker, ends)) = known::about(command) else { return };
+        let Some((worker, ends)) = known_worker::about(command) else { return };
         let Some(known) = self.workers.get_mut(&worker) else { return };
         known.proposed = known.proposed.saturating_sub(1);
         known.ending = known.ending.saturating_sub(u32::from(ends));

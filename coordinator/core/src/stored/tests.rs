@@ -256,7 +256,7 @@ fn a_field_of_a_later_version_is_left_out_of_earlier_ones() {
         old: u32,
         new: u32,
     }
-    forms::fields!(Row { old; 65_535: new });
+    basic_types::fields!(Row { old; 65_535: new });
 
     let round_trip = |level: u32| {
         let mut chunk = None;

@@ -6,7 +6,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::NodeStatus;
 
 use super::builder::{Kind, Step, graph as draw, map, stub, task, try_graph};
-use super::random::{self, Chance, GIVEN, records, seeds};
+use super::random::{self, GIVEN, Rng, records, seeds};
 use super::world::World;
 use crate::command::{Command as Order, Import, Payload};
 use crate::effect::Reply;
@@ -134,17 +134,17 @@ fn reordered_writers_of_one_value_rerun() {
 }
 
 /// One random change: a removed step, or another condition, order or command.
-fn change(chance: &mut Chance, steps: &mut Vec<Step>) {
-    let place = chance.of(steps.len() as u64) as usize;
+fn change(rng: &mut Rng, steps: &mut Vec<Step>) {
+    let place = rng.of(steps.len() as u64) as usize;
     let inside = match &mut steps[place].kind {
         Kind::Map { body, .. } => Some(body),
         Kind::Composite { branches, .. } => branches.first_mut().map(|(_, steps)| steps),
         _ => None,
     };
-    if let Some(inside) = inside.filter(|steps| !steps.is_empty() && chance.is(50)) {
-        return change(chance, inside);
+    if let Some(inside) = inside.filter(|steps| !steps.is_empty() && rng.is(50)) {
+        return change(rng, inside);
     }
-    match chance.of(4) {
+    match rng.of(4) {
         0 if steps.len() > 1 => {
             let gone = steps.remove(place).name;
             for step in steps {
@@ -155,11 +155,11 @@ fn change(chance: &mut Chance, steps: &mut Vec<Step>) {
             }
         }
         1 if steps[place].closing().is_none() => {
-            let when = ["off", "flag", "no"][chance.of(3) as usize];
+            let when = ["off", "flag", "no"][rng.of(3) as usize];
             steps[place].when = Some(when.to_owned());
         }
         2 => {
-            let other = chance.of(steps.len() as u64) as usize;
+            let other = rng.of(steps.len() as u64) as usize;
             steps.swap(place, other);
         }
         _ => {}
@@ -170,23 +170,23 @@ fn change(chance: &mut Chance, steps: &mut Vec<Step>) {
 fn a_changed_run_ends_like_a_fresh_one() {
     let run = RunNo(1);
     for seed in 0..seeds() {
-        let mut chance = Chance(seed << 32);
-        let mut steps = random::steps(&mut chance, 0);
+        let mut rng = Rng(seed << 32);
+        let mut steps = random::steps(&mut rng, 0);
         let graph = draw(&steps);
         let mut world = World::new(3);
         world.submit(&graph, &GIVEN);
         while !world.ended.contains_key(&run) {
-            random::random_event(&mut world, &mut chance, seed);
+            random::random_event(&mut world, &mut rng, seed);
         }
-        change(&mut chance, &mut steps);
+        change(&mut rng, &mut steps);
         let Ok(mut changed) = try_graph(&steps) else { continue };
-        if chance.is(30) {
-            let name = &steps[chance.of(steps.len() as u64) as usize].name;
+        if rng.is(30) {
+            let name = &steps[rng.of(steps.len() as u64) as usize].name;
             change_command(&mut changed, name);
         }
         let mut next = begin(&plan(&world, &graph, &changed), &changed);
         while !next.ended.contains_key(&run) {
-            random::random_event(&mut next, &mut chance, seed);
+            random::random_event(&mut next, &mut rng, seed);
         }
         random::expected(&changed, seed, false, |succeeds, wrote, model| {
             for record in records(&next, run) {

@@ -190,19 +190,19 @@ fn an_item_of_a_cancelled_map_may_fail_at_the_same_time() {
 #[test]
 fn random_pipelines_end_alike_with_fail_fast() {
     use super::builder::Kind;
-    use super::random::{Chance, GIVEN, expected, random_event, seeds, steps};
+    use super::random::{GIVEN, Rng, expected, random_event, seeds, steps};
 
-    fn add_fail_fast(steps: &mut [Step], chance: &mut Chance) {
+    fn add_fail_fast(steps: &mut [Step], rng: &mut Rng) {
         for step in steps {
             match &mut step.kind {
                 Kind::Map { body, is_hasty, .. } => {
-                    *is_hasty = chance.is(50);
-                    add_fail_fast(body, chance);
+                    *is_hasty = rng.is(50);
+                    add_fail_fast(body, rng);
                 }
                 Kind::Composite { mode, branches, is_hasty } => {
                     // A failed loop keeps what its iterations have written so far.
-                    *is_hasty = chance.is(50) && !matches!(mode, Mode::Loop { .. });
-                    branches.iter_mut().for_each(|(_, body)| add_fail_fast(body, chance));
+                    *is_hasty = rng.is(50) && !matches!(mode, Mode::Loop { .. });
+                    branches.iter_mut().for_each(|(_, body)| add_fail_fast(body, rng));
                 }
                 _ => {}
             }
@@ -210,14 +210,14 @@ fn random_pipelines_end_alike_with_fail_fast() {
     }
 
     for seed in 0..seeds() {
-        let mut chance = Chance(seed << 32);
-        let mut steps = steps(&mut chance, 0);
-        add_fail_fast(&mut steps, &mut chance);
+        let mut rng = Rng(seed << 32);
+        let mut steps = steps(&mut rng, 0);
+        add_fail_fast(&mut steps, &mut rng);
         let graph = graph(&steps);
         let mut world = World::new(3);
         let run = world.submit(&graph, &GIVEN);
         while !world.ended.contains_key(&run) {
-            random_event(&mut world, &mut chance, seed);
+            random_event(&mut world, &mut rng, seed);
         }
         expected(&graph, seed, false, |succeeds, _, model| {
             let status = if succeeds { RunStatus::Succeeded } else { RunStatus::Failed };

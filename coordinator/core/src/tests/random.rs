@@ -24,9 +24,9 @@ pub fn seeds() -> u64 {
     std::env::var("DAGMAR_TEST_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(15)
 }
 
-pub struct Chance(pub u64);
+pub struct Rng(pub u64);
 
-impl Chance {
+impl Rng {
     pub fn of(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(1);
         Fence(self.0).hash() % bound
@@ -38,31 +38,31 @@ impl Chance {
 }
 
 /// A random section of chains whose heads may need earlier steps, with handlers and nested maps.
-pub fn steps(chance: &mut Chance, depth: u32) -> Vec<Step> {
+pub fn steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    let chains = 1 + chance.of(4);
+    let chains = 1 + rng.of(4);
     for chain in 0..chains {
         let earlier: Vec<String> = steps.iter().map(|step| step.name.clone()).collect();
-        let length = 1 + chance.of(4) as usize;
+        let length = 1 + rng.of(4) as usize;
         let names: Vec<String> = (0..length).map(|place| format!("c{chain}s{place}")).collect();
         for (place, name) in names.iter().enumerate() {
-            let mut step = one(chance, name, depth);
+            let mut step = one(rng, name, depth);
             let ahead = &names[place + 1..];
-            if place == 0 && !earlier.is_empty() && chance.is(70) {
+            if place == 0 && !earlier.is_empty() && rng.is(70) {
                 let mut needs: Vec<&str> = earlier.iter().map(String::as_str).collect();
-                needs.retain(|_| chance.is(40));
+                needs.retain(|_| rng.is(40));
                 step = step.needs(&needs);
             }
             let targets = ["success", "fail"];
-            let end = targets[usize::from(chance.is(30))];
+            let end = targets[usize::from(rng.is(30))];
             match ahead.first() {
                 Some(next) => step = step.next(next),
-                None if chance.is(40) => step = step.next(end),
+                None if rng.is(40) => step = step.next(end),
                 None => {}
             }
             // A handler is a later step of the same chain, or a terminal.
-            if chance.is(35) {
-                step = match ahead.get(1 + chance.of(2) as usize) {
+            if rng.is(35) {
+                step = match ahead.get(1 + rng.of(2) as usize) {
                     Some(handler) => step.fails(handler),
                     None => step.fails(end),
                 };
@@ -71,15 +71,15 @@ pub fn steps(chance: &mut Chance, depth: u32) -> Vec<Step> {
         }
     }
     for step in &mut steps {
-        if chance.is(10) {
+        if rng.is(10) {
             let conditions = ["off", "flag", "no", "absent", "out1"];
-            *step = step.clone().when(conditions[chance.of(5) as usize]);
+            *step = step.clone().when(conditions[rng.of(5) as usize]);
         }
     }
     for when in ["always()", "failure()"] {
-        if chance.is(15) {
-            let step = one(chance, when, depth).when(when);
-            steps.push(if chance.is(20) { step.next("fail") } else { step });
+        if rng.is(15) {
+            let step = one(rng, when, depth).when(when);
+            steps.push(if rng.is(20) { step.next("fail") } else { step });
         }
     }
     // If `next` and `on_failure` lead to one step, only `next` is kept.
@@ -91,45 +91,45 @@ pub fn steps(chance: &mut Chance, depth: u32) -> Vec<Step> {
     steps
 }
 
-fn one(chance: &mut Chance, name: &str, depth: u32) -> Step {
-    match chance.of(10) {
+fn one(rng: &mut Rng, name: &str, depth: u32) -> Step {
+    match rng.of(10) {
         0 | 1 => stub(name),
         2 | 3 if depth < 2 => {
-            let list = ["xs", "ys", "none", "absent", "out1"][chance.of(5) as usize];
-            let step = map(name, list, &steps(chance, depth + 1));
-            let step = if chance.is(30) { step.reduced() } else { step };
-            if chance.is(30) { step.parallel(1 + chance.of(2) as u32) } else { step }
+            let list = ["xs", "ys", "none", "absent", "out1"][rng.of(5) as usize];
+            let step = map(name, list, &steps(rng, depth + 1));
+            let step = if rng.is(30) { step.reduced() } else { step };
+            if rng.is(30) { step.parallel(1 + rng.of(2) as u32) } else { step }
         }
-        4 | 5 if depth < 2 => other(chance, name, depth),
+        4 | 5 if depth < 2 => other(rng, name, depth),
         _ => {
-            let mut step = task(name).attempts(1 + chance.of(3) as u32);
-            if chance.is(30) {
-                step = step.backoff(Span::from_secs(1 + chance.of(5)));
+            let mut step = task(name).attempts(1 + rng.of(3) as u32);
+            if rng.is(30) {
+                step = step.backoff(Span::from_secs(1 + rng.of(5)));
             }
-            step.cpus(1_000 * (1 + chance.of(2) as u32))
+            step.cpus(1_000 * (1 + rng.of(2) as u32))
         }
     }
 }
 
 /// A composite other than a map.
-fn other(chance: &mut Chance, name: &str, depth: u32) -> Step {
-    let one = steps(chance, depth + 1);
-    let two = steps(chance, depth + 1);
-    let parameter = ["word", "flag", "absent", "out2"][chance.of(4) as usize].to_owned();
-    match chance.of(4) {
+fn other(rng: &mut Rng, name: &str, depth: u32) -> Step {
+    let one = steps(rng, depth + 1);
+    let two = steps(rng, depth + 1);
+    let parameter = ["word", "flag", "absent", "out2"][rng.of(4) as usize].to_owned();
+    match rng.of(4) {
         0 => composite(name, Mode::Parallel, &[("left", &one), ("right", &two)]),
         1 => {
             let value = Given::Value { name: "given".into(), value: Value::from_loose("7") };
             let from = Given::Parameter { name: "out0".into(), from: parameter };
-            let with = if chance.is(50) { vec![value] } else { vec![value, from] };
+            let with = if rng.is(50) { vec![value] } else { vec![value, from] };
             composite(name, Mode::Nested { with }, &[("", &one)])
         }
         2 => {
-            let last = if chance.is(50) { "default" } else { "true" };
+            let last = if rng.is(50) { "default" } else { "true" };
             composite(name, Mode::Conditional { parameter }, &[("two", &one), (last, &two)])
         }
         _ => {
-            let most = 1 + chance.of(3) as u32;
+            let most = 1 + rng.of(3) as u32;
             composite(name, Mode::Loop { most, break_on: "out1".into() }, &[("", &one)])
         }
     }
@@ -137,15 +137,15 @@ fn other(chance: &mut Chance, name: &str, depth: u32) -> Step {
 
 /// The number of failing attempts of a path, and its outputs once one succeeds.
 fn fate(seed: u64, path: &str) -> (u32, Vec<(String, String)>) {
-    let mut chance =
-        Chance(path.bytes().fold(seed << 20, |hash, byte| Fence(hash ^ u64::from(byte)).hash()));
-    let failing = if chance.is(30) { chance.of(4) as u32 } else { 0 };
+    let mut rng =
+        Rng(path.bytes().fold(seed << 20, |hash, byte| Fence(hash ^ u64::from(byte)).hash()));
+    let failing = if rng.is(30) { rng.of(4) as u32 } else { 0 };
     let mut writes = BTreeMap::new();
-    for _ in 0..chance.of(3) {
-        let tilde = if chance.is(30) { "~" } else { "" };
-        let name = chance.of(3);
-        let value = match chance.of(10) {
-            0..3 => format!("[{}, {}]", chance.of(9), chance.of(9)),
+    for _ in 0..rng.of(3) {
+        let tilde = if rng.is(30) { "~" } else { "" };
+        let name = rng.of(3);
+        let value = match rng.of(10) {
+            0..3 => format!("[{}, {}]", rng.of(9), rng.of(9)),
             3 | 4 => "true".to_owned(),
             _ => format!("\"a value of some length, by {path}\""),
         };
@@ -204,26 +204,26 @@ fn attempts_by_name(graph: &Graph) -> BTreeMap<String, u32> {
 }
 
 /// Makes one random event happen: an outcome, a returned lease, a pause, or time passing.
-pub fn random_event(world: &mut World, chance: &mut Chance, seed: u64) {
+pub fn random_event(world: &mut World, rng: &mut Rng, seed: u64) {
     let running: Vec<Fence> = world.running.keys().copied().collect();
     // The run is paused occasionally, and resumed once nothing is running.
     let is_paused = Fence(world.state.last_applied().0 ^ seed << 20).hash().is_multiple_of(40);
     if is_paused || running.is_empty() {
         world.pause(RunNo(1), (!running.is_empty()).then_some("anna"));
     }
-    if running.is_empty() || chance.is(10) {
+    if running.is_empty() || rng.is(10) {
         if let Some(deadline) = world.state.next_deadline() {
             world.time = world.time.max(deadline.0);
         }
         world.apply(vec![Command::Continue]);
         return;
     }
-    let fence = running[chance.of(running.len() as u64) as usize];
-    if chance.is(8) {
+    let fence = running[rng.of(running.len() as u64) as usize];
+    if rng.is(8) {
         return world.return_lease(fence);
     }
-    if chance.is(4) {
-        return world.restart_worker(2 + chance.of(3) as u32);
+    if rng.is(4) {
+        return world.restart_worker(2 + rng.of(3) as u32);
     }
     let start = &world.running[&fence];
     let (failing, writes) = fate(seed, &start.name.path);
@@ -236,12 +236,12 @@ pub fn random_event(world: &mut World, chance: &mut Chance, seed: u64) {
 }
 
 fn play(seed: u64) {
-    let mut chance = Chance(seed << 32);
-    let graph = graph(&steps(&mut chance, 0));
+    let mut rng = Rng(seed << 32);
+    let graph = graph(&steps(&mut rng, 0));
     let mut world = World::new(3);
     let run = world.submit(&graph, &GIVEN);
     while !world.ended.contains_key(&run) {
-        random_event(&mut world, &mut chance, seed);
+        random_event(&mut world, &mut rng, seed);
     }
     records(&world, run).iter().for_each(|record| check_parameters(&world, record, seed));
     expected(&graph, seed, false, |succeeds, wrote, model| {
@@ -346,8 +346,8 @@ fn check_same_run_log(world: &mut World, run: RunNo, seed: u64) {
 fn a_restored_state_gives_the_same_run_log() {
     let long = format!("\"{}\"", "a long value ".repeat(500));
     for seed in 0..seeds() / 3 {
-        let mut chance = Chance(seed << 32);
-        let graph = graph(&steps(&mut chance, 0));
+        let mut rng = Rng(seed << 32);
+        let graph = graph(&steps(&mut rng, 0));
         let mut world = World::new(3);
         let run = world.submit(&graph, &GIVEN);
         while let Some((fence, start)) = world.running.first_key_value() {
@@ -355,12 +355,12 @@ fn a_restored_state_gives_the_same_run_log() {
             let name = path.replace('.', "_");
             let (short, long_name) = (format!("short_{name}"), format!("long_{name}"));
             let writes = [("same", "7"), (&*short, "\"by me\""), (&*long_name, &*long)];
-            match chance.of(6) {
+            match rng.of(6) {
                 0 => world.end(fence, Ending::Failed(ExitReason::Code(3)), &[]),
                 1 => world.lose(&path),
                 _ => world.end(fence, Ending::Succeeded, &writes),
             }
-            if chance.is(10) {
+            if rng.is(10) {
                 check_same_run_log(&mut world, run, seed);
             }
             if world.running.is_empty()
@@ -377,13 +377,13 @@ fn a_restored_state_gives_the_same_run_log() {
 #[test]
 fn a_cancelled_run_ends_and_starts_nothing_more() {
     for seed in 0..seeds() {
-        let mut chance = Chance(seed << 32);
-        let graph = graph(&steps(&mut chance, 0));
+        let mut rng = Rng(seed << 32);
+        let graph = graph(&steps(&mut rng, 0));
         let mut world = World::new(2);
         let run = world.submit(&graph, &GIVEN);
-        for _ in 0..chance.of(12) {
+        for _ in 0..rng.of(12) {
             if !world.ended.contains_key(&run) {
-                random_event(&mut world, &mut chance, seed);
+                random_event(&mut world, &mut rng, seed);
             }
         }
         if world.ended.contains_key(&run) {
@@ -406,7 +406,7 @@ fn a_cancelled_run_ends_and_starts_nothing_more() {
                 let closes = path.contains("always()");
                 assert!(closes || is_first, "seed {seed}: {path} started after the cancel");
                 assert!(closes != world.cancels.contains(fence), "seed {seed}: {path}");
-                match chance.of(3) {
+                match rng.of(3) {
                     0 if !closes => world.return_lease(*fence),
                     1 => world.end(*fence, Ending::Failed(ExitReason::Code(1)), &[]),
                     _ => world.end(*fence, Ending::Cancelled, &[]),

@@ -6,7 +6,7 @@ use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::record::{Folder, NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 
 use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
-use super::random::{self, Chance, records, seeds};
+use super::random::{self, Rng, records, seeds};
 use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
@@ -348,14 +348,14 @@ fn a_generation_continues_an_archived_run_and_no_live_one() {
 fn a_retried_run_ends_as_if_nothing_had_failed() {
     let run = RunNo(1);
     for seed in 0..seeds() {
-        let mut chance = Chance(seed << 32);
-        let graph = draw(&random::steps(&mut chance, 0));
+        let mut rng = Rng(seed << 32);
+        let graph = draw(&random::steps(&mut rng, 0));
         let mut world = World::new(3);
         world.submit(&graph, &random::GIVEN);
         loop {
-            let mut left = if chance.is(30) { chance.of(12) } else { u64::MAX };
+            let mut left = if rng.is(30) { rng.of(12) } else { u64::MAX };
             while !world.ended.contains_key(&run) {
-                random::random_event(&mut world, &mut chance, seed);
+                random::random_event(&mut world, &mut rng, seed);
                 left = left.saturating_sub(1);
                 if left == 0 && !world.ended.contains_key(&run) {
                     world.cancel(run);

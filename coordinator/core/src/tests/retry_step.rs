@@ -7,7 +7,7 @@ use dagmar_common::ids::{RequestId, RunId, RunNo};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunStatus};
 
 use super::builder::{Mode, Step, composite, graph as draw, map, stub, task};
-use super::random::{self, Chance, records, seeds};
+use super::random::{self, Rng, records, seeds};
 use super::retry::retried_with;
 use super::world::World;
 use crate::command::{Command, RetryStep};
@@ -209,15 +209,15 @@ fn a_failure_with_consequences_cannot_be_retried() {
 fn failures_that_are_retried_at_once_leave_no_trace() {
     let (mut done, mut refused) = (0, 0);
     for seed in 0..seeds() {
-        let mut chance = Chance(seed << 32);
-        let graph: Graph = draw(&random::steps(&mut chance, 0));
+        let mut rng = Rng(seed << 32);
+        let graph: Graph = draw(&random::steps(&mut rng, 0));
         let mut world = World::new(3);
         world.submit(&graph, &random::GIVEN);
         let has_failed =
             |it: &NodeRecord| it.status == NodeStatus::Failed && !it.attempts.is_empty();
         loop {
             while !world.ended.contains_key(&RUN) {
-                random::random_event(&mut world, &mut chance, seed);
+                random::random_event(&mut world, &mut rng, seed);
                 for failed in records(&world, RUN).into_iter().filter(has_failed) {
                     if world.ended.contains_key(&RUN) || world.retry(RUN, &failed.path).is_err() {
                         refused += 1;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::{LogIndex, ReplicaId, Term};
-use dagmar_replica::waiters::{Fate, Waiters};
+use dagmar_replica::waiters::{ProposalOutcome, Waiters};
 use dagmar_replica::{
-    Body, Membership, Outgoing, Persist, ReadFate, ReadId, Recovered, Replica, ReplicaConfig,
+    Body, Membership, Outgoing, Persist, ReadId, ReadResult, Recovered, Replica, ReplicaConfig,
     SnapshotMeta, Standing, Work,
 };
 
-use super::{Chance, Disks};
+use super::{Disks, Rng};
 
 /// Applied entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 150;
@@ -21,7 +21,7 @@ type State = BTreeMap<LogIndex, (Term, Vec<u8>)>;
 
 /// The visible results of one turn.
 #[derive(Default)]
-pub struct Shown {
+pub struct TurnOutput {
     pub sent: Vec<Outgoing>,
     pub standings: Vec<Standing>,
     pub applied: Vec<(LogIndex, Term, Vec<u8>)>,
@@ -37,7 +37,7 @@ struct Disk {
     snapshots: BTreeMap<LogIndex, (SnapshotMeta, State)>,
 }
 
-struct Life {
+struct Process {
     replica: Replica,
     state: State,
     applied: (LogIndex, Term),
@@ -55,40 +55,40 @@ pub struct Member {
     disk: Disk,
     /// Writes that a lying disk claimed and does not hold.
     claimed: Vec<Persist>,
-    life: Option<Life>,
+    process: Option<Process>,
     wakes_at: u64,
     slow_until: u64,
     boots: u64,
 }
 
 impl Member {
-    pub fn new(id: ReplicaId, all: &[ReplicaId], disks: Disks, chance: &mut Chance) -> Self {
+    pub fn new(id: ReplicaId, all: &[ReplicaId], disks: Disks, rng: &mut Rng) -> Self {
         let log = Recovered::bootstrap(all);
         Member {
             id,
             disks,
             disk: Disk { log, snapshots: BTreeMap::new() },
             claimed: Vec::new(),
-            life: None,
-            wakes_at: chance.below(50),
+            process: None,
+            wakes_at: rng.below(50),
             slow_until: 0,
             boots: 0,
         }
     }
 
     pub fn applied(&self) -> Option<LogIndex> {
-        self.life.as_ref().map(|life| life.applied.0)
+        self.process.as_ref().map(|process| process.applied.0)
     }
 
-    pub fn wake(&mut self, now: u64, chance: &mut Chance) {
-        if self.life.is_none() && self.wakes_at <= now {
-            self.boot(now, chance);
+    pub fn wake(&mut self, now: u64, rng: &mut Rng) {
+        if self.process.is_none() && self.wakes_at <= now {
+            self.boot(now, rng);
         }
-        if let Some(life) = &mut self.life
-            && life.next_tick <= now
+        if let Some(process) = &mut self.process
+            && process.next_tick <= now
         {
-            life.next_tick = now + TICK_EVERY - 1 + chance.below(3);
-            life.replica.tick();
+            process.next_tick = now + TICK_EVERY - 1 + rng.below(3);
+            process.replica.tick();
         }
     }
 
@@ -96,17 +96,17 @@ impl Member {
         self.slow_until = until;
     }
 
-    pub fn crash(&mut self, restart: u64, chance: &mut Chance) -> bool {
-        let Some(life) = self.life.take() else { return false };
+    pub fn crash(&mut self, restart: u64, rng: &mut Rng) -> bool {
+        let Some(process) = self.process.take() else { return false };
         // A crash during a write leaves it on the disk, or not.
-        if let Some((persist, _)) = life.out
-            && chance.one_in(2)
+        if let Some((persist, _)) = process.out
+            && rng.one_in(2)
             && self.disks == Disks::Honest
         {
             write(&mut self.disk.log, &persist);
         }
         // A lying disk has written some of what it claimed.
-        let written = chance.below(self.claimed.len() as u64 + 1) as usize;
+        let written = rng.below(self.claimed.len() as u64 + 1) as usize;
         for persist in self.claimed.drain(..).take(written) {
             write(&mut self.disk.log, &persist);
         }
@@ -115,17 +115,17 @@ impl Member {
     }
 
     pub fn propose(&mut self, data: Vec<u8>) {
-        if let Some(life) = &mut self.life
-            && let Ok(proposed) = life.replica.propose(data.clone())
+        if let Some(process) = &mut self.process
+            && let Ok(proposed) = process.replica.propose(data.clone())
         {
-            life.waiters.wait(proposed, data);
+            process.waiters.wait(proposed, data);
         }
     }
 
     pub fn read(&mut self, floor: LogIndex) {
-        if let Some(life) = &mut self.life {
-            let id = life.replica.read();
-            life.reads.insert(id, floor);
+        if let Some(process) = &mut self.process {
+            let id = process.replica.read();
+            process.reads.insert(id, floor);
         }
     }
 
@@ -142,14 +142,14 @@ impl Member {
         bytes: &[u8],
         chunks: Option<State>,
     ) -> Result<bool, String> {
-        let Some(life) = &mut self.life else { return Ok(false) };
+        let Some(process) = &mut self.process else { return Ok(false) };
         let received = match dagmar_replica::announced_snapshot(bytes) {
-            None => life.replica.receive(from, bytes),
+            None => process.replica.receive(from, bytes),
             Some(meta) => {
                 // The chunks are durable before raft hears of the snapshot.
                 let Some(chunks) = chunks else { return Ok(false) };
                 self.disk.snapshots.insert(meta.index, (meta.clone(), chunks));
-                life.replica.receive_snapshot(from, bytes, &meta)
+                process.replica.receive_snapshot(from, bytes, &meta)
             }
         };
         received.map_err(|error| error.to_string())?;
@@ -157,26 +157,26 @@ impl Member {
     }
 
     pub fn report_snapshot(&mut self, peer: ReplicaId, durable: bool) {
-        if let Some(life) = &mut self.life {
-            life.replica.report_snapshot(peer, durable);
+        if let Some(process) = &mut self.process {
+            process.replica.report_snapshot(peer, durable);
         }
     }
 
-    pub fn turn(&mut self, now: u64, chance: &mut Chance) -> Result<Shown, String> {
-        let mut shown = Shown::default();
-        let Some(mut life) = self.life.take() else { return Ok(shown) };
-        if let Some((persist, _)) = life.out.take_if(|(_, durable_at)| *durable_at <= now) {
-            self.durable(&mut life, persist, &mut shown);
+    pub fn turn(&mut self, now: u64, rng: &mut Rng) -> Result<TurnOutput, String> {
+        let mut shown = TurnOutput::default();
+        let Some(mut process) = self.process.take() else { return Ok(shown) };
+        if let Some((persist, _)) = process.out.take_if(|(_, durable_at)| *durable_at <= now) {
+            self.durable(&mut process, persist, &mut shown);
         }
-        while let Some(work) = life.replica.ready() {
-            self.perform(&mut life, work, now, chance, &mut shown)?;
+        while let Some(work) = process.replica.ready() {
+            self.perform(&mut process, work, now, rng, &mut shown)?;
         }
-        self.snapshot(&mut life);
-        self.life = Some(life);
+        self.snapshot(&mut process);
+        self.process = Some(process);
         Ok(shown)
     }
 
-    fn boot(&mut self, now: u64, chance: &mut Chance) {
+    fn boot(&mut self, now: u64, rng: &mut Rng) {
         self.boots += 1;
         let mut log = self.disk.log.clone();
         let newest = self.disk.snapshots.values().next_back();
@@ -185,11 +185,11 @@ impl Member {
             log.base = meta.clone();
         }
         let config =
-            ReplicaConfig { id: self.id, seed: chance.below(1 << 40), boot_nonce: self.boots };
+            ReplicaConfig { id: self.id, seed: rng.below(1 << 40), boot_nonce: self.boots };
         let applied = (log.base.index, log.base.term);
         let membership = log.base.membership.clone();
         let replica = Replica::new(config, log).expect("what honest disks hold fits together");
-        self.life = Some(Life {
+        self.process = Some(Process {
             replica,
             state,
             applied,
@@ -197,77 +197,79 @@ impl Member {
             waiters: Waiters::default(),
             reads: BTreeMap::new(),
             out: None,
-            next_tick: now + chance.below(TICK_EVERY),
+            next_tick: now + rng.below(TICK_EVERY),
         });
     }
 
-    fn durable(&mut self, life: &mut Life, persist: Persist, shown: &mut Shown) {
+    fn durable(&mut self, process: &mut Process, persist: Persist, shown: &mut TurnOutput) {
         if self.disks == Disks::Honest {
             write(&mut self.disk.log, &persist);
         }
-        life.replica.persisted(persist.token);
+        process.replica.persisted(persist.token);
         if let Some(meta) = &persist.snapshot {
             // The leader's snapshot replaces the state; the outcome of older proposals is unknown.
             shown.installs += 1;
-            life.state = self.disk.snapshots[&meta.index].1.clone();
-            life.applied = (meta.index, meta.term);
-            life.membership = meta.membership.clone();
-            life.waiters.passed(meta.index);
-            life.replica.applied(meta.index);
+            process.state = self.disk.snapshots[&meta.index].1.clone();
+            process.applied = (meta.index, meta.term);
+            process.membership = meta.membership.clone();
+            process.waiters.passed(meta.index);
+            process.replica.applied(meta.index);
         }
     }
 
     fn perform(
         &mut self,
-        life: &mut Life,
+        process: &mut Process,
         work: Work,
         now: u64,
-        chance: &mut Chance,
-        shown: &mut Shown,
+        rng: &mut Rng,
+        shown: &mut TurnOutput,
     ) -> Result<(), String> {
         shown.standings.extend(work.standing);
         shown.sent.extend(work.send);
         if let Some(persist) = work.persist {
-            assert!(life.out.is_none(), "one write at a time");
+            assert!(process.out.is_none(), "one write at a time");
             if self.disks == Disks::Lying {
                 self.claimed.push(persist.clone());
-                self.durable(life, persist, shown);
+                self.durable(process, persist, shown);
             } else {
-                let takes = chance.below(3) + self.slow_until.saturating_sub(now);
-                life.out = Some((persist, now + takes));
+                let takes = rng.below(3) + self.slow_until.saturating_sub(now);
+                process.out = Some((persist, now + takes));
             }
         }
         for committed in work.committed {
             let (index, term) = (committed.index, committed.term);
-            if index.0 != life.applied.0.0 + 1 {
-                return Err(format!("{index} is applied after {}", life.applied.0));
+            if index.0 != process.applied.0.0 + 1 {
+                return Err(format!("{index} is applied after {}", process.applied.0));
             }
-            life.applied = (index, term);
+            process.applied = (index, term);
             let data = match committed.body {
                 Body::Data(data) => data.to_vec(),
                 Body::Nothing => Vec::new(),
                 Body::Membership(membership) => {
-                    life.membership = membership;
+                    process.membership = membership;
                     Vec::new()
                 }
             };
-            for (fate, waited) in life.waiters.applied(term, index, data.is_empty()) {
+            for (fate, waited) in process.waiters.applied(term, index, data.is_empty()) {
                 match fate {
-                    Fate::Applied if waited != data => return Err(format!("wrong answer {index}")),
-                    Fate::Applied => shown.acknowledged.push((index, waited)),
-                    Fate::Dropped => shown.dropped.push(waited),
-                    Fate::Unknown => {}
+                    ProposalOutcome::Applied if waited != data => {
+                        return Err(format!("wrong answer {index}"));
+                    }
+                    ProposalOutcome::Applied => shown.acknowledged.push((index, waited)),
+                    ProposalOutcome::Dropped => shown.dropped.push(waited),
+                    ProposalOutcome::Unknown => {}
                 }
             }
-            life.state.insert(index, (term, data.clone()));
+            process.state.insert(index, (term, data.clone()));
             shown.applied.push((index, term, data));
         }
-        life.replica.applied(life.applied.0);
+        process.replica.applied(process.applied.0);
         for read in work.reads {
-            let floor = life.reads.remove(&read.id).ok_or("an answer to nobody")?;
-            if let ReadFate::Released { .. } = read.fate {
-                if life.applied.0 < floor {
-                    return Err(format!("a read misses {floor}, it sees {}", life.applied.0));
+            let floor = process.reads.remove(&read.id).ok_or("an answer to nobody")?;
+            if let ReadResult::Released { .. } = read.fate {
+                if process.applied.0 < floor {
+                    return Err(format!("a read misses {floor}, it sees {}", process.applied.0));
                 }
                 shown.reads += 1;
             }
@@ -275,23 +277,24 @@ impl Member {
         Ok(())
     }
 
-    fn snapshot(&mut self, life: &mut Life) {
+    fn snapshot(&mut self, process: &mut Process) {
         let newest = self
             .disk
             .log
             .base
             .index
             .max(self.disk.snapshots.keys().next_back().copied().unwrap_or_default());
-        let (index, term) = life.applied;
-        if index.0 < newest.0 + SNAPSHOT_EVERY || life.out.is_some() || !self.claimed.is_empty() {
+        let (index, term) = process.applied;
+        if index.0 < newest.0 + SNAPSHOT_EVERY || process.out.is_some() || !self.claimed.is_empty()
+        {
             return;
         }
-        let meta = SnapshotMeta { index, term, membership: life.membership.clone() };
-        self.disk.snapshots.insert(index, (meta.clone(), life.state.clone()));
+        let meta = SnapshotMeta { index, term, membership: process.membership.clone() };
+        self.disk.snapshots.insert(index, (meta.clone(), process.state.clone()));
         while self.disk.snapshots.len() > 2 {
             self.disk.snapshots.pop_first();
         }
-        life.replica.snapshot_saved(meta);
+        process.replica.snapshot_saved(meta);
         let log = &mut self.disk.log;
         log.entries.retain(|entry| entry.index >= index);
     }

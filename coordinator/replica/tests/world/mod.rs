@@ -41,9 +41,9 @@ impl Totals {
 
 /// A random number generator with a seed.
 #[derive(Clone, Debug)]
-pub struct Chance(u64);
+pub struct Rng(u64);
 
-impl Chance {
+impl Rng {
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
@@ -60,7 +60,7 @@ impl Chance {
 
 /// Checks everything that the replicas show, as it is seen.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct Checker {
     leaders: BTreeMap<Term, ReplicaId>,
     applied: BTreeMap<LogIndex, (Term, Vec<u8>)>,
     /// Data of all proposals whose success was reported to the client.
@@ -69,7 +69,7 @@ pub struct Judge {
     never: BTreeSet<Vec<u8>>,
 }
 
-impl Judge {
+impl Checker {
     fn leads(&mut self, term: Term, id: ReplicaId) -> Result<bool, String> {
         match self.leaders.insert(term, id) {
             Some(other) if other != id => Err(format!("{other} and {id} lead in term {term}")),
@@ -108,7 +108,7 @@ impl Judge {
 
 pub struct World {
     now: u64,
-    chance: Chance,
+    rng: Rng,
     members: Vec<Member>,
     /// Messages in flight: (arrival time, number) → (sender, message).
     network: BTreeMap<(u64, u64), (ReplicaId, Outgoing)>,
@@ -117,7 +117,7 @@ pub struct World {
     cut_until: u64,
     loss_percent: u64,
     delay_max: u64,
-    validate_change: Judge,
+    validate_change: Checker,
     proposals: u64,
     faults: bool,
     pub totals: Totals,
@@ -125,9 +125,9 @@ pub struct World {
 
 impl World {
     pub fn new(seed: u64, members: u64, disks: Disks) -> Self {
-        let mut chance = Chance(seed);
+        let mut rng = Rng(seed);
         let ids: Vec<_> = (1..=members).map(ReplicaId).collect();
-        let members = ids.iter().map(|id| Member::new(*id, &ids, disks, &mut chance)).collect();
+        let members = ids.iter().map(|id| Member::new(*id, &ids, disks, &mut rng)).collect();
         World {
             now: 0,
             members,
@@ -135,13 +135,13 @@ impl World {
             sent: 0,
             cut: BTreeSet::new(),
             cut_until: 0,
-            loss_percent: chance.below(20),
-            delay_max: 1 + chance.below(15),
-            validate_change: Judge::default(),
+            loss_percent: rng.below(20),
+            delay_max: 1 + rng.below(15),
+            validate_change: Checker::default(),
             proposals: 0,
             faults: true,
             totals: Totals::default(),
-            chance,
+            rng,
         }
     }
 
@@ -182,11 +182,11 @@ impl World {
         self.deliver()?;
         for place in 0..self.members.len() {
             let now = self.now;
-            self.members[place].wake(now, &mut self.chance);
-            if self.chance.one_in(3) {
+            self.members[place].wake(now, &mut self.rng);
+            if self.rng.one_in(3) {
                 self.propose(place);
             }
-            if self.chance.one_in(10) {
+            if self.rng.one_in(10) {
                 let floor = self.validate_change.acknowledged_up_to;
                 self.members[place].read(floor);
             }
@@ -197,37 +197,37 @@ impl World {
 
     fn inject(&mut self) {
         let (now, members) = (self.now, self.members.len() as u64);
-        if self.chance.one_in(400) {
-            let place = self.chance.below(members) as usize;
+        if self.rng.one_in(400) {
+            let place = self.rng.below(members) as usize;
             self.crash(place);
         }
-        if self.chance.one_in(3_000) {
+        if self.rng.one_in(3_000) {
             (0..self.members.len()).for_each(|place| self.crash(place));
         }
         if self.cut_until <= now {
             self.cut.clear();
-            if self.chance.one_in(300) {
+            if self.rng.one_in(300) {
                 self.totals.partitions += 1;
-                self.cut_until = now + 50 + self.chance.below(600);
+                self.cut_until = now + 50 + self.rng.below(600);
                 for from in 1..=members {
                     for to in 1..=members {
-                        if self.chance.one_in(2) {
+                        if self.rng.one_in(2) {
                             self.cut.insert((ReplicaId(from), ReplicaId(to)));
                         }
                     }
                 }
             }
         }
-        if self.chance.one_in(200) {
-            let place = self.chance.below(members) as usize;
-            let until = now + self.chance.below(150);
+        if self.rng.one_in(200) {
+            let place = self.rng.below(members) as usize;
+            let until = now + self.rng.below(150);
             self.members[place].slow_disk(until);
         }
     }
 
     fn crash(&mut self, place: usize) {
-        let restart = self.now + 10 + self.chance.below(500);
-        if self.members[place].crash(restart, &mut self.chance) {
+        let restart = self.now + 10 + self.rng.below(500);
+        if self.members[place].crash(restart, &mut self.rng) {
             self.totals.crashes += 1;
         }
     }
@@ -258,13 +258,13 @@ impl World {
 
     fn turn(&mut self, place: usize) -> Result<(), String> {
         let now = self.now;
-        let shown = self.members[place].turn(now, &mut self.chance)?;
+        let shown = self.members[place].turn(now, &mut self.rng)?;
         for outgoing in shown.sent {
             let (from, lost) = (self.members[place].id, self.loss_percent);
-            let copies = if self.faults && self.chance.one_in(20) { 2 } else { 1 };
+            let copies = if self.faults && self.rng.one_in(20) { 2 } else { 1 };
             for _ in 0..copies {
-                if self.chance.below(100) >= lost {
-                    let arrives = now + 1 + self.chance.below(self.delay_max);
+                if self.rng.below(100) >= lost {
+                    let arrives = now + 1 + self.rng.below(self.delay_max);
                     self.sent += 1;
                     self.network.insert((arrives, self.sent), (from, outgoing.clone()));
                 } else if outgoing.snapshot.is_some() {
