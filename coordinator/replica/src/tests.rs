@@ -58,11 +58,11 @@ fn data(committed: &[Committed]) -> Vec<&[u8]> {
 fn leader() -> Replica {
     let mut replica = bootstrapped(ALONE);
     replica.campaign();
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     replica
 }
 
-fn after_input(replica: &mut Replica) -> Vec<Committed> {
+fn run_until_idle(replica: &mut Replica) -> Vec<Committed> {
     let mut committed = Vec::new();
     while let Some(mut work) = replica.ready() {
         if let Some(persist) = work.persist.take() {
@@ -136,7 +136,7 @@ fn a_restarted_replica_replays_its_whole_log() {
     assert!(replica.ready().is_none());
     replica.campaign();
     assert_eq!(replica.standing(), Standing { term: Term(3), role: Role::Leader });
-    let committed = after_input(&mut replica);
+    let committed = run_until_idle(&mut replica);
     assert_eq!(data(&committed), [b"first"]);
     assert_eq!(committed.last().unwrap().index, LogIndex(4), "its new mark");
 }
@@ -155,9 +155,9 @@ fn a_restart_from_a_snapshot_replays_only_later_entries() {
     recovered.base = meta.clone();
     let mut again = Replica::new(config(), recovered).unwrap();
     again.campaign();
-    assert_eq!(data(&after_input(&mut again)), [b"c"]);
+    assert_eq!(data(&run_until_idle(&mut again)), [b"c"]);
     replica.persisted(persist.token);
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     replica.snapshot_saved(meta);
     assert_eq!(replica.status().first_in_memory, LogIndex(5));
 }
@@ -242,7 +242,7 @@ fn proposals_are_refused_while_too_much_is_uncommitted() {
     let large = || vec![7; 1 << 20];
     let refused = (0..10).find_map(|_| replica.propose(large()).err());
     assert_eq!(refused, Some(ProposeError::Full));
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     replica.propose(large()).unwrap();
 }
 
@@ -260,7 +260,7 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
         replica.change(MembershipChange::AddLearner(ReplicaId(3))),
         Err(ChangeError::Pending)
     );
-    let committed = after_input(&mut replica);
+    let committed = run_until_idle(&mut replica);
     let Body::Membership(members) = &committed.last().unwrap().body else {
         panic!("{committed:?}");
     };
@@ -281,9 +281,9 @@ fn members_change_one_step_at_a_time_and_a_leader_is_not_removed() {
         replica.propose(b"x".to_vec()).unwrap();
     }
     check_behind(&mut replica);
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     replica.change(MembershipChange::Remove(ReplicaId(2))).unwrap();
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     assert_eq!(replica.membership().learners, []);
 }
 
@@ -310,7 +310,7 @@ fn entries_keep_their_kind_on_the_way_to_the_disk_and_back() {
     parts.base.term = Term(2);
     let mut again = Replica::new(config(), after(parts, &persist)).unwrap();
     again.campaign();
-    after_input(&mut again);
+    run_until_idle(&mut again);
     assert_eq!(again.membership().learners, [ReplicaId(2)]);
 }
 
@@ -329,7 +329,7 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     let removal = MembershipChange::Remove(ReplicaId(2)).to_raft().write_to_bytes().unwrap();
     let removal = appended(2, EntryType::EntryConfChange, removal);
     replica.receive(ReplicaId(2), &removal).unwrap();
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     // The replica is now the only voter, with an entry on its way to the disk.
     let last = appended(3, EntryType::EntryNormal, b"last".to_vec());
     replica.receive(ReplicaId(2), &last).unwrap();
@@ -338,7 +338,7 @@ fn an_only_voter_does_not_lead_before_all_of_its_log_is_durable() {
     replica.campaign();
     assert!(!replica.leads());
     replica.persisted(persist.token);
-    after_input(&mut replica);
+    run_until_idle(&mut replica);
     replica.campaign();
     assert!(replica.leads());
 }

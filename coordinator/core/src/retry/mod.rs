@@ -322,7 +322,7 @@ impl Plan {
             }
             node.attempts.clear();
             node.outputs.retain(|(name, _)| !OutputKind::CacheStatus.matches(name));
-            node.outputs.push(data::referenced_parameters(source, &node.path));
+            node.outputs.push(data::taken_from(source, &node.path));
             node.outputs.sort_by(|a, b| a.0.cmp(&b.0));
         }
         self.steps.insert(node.path.clone(), encode(node));
