@@ -307,7 +307,7 @@ impl Disk {
         let last = log.entries.back().map_or(log.foundation.index, |last| last.index);
         let entries = log.entries.into_iter().collect();
         let recovered = Recovered { hard_state: log.hard_state, base, entries };
-        let recovered = recovered.settled().expect("a durable log holds together");
+        let recovered = recovered.reconciled().expect("a durable log holds together");
         if recovered.entries.len() < found || last < recovered.base.index {
             self.log = Some(Log::new(&recovered));
         }

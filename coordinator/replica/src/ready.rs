@@ -163,7 +163,7 @@ impl Replica {
             return Body::Nothing;
         }
         let membership = self.membership();
-        // raft-rs 0.7.0 lets a removed leader go on leading. Another replica proposed the removal
+        // raft-rs 0.7.0 lets a removed leader keep leading. Another replica proposed the removal
         // before this one led, so it could not be refused then.
         if self.node.raft.state == StateRole::Leader && !membership.voters.contains(&self.id) {
             let term = self.node.raft.term;

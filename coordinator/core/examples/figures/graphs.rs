@@ -36,10 +36,10 @@ pub fn layers(depth: u32, width: u32, parents: u32) -> Graph {
         section.node(&format!("t{number}"), NodeKind::Task(TaskNo(0)), true);
     }
     for layer in 1..depth {
-        for place in 0..width {
+        for column in 0..width {
             for parent in 0..parents {
-                let from = (layer - 1) * width + (place + parent * 7) % width;
-                section.edge(NodeNo(from), EdgeKind::Needs, NodeNo(layer * width + place));
+                let from = (layer - 1) * width + (column + parent * 7) % width;
+                section.edge(NodeNo(from), EdgeKind::Needs, NodeNo(layer * width + column));
             }
         }
     }

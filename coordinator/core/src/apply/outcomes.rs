@@ -90,7 +90,7 @@ impl State {
         Some(MemoryIncrease { queue: queue as u32, memory, free })
     }
 
-    /// Gives the lease's cpus back to its worker.
+    /// Gives the lease's CPUs back to its worker.
     fn release(&mut self, fence: Fence, lease: &LeaseRow) {
         let worker = self.workers.get_mut(lease.worker);
         worker.unlink(&mut self.leases, fence, &self.schedule.classes);

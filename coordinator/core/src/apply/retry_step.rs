@@ -53,8 +53,8 @@ impl State {
         let run = self.runs.get(slot);
         let part = run.part_containing(path)?;
         run.check_restartable(part, self.ruleset.entry_units)?;
-        let wanted = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
-        let mut planner = Planner::new(&run.graph.graph, wanted);
+        let selection = RetrySelection::Named(BTreeSet::from([path.to_owned()]));
+        let mut planner = Planner::new(&run.graph.graph, selection);
         let entries = run.part(self, part);
         entries.iter().for_each(|entry| planner.push(entry));
         let mut plan = planner.finish().map_err(|why| match why {

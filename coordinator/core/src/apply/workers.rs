@@ -167,7 +167,7 @@ impl State {
         Reply::Done
     }
 
-    /// Gives a lapsed lease back to its worker, with cpus if any are free. A worker's leases are
+    /// Gives a lapsed lease back to its worker, with CPUs if any are free. A worker's leases are
     /// linked in the order of their fences, so the fence must be above all that it has.
     fn regain(
         &mut self,
@@ -284,9 +284,9 @@ impl State {
         Reply::Done
     }
 
-    /// Lists the worker's leases, and whether each occupies cpus. Without better knowledge, a lease
-    /// with cpus counts as started and one granted ahead does not. Collected first, because ending
-    /// one lease gives its cpus to the next.
+    /// Lists the worker's leases, and whether each occupies CPUs. Without better knowledge, a lease
+    /// with CPUs counts as started and one granted ahead does not. Collected first, because ending
+    /// one lease gives its CPUs to the next.
     pub(super) fn held_by(&self, worker: WorkerNo) -> Vec<(Fence, bool)> {
         let is_charged = |fence| self.leases.live(fence).is_some_and(|lease| lease.is_charged);
         self.leases_of(worker).map(|fence| (fence, is_charged(fence))).collect()

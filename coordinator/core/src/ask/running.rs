@@ -69,7 +69,7 @@ impl RunningTrials {
         self.trials.keys().copied()
     }
 
-    /// Shows a leased trial that waits for its cpus as ready, not as an attempt.
+    /// Shows a leased trial that waits for its CPUs as ready, not as an attempt.
     pub(super) fn adjust(&self, mut node: NodeRecord) -> NodeRecord {
         let running = |one: &&mut AttemptRecord| one.status == AttemptStatus::Running;
         let Some(attempt) = node.attempts.last_mut().filter(running) else { return node };

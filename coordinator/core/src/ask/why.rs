@@ -53,7 +53,7 @@ pub enum Reason {
         worker: Arc<str>,
         attempt: u32,
         granted: LogIndex,
-        /// False while the trial waits on its worker for cpus.
+        /// False while the trial waits on its worker for CPUs.
         has_begun: bool,
         /// The step is `idempotent: false`: it is never started twice.
         is_once: bool,

@@ -18,7 +18,7 @@ pub struct WorkerView<'a> {
     pub incarnation: Incarnation,
     pub name: &'a Arc<str>,
     pub cpu_millis: u32,
-    /// Milli-cpus in use, not counting leases granted ahead.
+    /// Milli-CPUs in use, not counting leases granted ahead.
     pub used: u64,
     pub leases: u32,
     pub labels: &'a [(String, String)],

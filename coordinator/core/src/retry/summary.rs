@@ -102,8 +102,8 @@ impl Summary {
         TaskPlan { path: path.to_owned(), action, kept, rerun, reasons }
     }
 
-    /// Whether the nearest step around `path` that the earlier run reached ends as it did then, as a
-    /// conditional does that took another branch.
+    /// Whether the nearest enclosing step that the earlier run reached ends as it did then, like a
+    /// conditional that took another branch.
     fn is_in_settled_step(&self, path: &str) -> bool {
         let nearest = enclosing(path).filter_map(|step| self.steps.get(step)).last();
         nearest.is_some_and(|step| step.rerun + step.failed == 0)

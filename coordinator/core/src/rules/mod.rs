@@ -45,7 +45,7 @@ pub(crate) struct RunTurn<'a> {
     pub touched: &'a mut Vec<u32>,
     pub out: &'a mut Applied,
     pub entry: EntryContext,
-    /// Capacity of all workers in milli-cpus.
+    /// Capacity of all workers in milli-CPUs.
     pub capacity: u64,
     pub units: u32,
 }

@@ -15,7 +15,7 @@ const MEAN_SCALE: u64 = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct Class {
     pub resources: Resources,
-    /// Requirements besides cpus. Tasks of different priority are in different classes.
+    /// Requirements besides CPUs. Tasks of different priority are in different classes.
     pub placement: Placement,
     pub care: Care,
     /// Whether each trial runs alone on its worker, because its workers were lost repeatedly.
@@ -60,7 +60,7 @@ impl Class {
         }
     }
 
-    /// Milli-cpus that one trial occupies; at least 1, so that leases are bounded.
+    /// Milli-CPUs that one trial occupies; at least 1, so that leases are bounded.
     pub fn need(&self) -> u32 {
         self.resources.cpu_millis.max(1)
     }
@@ -76,7 +76,7 @@ impl Class {
         end.zip(self.placement.stay()).is_none_or(|(end, stay)| now + stay <= end)
     }
 
-    /// The number of trials of the class that a worker has free cpus and resources for.
+    /// The number of trials of the class that a worker has free CPUs and resources for.
     pub fn free_slots(&self, worker: &WorkerRow) -> u64 {
         let capacity = |(name, need): &(String, u64)| worker.free_of(name) / need;
         let capacities = self.placement.amounts.iter().map(capacity);

@@ -155,7 +155,7 @@ impl State {
         .map(|(index, _)| index)
     }
 
-    /// The number of trials of the class that a worker can take, and whether they get cpus.
+    /// The number of trials of the class that a worker can take, and whether they get CPUs.
     pub(super) fn capacity_at(
         &self,
         number: u32,
@@ -179,7 +179,7 @@ impl State {
         } else if worker.ahead == 0 {
             u32::try_from(class.free_slots(worker)).unwrap_or(u32::MAX)
         } else {
-            // Leases granted ahead earlier get free cpus first.
+            // Leases granted ahead earlier get free CPUs first.
             0
         };
         let capacity = capacity.min(leases_left).min(if class.is_alone { 1 } else { u32::MAX });

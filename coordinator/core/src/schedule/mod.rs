@@ -54,14 +54,14 @@ impl Schedule {
         self.intern_like(Class { mutex, placement, ..bare })
     }
 
-    fn intern_like(&mut self, wanted: Class) -> u32 {
+    fn intern_like(&mut self, new_class: Class) -> u32 {
         let is_same_class = |class: &Class| {
             let key = |class: &Class| (class.resources, class.care, class.is_alone, class.mutex);
-            key(class) == key(&wanted) && class.placement == wanted.placement
+            key(class) == key(&new_class) && class.placement == new_class.placement
         };
         let known = self.classes.iter().position(is_same_class);
         let index = known.unwrap_or_else(|| {
-            self.classes.push(wanted);
+            self.classes.push(new_class);
             self.classes.len() - 1
         });
         index as u32

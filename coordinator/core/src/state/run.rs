@@ -49,8 +49,8 @@ pub(crate) struct SectionEnd {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Context {
-    /// Snapshots store the submitted bytes, so that replicas agree even if one of them does not know
-    /// a newer field.
+    /// Snapshots store the submitted bytes, so that replicas agree even if one of them does not
+    /// know a newer field.
     pub encoded: Arc<[u8]>,
     pub fields: Arc<RunContext>,
 }

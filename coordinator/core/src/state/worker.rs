@@ -13,7 +13,7 @@ use crate::schedule::Class;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
     pub rows: Vec<WorkerRow>,
-    /// Derived from the rows: numbers by id, total milli-cpus, and total leases.
+    /// Derived from the rows: numbers by id, total milli-CPUs, and total leases.
     pub numbers: BTreeMap<WorkerId, WorkerNo>,
     pub capacity: u64,
     pub leases: u64,
@@ -32,7 +32,7 @@ pub(crate) struct WorkerRow {
     pub readiness: Readiness,
     /// The leader epoch in which it became ready.
     pub leader_epoch: u64,
-    /// Milli-cpus occupied by its charged leases.
+    /// Milli-CPUs occupied by its charged leases.
     pub used: u64,
     pub leases: u32,
     pub charged: u32,
@@ -51,7 +51,7 @@ pub(crate) struct WorkerRow {
     pub unhealthy: Option<Arc<str>>,
     pub program: Arc<str>,
     pub protocol: u32,
-    /// Resources besides cpus, sorted by name.
+    /// Resources besides CPUs, sorted by name.
     pub resources: Arc<[(String, u64)]>,
     /// The amounts that charged leases occupy. Derived from them.
     pub taken: BTreeMap<String, u64>,
@@ -98,7 +98,7 @@ impl WorkerRow {
         u64::from(self.cpu_millis).saturating_sub(self.used)
     }
 
-    /// The free amount of a resource besides cpus.
+    /// The free amount of a resource besides CPUs.
     pub fn free_of(&self, name: &str) -> u64 {
         let taken = self.taken.get(name).copied().unwrap_or(0);
         amount_of(&self.resources, name).saturating_sub(taken)
@@ -158,7 +158,7 @@ impl WorkerRow {
         }
     }
 
-    /// Removes `fence` from the worker's list, and gives its cpus to leases granted ahead. Its row
+    /// Removes `fence` from the worker's list, and gives its CPUs to leases granted ahead. Its row
     /// must still be in `leases`.
     pub fn unlink(&mut self, leases: &mut Leases, fence: Fence, classes: &[Class]) {
         let Some(row) = leases.get(fence) else { return };
@@ -190,7 +190,7 @@ impl WorkerRow {
         self.charge_queued(leases, classes);
     }
 
-    /// Gives free cpus to the oldest leases granted ahead.
+    /// Gives free CPUs to the oldest leases granted ahead.
     pub fn charge_queued(&mut self, leases: &mut Leases, classes: &[Class]) {
         while self.ahead != 0 {
             let Some(row) = leases.get_mut(Fence(self.ahead)) else { return };

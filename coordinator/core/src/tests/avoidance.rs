@@ -18,7 +18,7 @@ const OTHER: WorkerId = WorkerId(8);
 const THIRD: WorkerId = WorkerId(9);
 const FAILED: Ending = Ending::Failed(ExitReason::Code(1));
 
-/// Workers with one cpu each, and a run of these steps.
+/// Workers with one CPU each, and a run of these steps.
 fn world(workers: &[WorkerId], steps: &[Step]) -> (World, RunNo) {
     let mut world = World::empty();
     let hellos = workers.iter().map(|worker| Command::Hello(hello(*worker, 1, 1)));

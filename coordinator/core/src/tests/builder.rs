@@ -156,7 +156,7 @@ impl Step {
         self
     }
 
-    /// Asks for a resource besides cpus.
+    /// Asks for a resource besides CPUs.
     pub fn asks(self, name: &str, amount: u64) -> Self {
         self.placed(|placement| placement.amounts.push((name.to_owned(), amount)))
     }
@@ -261,8 +261,8 @@ fn section(graph: &mut Graph, section: SectionNo, steps: &[Step]) -> dagmar_comm
         builder.node(&step.name, kind, is_head);
     }
     let number = |name: &String| {
-        let place = steps.iter().position(|step| step.name == *name);
-        NodeNo(place.unwrap_or_else(|| panic!("no step {name}")) as u32)
+        let position = steps.iter().position(|step| step.name == *name);
+        NodeNo(position.unwrap_or_else(|| panic!("no step {name}")) as u32)
     };
     for step in &steps {
         let here = number(&step.name);

@@ -81,12 +81,12 @@ fn steps_downstream_of_a_change_rerun_with_a_reason() {
     let mut changed = draw(&steps(&[task("more")]));
     change_command(&mut changed, "ask");
     let plan = plan(&world, &graph, &changed);
-    let told = plan.tasks().map(|step| {
+    let reported = plan.tasks().map(|step| {
         let (path, kept, again) = (step.path, step.kept, step.rerun);
         format!("{path} {kept}/{again} {}", step.reasons.join(", "))
     });
     assert_eq!(
-        told.collect::<Vec<_>>(),
+        reported.collect::<Vec<_>>(),
         [
             "load 1/0 ",
             "clean 0/1 it failed",
@@ -135,8 +135,8 @@ fn reordered_writers_of_one_value_rerun() {
 
 /// One random change: a removed step, or another condition, order or command.
 fn change(rng: &mut Rng, steps: &mut Vec<Step>) {
-    let place = rng.of(steps.len() as u64) as usize;
-    let inside = match &mut steps[place].kind {
+    let position = rng.of(steps.len() as u64) as usize;
+    let inside = match &mut steps[position].kind {
         Kind::Map { body, .. } => Some(body),
         Kind::Composite { branches, .. } => branches.first_mut().map(|(_, steps)| steps),
         _ => None,
@@ -146,7 +146,7 @@ fn change(rng: &mut Rng, steps: &mut Vec<Step>) {
     }
     match rng.of(4) {
         0 if steps.len() > 1 => {
-            let gone = steps.remove(place).name;
+            let gone = steps.remove(position).name;
             for step in steps {
                 let is_gone = |name: &String| *name == gone;
                 step.next = step.next.take().filter(|name| !is_gone(name));
@@ -154,13 +154,13 @@ fn change(rng: &mut Rng, steps: &mut Vec<Step>) {
                 step.needs.iter_mut().for_each(|needs| needs.retain(|name| !is_gone(name)));
             }
         }
-        1 if steps[place].closing().is_none() => {
+        1 if steps[position].closing().is_none() => {
             let when = ["off", "flag", "no"][rng.of(3) as usize];
-            steps[place].when = Some(when.to_owned());
+            steps[position].when = Some(when.to_owned());
         }
         2 => {
             let other = rng.of(steps.len() as u64) as usize;
-            steps.swap(place, other);
+            steps.swap(position, other);
         }
         _ => {}
     }

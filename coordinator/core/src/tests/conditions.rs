@@ -33,7 +33,7 @@ fn check(steps: &[Step], failing: &[&str], expected: &str) -> World {
     world
 }
 
-fn tell() -> Step {
+fn notify() -> Step {
     task("tell").when("failure()")
 }
 
@@ -98,29 +98,29 @@ fn only_listed_exit_codes_are_retried() {
 
 #[test]
 fn a_failure_triggers_failure_steps() {
-    check(&[task("a").next("b"), task("b"), tell()], &["a"], "a✗ b– tell✓, run ✗");
-    check(&[task("a").next("b"), task("b"), tell()], &[], "a✓ b✓ tell–, run ✓");
-    let needs = [task("a"), task("b").needs(&["a"]), tell().needs(&["b"])];
+    check(&[task("a").next("b"), task("b"), notify()], &["a"], "a✗ b– tell✓, run ✗");
+    check(&[task("a").next("b"), task("b"), notify()], &[], "a✓ b✓ tell–, run ✓");
+    let needs = [task("a"), task("b").needs(&["a"]), notify().needs(&["b"])];
     check(&needs, &["a"], "a✗ b– tell✓, run ✗");
     check(&needs, &[], "a✓ b✓ tell–, run ✓");
-    let handled = [task("a").fails("h"), task("h").next("fail"), tell()];
+    let handled = [task("a").fails("h"), task("h").next("fail"), notify()];
     check(&handled, &["a"], "a✗ h✓ tell✓, run ✗");
-    let handled = [task("a").fails("h"), task("h").next("success"), tell()];
+    let handled = [task("a").fails("h"), task("h").next("success"), notify()];
     check(&handled, &["a"], "a✗ h✓ tell–, run ✓");
 }
 
 #[test]
 fn a_failure_is_seen_after_a_cleanup_and_after_a_handler_that_led_to_fail() {
-    check(&[task("a"), clean(), tell().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
-    check(&[task("a"), clean(), tell().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
+    check(&[task("a"), clean(), notify().needs(&["clean"])], &["a"], "a✗ clean✓ tell✓, run ✗");
+    check(&[task("a"), clean(), notify().needs(&["clean"])], &[], "a✓ clean✓ tell–, run ✓");
     let led =
-        [task("a").fails("b"), task("b").next("c"), task("c").next("fail"), tell().needs(&["c"])];
+        [task("a").fails("b"), task("b").next("c"), task("c").next("fail"), notify().needs(&["c"])];
     check(&led, &["a"], "a✗ b✓ c✓ tell✓, run ✗");
 }
 
 #[test]
 fn the_time_limit_of_the_run_passes() {
-    let mut graph = graph(&[task("a"), clean(), tell()]);
+    let mut graph = graph(&[task("a"), clean(), notify()]);
     graph.time_limit = Some(dagmar_common::time::Span::from_secs(60));
     let mut world = World::new(4);
     let run = world.submit(&graph, GIVEN);
@@ -136,7 +136,7 @@ fn the_time_limit_of_the_run_passes() {
 
 #[test]
 fn a_cleanup_after_a_cancel_has_a_time_limit() {
-    let steps = [task("a"), clean().cpus(8_000), tell()];
+    let steps = [task("a"), clean().cpus(8_000), notify()];
     let mut world = World::new(4);
     let run = world.submit(&graph(&steps), GIVEN);
     world.cancel(run);
@@ -182,17 +182,17 @@ fn only_started_items_are_cleaned_up() {
 
 #[test]
 fn which_failures_trigger_which_closing_steps() {
-    let steps = [map("m", "xs", &[task("x")]), tell()];
+    let steps = [map("m", "xs", &[task("x")]), notify()];
     check(&steps, &["m.2.x"], "m✗ m.0.x✓ m.1.x✓ m.2.x✗ tell✓, run ✗");
-    check(&[task("a"), clean(), tell()], &["clean"], "a✓ clean✗ tell–, run ✗");
-    let after = [task("a"), clean(), tell().needs(&["clean"])];
+    check(&[task("a"), clean(), notify()], &["clean"], "a✓ clean✗ tell–, run ✗");
+    let after = [task("a"), clean(), notify().needs(&["clean"])];
     check(&after, &["clean"], "a✓ clean✗ tell✓, run ✗");
     check(&after, &[], "a✓ clean✓ tell–, run ✓");
 }
 
 #[test]
 fn a_closing_step_and_a_handler_learn_what_failed() {
-    let steps = [map("m", "xs", &[task("x")]).fails("h"), task("h").next("fail"), tell()];
+    let steps = [map("m", "xs", &[task("x")]).fails("h"), task("h").next("fail"), notify()];
     let mut world = World::new(4);
     world.submit(&graph(&steps), GIVEN);
     world.succeed("m.0.x", &[]);
@@ -226,7 +226,7 @@ fn steps_inside_of_a_closing_step_learn_what_failed_in_the_order_of_the_file() {
         world.fail(path);
     }
     world.succeed("m.1.a", &[]);
-    let told = |world: &World, path: &str| {
+    let reported = |world: &World, path: &str| {
         let before = world.running[&world.fence(path)].before.clone().expect("it is told");
         assert_eq!(&*before.state, "failed", "{path}");
         let steps = before.failures.lines().map(|line| line.split('"').nth(3).unwrap().to_owned());
@@ -234,10 +234,10 @@ fn steps_inside_of_a_closing_step_learn_what_failed_in_the_order_of_the_file() {
     };
     for item in 0..3 {
         let path = format!("h.{item}.send");
-        assert_eq!(told(&world, &path), ["p.y.a", "p.x.a"]);
+        assert_eq!(reported(&world, &path), ["p.y.a", "p.x.a"]);
         world.succeed(&path, &[]);
     }
-    assert_eq!(told(&world, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m.0.a", "m.2.a"]);
+    assert_eq!(reported(&world, "tell.dag.each.1.send"), ["p.y.a", "p.x.a", "m.0.a", "m.2.a"]);
 }
 
 #[test]
@@ -245,9 +245,9 @@ fn sections_close_by_themselves() {
     let body = [task("a"), clean()];
     let branches: [(&str, &[Step]); 1] = [("x", &body)];
     let step = composite("p", Mode::Parallel, &branches).fails("h");
-    let steps = [step, task("h").next("success"), tell()];
+    let steps = [step, task("h").next("success"), notify()];
     check(&steps, &["p.x.a"], "h✓ p✗ p.x.a✗ p.x.clean✓ tell–, run ✓");
-    check(&[clean(), tell()], &[], "clean✓ tell–, run ✓");
+    check(&[clean(), notify()], &[], "clean✓ tell–, run ✓");
     check(&[map("m", "none", &body)], &[], "m✓, run ✓");
 }
 
@@ -290,8 +290,8 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         world.succeed("a", &[]);
         let open = approvals(&world.state, run);
         assert_eq!(open.iter().map(|one| &*one.path).collect::<Vec<_>>(), ["b"]);
-        let told = |world: &World| world.state.run(run).unwrap().record().reason;
-        assert_eq!(told(&world), "waits for approval: b");
+        let reported = |world: &World| world.state.run(run).unwrap().record().reason;
+        assert_eq!(reported(&world), "waits for approval: b");
         assert_eq!(world.state.run(run).unwrap().record().state(), RunState::AwaitingApproval);
         match is_approved {
             Some(is_approved) => {
@@ -303,18 +303,21 @@ fn an_approval_waits_for_a_user_and_ends_with_its_run() {
         }
         world.settle();
         assert_eq!(approvals(&world.state, run), []);
-        assert!(!told(&world).contains("approval"));
+        assert!(!reported(&world).contains("approval"));
         world.play(&[], &[]);
         let node = records(&world, run).into_iter().find(|node| &*node.path == "b").unwrap();
         assert_eq!(node.approval.map(|it| *it), is_approved.map(|it| decision(it, text)));
         let reason = node.reason;
         (format!("{}, {}", world.shape(run), sign(&world, run)), reason.to_string())
     };
-    let told = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
-    assert_eq!(answer("", Some(true)), told("a✓ b✓ c✓, run ✓", &decision(true, "").to_string()));
+    let reported = |shape: &str, reason: &str| (shape.to_owned(), reason.to_owned());
+    assert_eq!(
+        answer("", Some(true)),
+        reported("a✓ b✓ c✓, run ✓", &decision(true, "").to_string())
+    );
     assert_eq!(
         answer("too late", Some(false)),
-        told("a✓ b✗ c–, run ✗", &decision(false, "too late").to_string())
+        reported("a✓ b✗ c–, run ✗", &decision(false, "too late").to_string())
     );
-    assert_eq!(answer("", None), told("a✓ b⊘ c–, run ⊘", "the run was stopped"));
+    assert_eq!(answer("", None), reported("a✓ b⊘ c–, run ⊘", "the run was stopped"));
 }

@@ -259,10 +259,10 @@ fn very_many_lost_attempts_are_recorded_as_the_first_ones_and_the_last() {
         world.restart_worker(1);
     }
     world.succeed("a", &[]);
-    let told = records(&world, run);
-    assert_eq!(told.len(), LOST_ATTEMPTS_MAX as usize + 1);
-    let last = &told[LOST_ATTEMPTS_MAX as usize - 1];
-    assert_eq!(told[0].granted, granted[0]);
+    let reported = records(&world, run);
+    assert_eq!(reported.len(), LOST_ATTEMPTS_MAX as usize + 1);
+    let last = &reported[LOST_ATTEMPTS_MAX as usize - 1];
+    assert_eq!(reported[0].granted, granted[0]);
     assert_eq!(Some(&last.granted), granted.last());
 }
 

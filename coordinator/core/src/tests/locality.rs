@@ -12,7 +12,7 @@ use crate::command::Command;
 const OTHER: WorkerId = WorkerId(8);
 const SIZE: u64 = 2 << 30;
 
-/// Two workers with two cpus each: w7 and w8. The step `make` runs on the latter, and then `use`
+/// Two workers with two CPUs each: w7 and w8. The step `make` runs on the latter, and then `use`
 /// and `more` get its file.
 fn world(size: u64) -> (World, RunNo) {
     let mut world = World::new(2);

@@ -160,9 +160,9 @@ impl Model<'_> {
                 let bare = Value::from_spelled(value.as_str()).bare();
                 let named = branches.iter().position(|branch| branch.name == bare);
                 match named.or(has_default.then_some(branches.len() - 1)) {
-                    Some(place) => {
-                        let indices = with(indices, place as u32);
-                        self.only(branches[place].body, &seen, &indices)
+                    Some(position) => {
+                        let indices = with(indices, position as u32);
+                        self.only(branches[position].body, &seen, &indices)
                     }
                     None => (Failed, Values::new()),
                 }

@@ -1,4 +1,4 @@
-//! Tests of placement: resources besides cpus, labels, and priorities.
+//! Tests of placement: resources besides CPUs, labels, and priorities.
 
 use dagmar_common::graph::{Placement, STAY};
 use dagmar_common::ids::WorkerId;
@@ -9,7 +9,7 @@ use super::world::{World, hello};
 use crate::ask::{Lack, Passed, Reason, misfits};
 use crate::command::{Command, WorkerHello};
 
-/// The world's own worker w7, and w8 with two cpus, two gpus and a label.
+/// The world's own worker w7, and w8 with two CPUs, two GPUs and a label.
 fn with_gpus() -> World {
     let mut world = World::new(4);
     world.apply(vec![Command::Hello(gpu_worker(1, 2))]);

@@ -44,11 +44,12 @@ pub fn steps(rng: &mut Rng, depth: u32) -> Vec<Step> {
     for chain in 0..chains {
         let earlier: Vec<String> = steps.iter().map(|step| step.name.clone()).collect();
         let length = 1 + rng.of(4) as usize;
-        let names: Vec<String> = (0..length).map(|place| format!("c{chain}s{place}")).collect();
-        for (place, name) in names.iter().enumerate() {
+        let names: Vec<String> =
+            (0..length).map(|position| format!("c{chain}s{position}")).collect();
+        for (position, name) in names.iter().enumerate() {
             let mut step = one(rng, name, depth);
-            let ahead = &names[place + 1..];
-            if place == 0 && !earlier.is_empty() && rng.is(70) {
+            let ahead = &names[position + 1..];
+            if position == 0 && !earlier.is_empty() && rng.is(70) {
                 let mut needs: Vec<&str> = earlier.iter().map(String::as_str).collect();
                 needs.retain(|_| rng.is(40));
                 step = step.needs(&needs);
@@ -312,13 +313,14 @@ fn check_parameters(world: &World, record: &NodeRecord, seed: u64) {
         initial || name == "x" || name == "i"
     };
     for attempt in &record.attempts {
-        let told: BTreeMap<&str, &str> =
+        let reported: BTreeMap<&str, &str> =
             attempt.parameters.iter().map(|(name, value)| (&**name, value.spelled())).collect();
-        for (name, value) in &told {
+        for (name, value) in &reported {
             let saw = seen.get(*name).map(String::as_str);
             assert_eq!(saw, Some(*value), "seed {seed}: {name} at {}", record.path);
         }
-        let missing = seen.keys().find(|name| !is_elsewhere(name) && !told.contains_key(&***name));
+        let missing =
+            seen.keys().find(|name| !is_elsewhere(name) && !reported.contains_key(&***name));
         assert_eq!(missing, None, "seed {seed}: what {} saw and does not tell", record.path);
     }
 }
@@ -331,10 +333,10 @@ fn random_pipelines_end_as_the_model_says() {
 /// Checks that the state and one restored from its snapshot give the same run log.
 fn check_same_run_log(world: &mut World, run: RunNo, seed: u64) {
     let restored = State::restore(snapshot(&mut world.state)).expect("a snapshot can be restored");
-    let told = |state: &State| -> Vec<record::RunLogEntry> {
+    let reported = |state: &State| -> Vec<record::RunLogEntry> {
         state.node_records(run).expect("it is not archived").collect()
     };
-    let (here, there) = (told(&world.state), told(&restored));
+    let (here, there) = (reported(&world.state), reported(&restored));
     for (here, there) in here.iter().zip(&there) {
         assert_eq!(here, there, "seed {seed}");
     }

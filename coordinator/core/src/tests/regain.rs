@@ -11,7 +11,7 @@ use super::world::{WORKER, World, hello, life};
 use crate::command::Command;
 use crate::effect::Effect;
 
-/// A worker of two cpus that ran `a` and `b` and was lost.
+/// A worker of two CPUs that ran `a` and `b` and was lost.
 fn lost() -> World {
     let mut world = World::new(2);
     world.submit(&graph(&[task("a"), task("b")]), &[]);

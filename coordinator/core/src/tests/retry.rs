@@ -26,10 +26,10 @@ fn steps(
     world: &World,
     run: RunNo,
     graph: &Graph,
-    wanted: RetrySelection,
+    selection: RetrySelection,
 ) -> Result<Vec<u8>, NoRetry> {
     let run_log = || world.state.node_records(run).expect("the run is not archived");
-    let mut planner = Planner::new(graph, wanted);
+    let mut planner = Planner::new(graph, selection);
     let folded = folded(run_log());
     folded.iter().for_each(|entry| planner.push(entry));
     let mut plan = planner.finish()?;
@@ -45,8 +45,8 @@ fn folded(run_log: impl Iterator<Item = RunLogEntry>) -> Vec<RunLogEntry> {
     all
 }
 
-fn retried(world: &World, graph: &Graph, wanted: RetrySelection) -> Result<World, NoRetry> {
-    retried_with(world, graph, GIVEN, wanted)
+fn retried(world: &World, graph: &Graph, selection: RetrySelection) -> Result<World, NoRetry> {
+    retried_with(world, graph, GIVEN, selection)
 }
 
 /// The next generation of a run, in a world of its own.
@@ -54,10 +54,10 @@ pub fn retried_with(
     world: &World,
     graph: &Graph,
     given: &[(&str, &str)],
-    wanted: RetrySelection,
+    selection: RetrySelection,
 ) -> Result<World, NoRetry> {
     let run = RunNo(1);
-    let steps = steps(world, run, graph, wanted)?;
+    let steps = steps(world, run, graph, selection)?;
     let generation = world.state.run(run).expect("the run is not archived").record().generation;
     let mut next = World::new(2);
     next.expect_run(graph);
@@ -77,7 +77,7 @@ pub fn retried_with(
 fn check(
     steps: &[Step],
     failing: &[&str],
-    wanted: RetrySelection,
+    selection: RetrySelection,
     expected: Result<&str, NoRetry>,
 ) {
     let graph = draw(steps);
@@ -85,7 +85,7 @@ fn check(
     let run = world.submit(&graph, GIVEN);
     world.play(failing, WRITES);
     assert!(world.ended.contains_key(&run));
-    let again = retried(&world, &graph, wanted).map(|mut next| {
+    let again = retried(&world, &graph, selection).map(|mut next| {
         next.play(&[], WRITES);
         assert!(next.ended.contains_key(&run));
         next.seen.into_keys().collect::<Vec<_>>().join(" ")
@@ -126,14 +126,14 @@ fn a_handler_learns_of_a_failure_that_a_retry_has_kept() {
     let mut world = World::new(2);
     world.submit(&graph, GIVEN);
     world.fail("a");
-    let told = |world: &World| {
+    let reported = |world: &World| {
         world.running[&world.fence("h")].before.as_ref().map(|before| before.failures.to_string())
     };
-    let first = told(&world);
-    assert!(first.as_ref().is_some_and(|told| told.contains("exit 1")), "{first:?}");
+    let first = reported(&world);
+    assert!(first.as_ref().is_some_and(|reported| reported.contains("exit 1")), "{first:?}");
     world.succeed("h", &[]);
     let next = retried(&world, &graph, named(&["h"])).expect("a retry");
-    assert_eq!(told(&next), first);
+    assert_eq!(reported(&next), first);
 }
 
 #[test]

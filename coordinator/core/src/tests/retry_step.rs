@@ -66,8 +66,8 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
     let nested = [composite("c", Mode::Nested { with: Vec::new() }, &[("dag", &one())])];
     let handler = [task("s").fails("h"), composite("h", Mode::Parallel, &[("b", &one())])];
     for (part, steps) in [("m.0", &one()[..]), ("m", &one()), ("m.0", &nested), ("m.0", &handler)] {
-        for room in [1, 3] {
-            let mut world = begun(&[map("m", "xs", steps).parallel(room), task("o")], 4);
+        for limit in [1, 3] {
+            let mut world = begun(&[map("m", "xs", steps).parallel(limit), task("o")], 4);
             let next = |world: &World| {
                 world.paths().into_iter().find(|it| it.starts_with(part)).map(str::to_owned)
             };
@@ -82,7 +82,7 @@ fn a_cancelled_run_reports_all_attempts_of_retried_steps() {
             let is_cancelling = |(path, count)| after.get(path) >= Some(count);
             assert!(
                 before.iter().all(is_cancelling),
-                "{part}, room for {room}: {before:?}, {after:?}"
+                "{part}, room for {limit}: {before:?}, {after:?}"
             );
         }
     }

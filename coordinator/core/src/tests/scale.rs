@@ -88,8 +88,8 @@ impl Bare {
     fn stage(&mut self, graph: &Graph) -> Payload {
         let bytes = graph::encode(graph);
         let (part, digest, total) = (StagedPart::Graph, Digest::of(&bytes), bytes.len() as u64);
-        for (place, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
-            let offset = place * STAGE_CHUNK_BYTES as u64;
+        for (position, chunk) in (0..).zip(bytes.chunks(STAGE_CHUNK_BYTES)) {
+            let offset = position * STAGE_CHUNK_BYTES as u64;
             let stage = Command::Stage { part, digest, offset, total, bytes: chunk.to_vec() };
             assert_eq!(self.apply(vec![stage]), [Reply::Done]);
         }

@@ -103,7 +103,7 @@ impl World {
         self.applied.replies.clone()
     }
 
-    /// Applies the entry to the twin too, which is restored anew now and then.
+    /// Applies the entry to the twin too, which is periodically restored again.
     fn follow(&mut self, position: Position, batch: Batch) {
         let mut applied = Applied::default();
         self.twin.apply(position, batch, &mut applied);
@@ -330,8 +330,8 @@ impl World {
                 self.end(fence, Ending::Failed(ExitReason::Code(1)), &[]);
                 continue;
             }
-            let said = |name: &str| name == path || name == last;
-            let own = writes.iter().filter(|(by, ..)| said(by));
+            let is_named = |name: &str| name == path || name == last;
+            let own = writes.iter().filter(|(by, ..)| is_named(by));
             let own: Vec<_> = own.map(|(_, name, value)| (*name, *value)).collect();
             self.end(fence, Ending::Succeeded, &own);
         }

@@ -214,7 +214,7 @@ fn together(
     }
     let base = newest.unwrap_or(foundation.base);
     let recovered = Recovered { hard_state: state.hard_state, base, entries };
-    match recovered.settled() {
+    match recovered.reconciled() {
         Ok(recovered) => Ok((recovered, has_snapshot)),
         Err(error) => Err(StoreError::corrupt(directory, error.to_string())),
     }

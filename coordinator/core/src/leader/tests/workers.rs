@@ -254,9 +254,9 @@ fn a_lost_worker_kills_a_trial_that_was_granted_to_another() {
         ..WorkerHello::default()
     })]);
     harness.apply_all(ready);
-    let said = std::mem::take(&mut harness.did);
-    assert!(said.contains(&"2: answer 1=Keep 2=Keep".to_owned()), "{said:?}");
-    assert_eq!(said.last().map(String::as_str), Some("2: kill [1]"));
+    let actions = std::mem::take(&mut harness.did);
+    assert!(actions.contains(&"2: answer 1=Keep 2=Keep".to_owned()), "{actions:?}");
+    assert_eq!(actions.last().map(String::as_str), Some("2: kill [1]"));
 }
 
 #[test]
