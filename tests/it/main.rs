@@ -1,5 +1,7 @@
 //! Integration tests that run the whole program, and the repository's own checks.
 
+#![allow(clippy::unwrap_used)]
+
 mod archive;
 mod cache;
 mod catalog;

@@ -50,10 +50,6 @@ fn as_nobody(
     }
 }
 
-fn mode(path: &Path) -> u32 {
-    fs::symlink_metadata(path).map_or(0, |found| found.mode() & 0o777)
-}
-
 #[test]
 fn runs_of_another_user_are_refused_and_the_message_names_a_way_out() {
     let project = TestProject::with(TWO_STEPS);

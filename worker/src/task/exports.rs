@@ -185,7 +185,7 @@ pub fn outputs(
         };
         let value = kinds.read(name, text);
         let output =
-            OutputValue { name: OutputKind::Parameter.key(&name), value, way: OutputWay::File };
+            OutputValue { name: OutputKind::Parameter.key(name), value, way: OutputWay::File };
         changed.insert(name.clone(), output);
     }
     let metrics = metrics_in(&all, returns, &changed);

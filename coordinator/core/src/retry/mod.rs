@@ -144,7 +144,9 @@ impl<'a> Planner<'a> {
         }
         let is_removed = |path: &&String| {
             // The path of an item ends with its key.
-            let step = changes::enclosing(path).last().filter(|_| path.split('.').count() % 2 == 0);
+            let step = changes::enclosing(path)
+                .last()
+                .filter(|_| path.split('.').count().is_multiple_of(2));
             self.changes.as_ref().is_some_and(|changes| !changes.has(step.unwrap_or(path)))
         };
         if let Some(path) = self.selection.named().into_iter().flatten().find(is_removed) {
