@@ -35,7 +35,7 @@ use session::Session;
 pub fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
     // The supervisor has to start its process before any thread exists.
-    if let Some(exit) = dagmar_worker::inner::program() {
+    if let Some(exit) = dagmar_worker::reexec::dispatch() {
         return exit;
     }
     commands::answer_shell();

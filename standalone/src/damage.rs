@@ -8,7 +8,7 @@ use dagmar_common::error::{Code, Error, shell_word};
 use dagmar_coordinator::raft::opening::OpenError;
 use dagmar_coordinator::raft::store::StoreError;
 use dagmar_runs::deletion_hint;
-use dagmar_worker::records::{FILE, NoteDamaged, note_beside};
+use dagmar_worker::records::{DamagedWatermark, FILE, watermark_path};
 
 use super::live::LOG;
 
@@ -65,7 +65,7 @@ pub fn of_records(live_dir: &Path, error: &std::io::Error) -> Error {
     if error.kind() != ErrorKind::InvalidData {
         return Error::storage("read", &path, error);
     }
-    if error.get_ref().is_some_and(|cause| cause.is::<NoteDamaged>()) {
+    if error.get_ref().is_some_and(|cause| cause.is::<DamagedWatermark>()) {
         return of_note(live_dir);
     }
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<EnvelopeError>());
@@ -81,7 +81,7 @@ pub fn of_records(live_dir: &Path, error: &std::io::Error) -> Error {
 
 /// Error for a damaged note on the records' length; the records themselves are whole.
 fn of_note(live_dir: &Path) -> Error {
-    let (run, note) = (name(live_dir), note_beside(&live_dir.join(FILE)));
+    let (run, note) = (name(live_dir), watermark_path(&live_dir.join(FILE)));
     Error::new(Code::Damaged, format!("a note on the worker's records of {run} is damaged"))
         .at(note.display().to_string())
         .with_detail("the note holds the length of the records; the records themselves are intact")

@@ -23,12 +23,12 @@ use dagmar_daemon::clock;
 use dagmar_integrations::destinations::Destinations;
 use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
 use dagmar_runs::logs::{LiveOutput, Logs};
+use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::Config;
 use dagmar_worker::logs::segments::Segments;
 use dagmar_worker::mutexes;
-use dagmar_worker::offer;
 use dagmar_worker::path_locks::{Blockers, PathLocks};
-use dagmar_worker::shell::{Shell, ShellOutput};
+use dagmar_worker::resources;
 use dagmar_worker::stages::Stages;
 use dagmar_worker_core::Identity;
 
@@ -166,20 +166,20 @@ impl Embedded {
             Some(Share { depot, secrets, .. }) => {
                 config.hide(&secrets.hidden);
                 let remote = Box::new(depot.clone());
-                let stages = Stages::apart(&place.directory, remote, None, wake.clone())?;
+                let stages = Stages::isolated(&place.directory, remote, None, wake.clone())?;
                 (stages, depot.texts())
             }
         };
-        let shell = Shell::start_with(identity.clone(), config, Some(stages), wake);
-        let shell = shell.map_err(|error| match error.kind() {
+        let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
+        let driver = driver.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => damage::of_records(&place.directory, &error),
             _ => cannot_start("start its supervisor process", &error),
         })?;
-        let segments = shell.processes().logs().clone();
-        let held = shell.held();
+        let segments = driver.processes().logs().clone();
+        let held = driver.held();
         let (sender, notices) = unbounded();
         let fault = HostFault::default();
-        let mut links = InProcess::new(shell, sender, fault.clone());
+        let mut links = InProcess::new(driver, sender, fault.clone());
         links.share = place.share.clone();
         let worker = introduction(identity, held);
         // The owner archives the run, with the output of its steps.
@@ -269,7 +269,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
 pub fn room(jobs: Option<u32>) -> Room {
     let here = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
     let cpu_millis = jobs.unwrap_or_else(here).saturating_mul(1_000);
-    let mut amounts = offer::amounts(&offer::gpus());
+    let mut amounts = resources::amounts(&resources::gpus());
     if !amounts.iter().any(|(name, _)| name == GPUS) {
         // Else a step could ask for gpus as for a resource with a name of its own.
         amounts.insert(0, (GPUS.to_owned(), 0));
@@ -283,11 +283,11 @@ type HostFault = Arc<Mutex<Option<String>>>;
 
 /// The stream between the leader and the worker in this process.
 struct InProcess {
-    shell: Shell,
+    driver: WorkerDriver,
     share: Option<Share>,
     notices: Sender<String>,
     fault: HostFault,
-    said: Vec<ShellOutput>,
+    said: Vec<DriverOutput>,
     opened: Vec<StreamNo>,
     closed: Vec<StreamNo>,
     /// The current stream.
@@ -297,9 +297,9 @@ struct InProcess {
 }
 
 impl InProcess {
-    fn new(shell: Shell, notices: Sender<String>, fault: HostFault) -> InProcess {
+    fn new(driver: WorkerDriver, notices: Sender<String>, fault: HostFault) -> InProcess {
         InProcess {
-            shell,
+            driver,
             share: None,
             notices,
             fault,
@@ -321,7 +321,7 @@ impl InProcess {
         self.next_stream += 1;
         self.stream = StreamNo(self.next_stream);
         self.opened.push(self.stream);
-        self.shell.connected(self.stream, None);
+        self.driver.connected(self.stream, None);
     }
 }
 
@@ -347,34 +347,34 @@ fn introduction(identity: Identity, held: Vec<HeldFence>) -> WorkerHello {
 impl Links for InProcess {
     fn born_ready(&mut self, stream: StreamNo, session: Session) {
         self.stream = stream;
-        self.shell.connected(stream, Some(session));
+        self.driver.connected(stream, Some(session));
     }
 
     fn send(&mut self, stream: StreamNo, mut message: Numbered<ToWorker>) {
         if let (Some(share), ToWorker::Start(starts)) = (&self.share, &mut message.message) {
             share.choose(starts);
         }
-        self.shell.received(stream, message);
+        self.driver.received(stream, message);
     }
 
     fn close(&mut self, stream: StreamNo) {
-        self.shell.disconnected(stream);
+        self.driver.disconnected(stream);
         self.ended(stream);
     }
 
     fn exchange(&mut self, arrived: &mut Vec<(StreamNo, FromStream)>) -> io::Result<()> {
         let now = clock::now();
-        self.shell.turn(now, &mut self.said)?;
+        self.driver.turn(now, &mut self.said)?;
         arrived.extend(self.opened.drain(..).map(|stream| (stream, FromStream::Opened)));
         for said in std::mem::take(&mut self.said) {
             match said {
-                ShellOutput::Message { stream, message } => {
+                DriverOutput::Message { stream, message } => {
                     arrived.push((stream, FromStream::Message(message)));
                 }
-                ShellOutput::Closed { stream } => self.closed.push(stream),
+                DriverOutput::Closed { stream } => self.closed.push(stream),
                 // This worker lives and dies with its only coordinator.
-                ShellOutput::Unwelcome => {}
-                ShellOutput::HostFault(fault) => {
+                DriverOutput::Rejected => {}
+                DriverOutput::HostFault(fault) => {
                     let notice = match &fault {
                         Some(why) => format!("no step can start now: {why}; trying again"),
                         None => "steps can start again".to_owned(),
@@ -382,7 +382,7 @@ impl Links for InProcess {
                     let _ = self.notices.send(notice);
                     *self.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
                 }
-                ShellOutput::SupervisorLost => {
+                DriverOutput::SupervisorLost => {
                     // Sending fails if nobody follows the run.
                     let _ = self.notices.send(SUPERVISOR_LOST.to_owned());
                 }
@@ -394,13 +394,13 @@ impl Links for InProcess {
         }
         if now.boot >= self.checkpoint {
             self.checkpoint = now.boot + CHECKPOINT_EVERY;
-            self.shell.checkpoint();
+            self.driver.checkpoint();
         }
         Ok(())
     }
 
     fn wakes_at(&self) -> Option<BootTime> {
-        Some(self.shell.wakes_at().map_or(self.checkpoint, |at| at.min(self.checkpoint)))
+        Some(self.driver.wakes_at().map_or(self.checkpoint, |at| at.min(self.checkpoint)))
     }
 }
 

@@ -9,7 +9,7 @@ use dagmar_common::output::OutputKind;
 use dagmar_common::record::Submission;
 use dagmar_common::view::{Scope, View};
 use dagmar_runs::dry_run::{CacheForecast, initial_scope};
-use dagmar_worker::stages::{Foreseen, foresee};
+use dagmar_worker::stages::{CachePrediction, predict_cache};
 
 use crate::Project;
 
@@ -33,12 +33,17 @@ pub(crate) fn cache_hits(
             NodeKind::Task(task) if graph.task(task).cache => {
                 let scope = Scope { overlay: view.clone(), base: base.clone() };
                 let start = trial(submission, (root.name(node), node), graph.task(task), scope);
-                let (reasons, outputs) = match foresee(&start, project.root(), &project.catalog()) {
-                    Ok(Foreseen::Taken(outputs)) => (Vec::new(), Some(outputs)),
-                    Ok(Foreseen::Runs(changed)) if !changed.is_empty() => (changed, None),
-                    Ok(_) => (vec!["no earlier run has a result of this step".to_owned()], None),
-                    Err(_) => continue,
-                };
+                let (reasons, outputs) =
+                    match predict_cache(&start, project.root(), &project.catalog()) {
+                        Ok(CachePrediction::Hit(outputs)) => (Vec::new(), Some(outputs)),
+                        Ok(CachePrediction::Miss(changed)) if !changed.is_empty() => {
+                            (changed, None)
+                        }
+                        Ok(_) => {
+                            (vec!["no earlier run has a result of this step".to_owned()], None)
+                        }
+                        Err(_) => continue,
+                    };
                 forecast.insert(root.name(node).to_owned(), reasons);
                 let Some(outputs) = outputs else { continue };
                 outputs

@@ -24,7 +24,7 @@ pub fn look(live_dir: &Path) -> Result<InterruptedRuns, Error> {
 /// all steps that must not run twice as possibly started.
 pub fn check_records(live_dir: &Path) -> Result<(), Error> {
     let left = left(live_dir)?;
-    if left.is_noted {
+    if left.has_records {
         return Ok(());
     }
     let careful = replayed(live_dir, left)?.careful_leases();
@@ -32,7 +32,7 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let path = live_dir.join(records::FILE);
-    records::note_anew(&path, &careful).map_err(|error| Error::storage("write", &path, &error))
+    records::recreate(&path, &careful).map_err(|error| Error::storage("write", &path, &error))
 }
 
 fn replayed(live_dir: &Path, left: Leftovers) -> Result<InterruptedRuns, Error> {
@@ -41,11 +41,11 @@ fn replayed(live_dir: &Path, left: Leftovers) -> Result<InterruptedRuns, Error> 
     let logs = Arc::new(StoredLogs(live_dir.join(LOGS)));
     let has_begun = |open: &OpenTrial| open.process.is_some() || open.outcome.is_some();
     let begun = left.open.iter().filter(|(_, open)| has_begun(open)).map(|(fence, _)| *fence);
-    let asked = |fence| !left.is_noted || left.open.contains_key(&fence);
+    let asked = |fence| !left.has_records || left.open.contains_key(&fence);
     let still = InterruptedRuns::replay(state, recovered.entries, begun.collect(), asked, logs);
     let still =
         still.map_err(|error| damage::of_log(live_dir, &live_dir.join(LOG), error.message))?;
-    if !left.is_noted && !still.careful_leases().is_empty() && !damage::is_given_up(live_dir) {
+    if !left.has_records && !still.careful_leases().is_empty() && !damage::is_given_up(live_dir) {
         return Err(damage::of_lost_records(live_dir));
     }
     Ok(still)

@@ -21,7 +21,7 @@ use dagmar_runs::retry::{end_paused, plan};
 use dagmar_runs::snapshots::SourceHistory;
 use dagmar_runs::steps::each_step;
 use dagmar_storage::{BlobStore, InputFingerprints};
-use dagmar_worker::stages::{key_of_sent, store_kept};
+use dagmar_worker::stages::{sent_checkpoint_key, store_local_checkpoint};
 
 use crate::{Directory, Project, code, git, live, pipeline_files, sent};
 
@@ -145,9 +145,12 @@ fn checkpoints(
             && !step.attempts.is_empty()
             && let Some(task) = task_at(&graph, &step.path).filter(|task| !task.keep.is_empty())
         {
-            let listing =
-                listings.entry(task).or_insert_with(|| store_kept(store, task, project.root()));
-            found.extend(listing.clone()?.map(|it| (key_of_sent(run, &step.path, snapshot), it)));
+            let listing = listings
+                .entry(task)
+                .or_insert_with(|| store_local_checkpoint(store, task, project.root()));
+            found.extend(
+                listing.clone()?.map(|it| (sent_checkpoint_key(run, &step.path, snapshot), it)),
+            );
         }
         Ok(())
     })?;

@@ -11,8 +11,8 @@ use dagmar_common::ids::Digest;
 use dagmar_common::record::RunRecord;
 use dagmar_storage::files;
 use dagmar_storage::{InputContext, InputFingerprints};
-use dagmar_worker::task::outside;
-use dagmar_worker::task::vault::SecretCache;
+use dagmar_worker::task::host_inputs;
+use dagmar_worker::task::secret_cache::SecretCache;
 
 use super::live::Live;
 use super::private;
@@ -78,9 +78,9 @@ pub(crate) fn environment(
     graph: &Graph,
 ) -> Result<BTreeMap<String, Option<Digest>>, Error> {
     // A program is not asked only to compare, so its secrets always count as changed.
-    let vault = SecretCache::default();
+    let secret_cache = SecretCache::default();
     let environment: Vec<_> = std::env::vars_os().collect();
-    Ok(outside::facts(&graph.tasks, &environment, (root, &vault), &salt(state)?))
+    Ok(host_inputs::facts(&graph.tasks, &environment, (root, &secret_cache), &salt(state)?))
 }
 
 /// The bytes that are hashed with each secret, so that nobody can guess it from an archive.

@@ -15,7 +15,7 @@ use dagmar_runs::archive::Archive;
 use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::images::ImagesByName;
 use dagmar_storage::{BlobStore, InputFingerprints};
-use dagmar_worker::container::digests_here;
+use dagmar_worker::container::local_image_digests;
 use dagmar_worker::path_locks::{Blocker, lock_files};
 use dagmar_worker::stages::place;
 
@@ -84,6 +84,6 @@ impl WorkingTree for Directory {
 pub fn local_images(graph: &Graph) -> ImagesByName {
     let names: BTreeSet<&String> =
         graph.tasks.iter().filter_map(|task| task.surroundings.container.as_ref()).collect();
-    let images = names.into_iter().map(|name| (name.clone(), digests_here(name)));
+    let images = names.into_iter().map(|name| (name.clone(), local_image_digests(name)));
     images.filter(|(_, digests)| !digests.is_empty()).collect()
 }

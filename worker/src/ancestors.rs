@@ -1,14 +1,14 @@
-//! The processes above this one. They reveal a surrounding step even if it has cleared the
-//! environment of its children.
+//! The ancestors of this process. They reveal an enclosing step even if it cleared the environment
+//! of its children.
 
-use dagmar_supervisor::family;
+use dagmar_supervisor::procfs;
 
 /// The variable that names a running step, as `RUN/STEP:ATTEMPT`.
 pub const TRIAL: &str = "DAGMAR_TRIAL";
 
 /// The ids of the parent of this process, its parent, and so on.
 pub fn of_this_process() -> impl Iterator<Item = u32> {
-    let parent = |pid: &u32| family::show(*pid).map(|it| it.parent).filter(|pid| *pid > 0);
+    let parent = |pid: &u32| procfs::stat(*pid).map(|it| it.parent).filter(|pid| *pid > 0);
     std::iter::successors(parent(&std::process::id()), parent)
 }
 

@@ -1,5 +1,5 @@
-//! The end of a worker that runs as a job of another scheduler. Slurm, for one, sends SIGTERM to
-//! all processes of a job, so steps die of it without a fault of their own.
+//! Eviction of a worker that runs as a job of another scheduler. Slurm, for example, sends SIGTERM
+//! to every process of a job, so steps die through no fault of their own.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -12,32 +12,32 @@ use crate::executor::Report;
 use crate::supervisor::Supervisor;
 
 /// The time in which a signal reaches all processes of a job.
-const TOGETHER: Duration = Duration::from_millis(200);
+const SIGNAL_WINDOW: Duration = Duration::from_millis(200);
 /// Added by shells to the signal that ended a program.
-const BY_SIGNAL: u8 = 128;
+const SIGNAL_EXIT_BASE: u8 = 128;
 
-/// Whether this worker was told to end.
+/// Tracks whether this worker has been signalled to exit.
 #[derive(Debug, Default)]
 pub struct Eviction {
-    has_begun: Mutex<bool>,
+    has_started: Mutex<bool>,
     changed: Condvar,
     has_waited: AtomicBool,
 }
 
 impl Eviction {
     pub fn begin(&self) {
-        *self.has_begun.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.has_started.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.changed.notify_all();
     }
 
-    /// Turns successes into deaths by SIGTERM if all processes of the job have got that signal: a
-    /// step may have saved its state and exited with 0, long before its work was done.
-    pub fn doubt(&self, reports: &mut [Report], supervisor: &Supervisor) {
+    /// Turns successes into deaths by SIGTERM if the whole job received that signal: a step may
+    /// have saved its state and exited with 0 long before its work was done.
+    pub fn invalidate_successes(&self, reports: &mut [Report], supervisor: &Supervisor) {
         let mut has_reached_all = None;
         for report in reports {
             let (Report::Finished(outcome) | Report::Ended(outcome)) = report else { continue };
             // A signal for the worker alone lets its steps finish, and misses the supervisor.
-            let look = || supervisor.has_got_term() && self.begins_with_supervisor();
+            let look = || supervisor.has_pending_sigterm() && self.starts_with_supervisor();
             if outcome.ending == Ending::Succeeded && *has_reached_all.get_or_insert_with(look) {
                 let ending = Ending::Failed(ExitReason::Signal(Signal::TERM.as_raw() as u8));
                 *outcome = Outcome { ending, outputs: Vec::new(), ..outcome.clone() };
@@ -45,29 +45,29 @@ impl Eviction {
         }
     }
 
-    /// Whether the worker has the signal, too. The supervisor may have got it a moment earlier, or
-    /// alone, so only the first call waits.
-    fn begins_with_supervisor(&self) -> bool {
+    /// Whether the worker received the signal too. The supervisor may have received it a moment
+    /// earlier, or alone, so only the first call waits.
+    fn starts_with_supervisor(&self) -> bool {
         let has_waited = self.has_waited.swap(true, Ordering::Relaxed);
-        self.begins_within(if has_waited { Duration::ZERO } else { TOGETHER })
+        self.starts_within(if has_waited { Duration::ZERO } else { SIGNAL_WINDOW })
     }
 
-    /// Whether a step ended so because its worker ends. A step that died of SIGTERM may be told
-    /// before the worker has its own.
+    /// Whether the eviction caused this ending. A step's death by SIGTERM may be reported before
+    /// the worker receives its own signal.
     pub fn explains(&self, ending: &Ending) -> bool {
         let Ending::Failed(reason) = ending else { return false };
         let term = Signal::TERM.as_raw() as u8;
         let is_term = match reason {
             ExitReason::Signal(signal) => *signal == term,
-            ExitReason::Code(code) => *code == BY_SIGNAL + term,
+            ExitReason::Code(code) => *code == SIGNAL_EXIT_BASE + term,
             _ => return false,
         };
-        self.begins_within(if is_term { TOGETHER } else { Duration::ZERO })
+        self.starts_within(if is_term { SIGNAL_WINDOW } else { Duration::ZERO })
     }
 
-    fn begins_within(&self, patience: Duration) -> bool {
-        let begun = self.has_begun.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.changed.wait_timeout_while(begun, patience, |has_begun| !*has_begun);
+    fn starts_within(&self, timeout: Duration) -> bool {
+        let started = self.has_started.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.changed.wait_timeout_while(started, timeout, |has_started| !*has_started);
         *waited.unwrap_or_else(PoisonError::into_inner).0
     }
 }

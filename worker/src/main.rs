@@ -1,4 +1,4 @@
-//! The program `worker`: the worker daemon by itself.
+//! The standalone `worker` binary.
 
 use std::process::ExitCode;
 
@@ -16,8 +16,8 @@ struct Arguments {
 
 fn main() -> ExitCode {
     dagmar_daemon::panics::abort_unless_isolated();
-    // The process that starts others is this program again, and must do so before any thread.
-    if let Some(exit) = dagmar_worker::inner::program() {
+    // The supervisor and helpers are this binary re-executed; they must run before any thread.
+    if let Some(exit) = dagmar_worker::reexec::dispatch() {
         return exit;
     }
     let arguments = config::parse::<Arguments>(std::env::args_os());

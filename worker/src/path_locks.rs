@@ -3,9 +3,9 @@
 //! A step holds its paths from before `get` or the cache lookup until after `put`. The process of
 //! the run holds the lock, because it does both ends; the step's time limit starts later.
 
-mod area;
 mod claim;
 mod lineage;
+mod path_set;
 mod registry;
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,16 +23,15 @@ use dagmar_worker_core::AgentInput;
 
 use crate::mutexes;
 use crate::stages::directory_of;
-use area::Area;
 pub use claim::Blocker;
-use claim::{Claim, Decision, Table};
+use claim::{Claim, ClaimTable, Decision};
 use lineage::Lineage;
+use path_set::PathSet;
 pub use registry::PathLock;
 use registry::Registry;
 
-/// The interval at which waiting steps try again. No one lock stands for overlapping patterns, so
-/// there is none to block on.
-const RETRY_EVERY: Duration = Duration::from_millis(25);
+/// Waiting steps poll, because overlapping patterns have no single lock to block on.
+const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The directories that the runs of a project share.
 #[derive(Clone)]
@@ -48,7 +47,7 @@ pub struct PathLocks {
     /// The directory of this run's worker.
     worker: PathBuf,
     /// None until a step needs the thread.
-    orders: Option<Sender<Order>>,
+    commands: Option<Sender<LockCommand>>,
     held: HashMap<Fence, PathLock>,
     blockers: Blockers,
 }
@@ -57,10 +56,10 @@ pub struct PathLocks {
 #[derive(Clone, Default)]
 pub struct Blockers(Arc<Mutex<HashMap<Arc<str>, Blocker>>>);
 
-type Answer = Box<dyn FnOnce(Start, Result<PathLock, Error>) + Send>;
+type Callback = Box<dyn FnOnce(Start, Result<PathLock, Error>) + Send>;
 
-enum Order {
-    Acquire(Box<Start>, Answer),
+enum LockCommand {
+    Acquire(Box<Start>, Callback),
     Withdraw(Fence),
 }
 
@@ -78,7 +77,7 @@ enum Attempt {
 
 impl PathLocks {
     pub fn new(directories: LockDirectories, worker: PathBuf, blockers: Blockers) -> PathLocks {
-        PathLocks { directories, worker, orders: None, held: HashMap::new(), blockers }
+        PathLocks { directories, worker, commands: None, held: HashMap::new(), blockers }
     }
 
     /// Whether a trial runs in place and declares paths.
@@ -86,23 +85,23 @@ impl PathLocks {
         start.code.is_none() && declared(start).next().is_some()
     }
 
-    /// Calls `answer` on another thread when the trial has all of its paths.
-    pub fn acquire(&mut self, start: Start, answer: Answer) -> io::Result<()> {
-        if self.orders.is_none() {
-            let (sender, orders) = unbounded();
+    /// Calls `callback` on another thread when the trial has all of its paths.
+    pub fn acquire(&mut self, start: Start, callback: Callback) -> io::Result<()> {
+        if self.commands.is_none() {
+            let (sender, commands) = unbounded();
             let (directories, worker) = (self.directories.clone(), self.worker.clone());
             let blockers = self.blockers.clone();
-            let work = move || serve(&directories, &worker, &orders, &blockers);
+            let work = move || serve(&directories, &worker, &commands, &blockers);
             std::thread::Builder::new().name("path-locks".to_owned()).spawn(work)?;
-            self.orders = Some(sender);
+            self.commands = Some(sender);
         }
-        self.send(Order::Acquire(Box::new(start), answer));
+        self.send(LockCommand::Acquire(Box::new(start), callback));
         Ok(())
     }
 
     /// Ends the wait of a trial, if it still waits.
     pub fn withdraw(&self, fence: Fence) {
-        self.send(Order::Withdraw(fence));
+        self.send(LockCommand::Withdraw(fence));
     }
 
     /// Keeps a lock while the process of its trial runs.
@@ -112,14 +111,14 @@ impl PathLocks {
 
     /// Takes the lock of a trial whose process has ended, and whose files are yet to be put.
     pub fn take(&mut self, fence: Fence) -> Option<PathLock> {
-        self.held.remove(&fence).inspect(PathLock::note_started)
+        self.held.remove(&fence).inspect(PathLock::mark_started)
     }
 
     /// Releases the paths of a trial that has left the executor, in whatever way.
     pub fn observe(&mut self, input: &AgentInput) {
         let fence = match input {
             AgentInput::ProcessStarted { fence, .. } => {
-                return self.held.get(fence).into_iter().for_each(PathLock::note_started);
+                return self.held.get(fence).into_iter().for_each(PathLock::mark_started);
             }
             AgentInput::ProcessEnded(outcome) => outcome.fence,
             AgentInput::ProcessNotStarted { fence } | AgentInput::ProcessStopped { fence } => {
@@ -130,10 +129,10 @@ impl PathLocks {
         self.held.remove(&fence);
     }
 
-    fn send(&self, order: Order) {
-        if let Some(orders) = &self.orders {
+    fn send(&self, command: LockCommand) {
+        if let Some(commands) = &self.commands {
             // The thread ends only after this sender.
-            let _ = orders.send(order);
+            let _ = commands.send(command);
         }
     }
 }
@@ -148,15 +147,15 @@ impl Blockers {
     }
 }
 
-/// Waits for files that a run writes outside of its steps, each given by directory and name.
-/// `report` is told once for each step that it waits for.
+/// Locks files that a run writes outside of its steps, each given by directory and name. `report`
+/// is called once for each step that blocks it.
 pub fn lock_files<'a>(
     directories: &LockDirectories,
     run: &RunId,
     files: impl Iterator<Item = (&'a Path, &'a str)>,
     report: impl Fn(&Blocker),
 ) -> Result<PathLock, Error> {
-    let areas = files.flat_map(|(directory, name)| Area::of(directory, name)).collect();
+    let areas = files.flat_map(|(directory, name)| PathSet::of(directory, name)).collect();
     let (run, lineage) = (run.to_string(), Lineage::of_this_process());
     let claim = Claim { step: run.clone(), run, lineage, areas, mutex: None, is_granted: false };
     let (mut request, mut reported) = (Request { claim, published: None }, None);
@@ -168,38 +167,43 @@ pub fn lock_files<'a>(
                 reported = blocker;
             }
         }
-        std::thread::sleep(RETRY_EVERY);
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
-/// The life of the thread.
-fn serve(directories: &LockDirectories, worker: &Path, orders: &Receiver<Order>, why: &Blockers) {
+/// The loop of the lock thread.
+fn serve(
+    directories: &LockDirectories,
+    worker: &Path,
+    commands: &Receiver<LockCommand>,
+    why: &Blockers,
+) {
     let lineage = Lineage::of_this_process();
-    let mut waiting: BTreeMap<Fence, (Request, Box<Start>, Answer)> = BTreeMap::new();
+    let mut waiting: BTreeMap<Fence, (Request, Box<Start>, Callback)> = BTreeMap::new();
     loop {
-        let patience = if waiting.is_empty() { Duration::MAX } else { RETRY_EVERY };
-        let first = match orders.recv_timeout(patience) {
+        let timeout = if waiting.is_empty() { Duration::MAX } else { RETRY_INTERVAL };
+        let first = match commands.recv_timeout(timeout) {
             Err(RecvTimeoutError::Disconnected) => return,
             first => first.ok(),
         };
-        for order in first.into_iter().chain(orders.try_iter()) {
-            match order {
-                Order::Acquire(start, answer) => {
+        for command in first.into_iter().chain(commands.try_iter()) {
+            match command {
+                LockCommand::Acquire(start, callback) => {
                     let request = Request::of(&start, &directories.project, lineage.clone());
-                    waiting.insert(start.fence, (request, start, answer))
+                    waiting.insert(start.fence, (request, start, callback))
                 }
-                Order::Withdraw(fence) => waiting.remove(&fence),
+                LockCommand::Withdraw(fence) => waiting.remove(&fence),
             };
         }
         let mut blockers = HashMap::new();
-        for (fence, (mut request, start, answer)) in std::mem::take(&mut waiting) {
+        for (fence, (mut request, start, callback)) in std::mem::take(&mut waiting) {
             match request.attempt(directories, Some(worker)) {
                 Ok(Attempt::Waiting(blocker)) => {
                     blockers.extend(blocker.map(|blocker| (start.name.path.clone(), blocker)));
-                    waiting.insert(fence, (request, start, answer));
+                    waiting.insert(fence, (request, start, callback));
                 }
-                Ok(Attempt::Granted(lock)) => answer(*start, Ok(lock)),
-                Err(error) => answer(*start, Err(error)),
+                Ok(Attempt::Granted(lock)) => callback(*start, Ok(lock)),
+                Err(error) => callback(*start, Err(error)),
             }
         }
         *why.all() = blockers;
@@ -213,7 +217,7 @@ impl Request {
             run: start.name.run_id.to_string(),
             step: format!("{}/{}", start.name.run_id, start.name.path),
             lineage,
-            areas: declared(start).flat_map(|pattern| Area::of(&directory, pattern)).collect(),
+            areas: declared(start).flat_map(|pattern| PathSet::of(&directory, pattern)).collect(),
             mutex: start.task.mutex.clone(),
             is_granted: false,
         };
@@ -229,7 +233,7 @@ impl Request {
         let registry = Registry::lock(&directories.claims).map_err(fault)?;
         let claims = registry.claims().map_err(fault)?;
         let mutex_holder = &|name: &str| mutexes::holder(&directories.mutexes, name);
-        let blocker = match (Table { claims: &claims, mutex_holder }).decide(&self.claim) {
+        let blocker = match (ClaimTable { claims: &claims, mutex_holder }).decide(&self.claim) {
             Decision::Wait(blocker) => Some(blocker),
             Decision::WaitForMutex => None,
             Decision::Grant => {

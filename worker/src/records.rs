@@ -4,10 +4,10 @@
 //! run again. After the death of the host only the starts of trials that must not run twice
 //! matter, so only those are fsynced.
 
-mod form;
+mod format;
 mod leftovers;
 mod outcome;
-mod synced;
+mod watermark;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,12 +19,12 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Outcome;
 use dagmar_storage::files::{self, AtomicFile, Durability};
 
-use form::Record;
-pub use form::RecordedTrial;
+use format::Record;
+pub use format::RecordedTrial;
 pub use leftovers::Leftovers;
 use leftovers::kill_groups;
-use synced::Synced;
-pub use synced::{NoteDamaged, beside as note_beside};
+use watermark::Watermark;
+pub use watermark::{DamagedWatermark, watermark_path};
 
 use crate::supervisor::Mark;
 
@@ -42,7 +42,7 @@ pub struct RecordedProcess {
     pub boot_us: u64,
 }
 
-/// A trial that the leader has not answered for.
+/// A trial that the leader has not acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenTrial {
     pub trial: RecordedTrial,
@@ -57,58 +57,58 @@ pub struct Records {
     file: File,
     length: u64,
     /// The directory was fsynced since the file was created.
-    is_named: bool,
+    is_directory_synced: bool,
     waiting: Vec<u8>,
     /// Records that a later daemon needs are waiting.
     is_urgent: bool,
-    /// The file has records of trials that the leader has answered for.
+    /// The file has records of trials that the leader has acknowledged.
     has_ended: bool,
     head: Vec<u8>,
-    synced: Synced,
+    watermark: Watermark,
     open: BTreeMap<Fence, OpenTrial>,
 }
 
 /// Replaces damaged records of an earlier daemon. The fences in `left` count as started.
-pub fn note_anew(path: &Path, left: &[Fence]) -> io::Result<()> {
+pub fn recreate(path: &Path, left: &[Fence]) -> io::Result<()> {
     let left = left.iter().map(|fence| (*fence, OpenTrial::default())).collect();
     Records::create(path, &Mark::random()?, left).map(|_| ())
 }
 
 impl Records {
-    /// Creates a new file that starts with the open trials of an earlier daemon. Sweep its
-    /// processes before.
+    /// Creates a new file that starts with the open trials of an earlier daemon. Its processes must
+    /// have been swept.
     pub fn create(
         path: &Path,
         mark: &Mark,
         mut left: BTreeMap<Fence, OpenTrial>,
     ) -> io::Result<Self> {
         left.values_mut().for_each(|trial| trial.process = None);
-        Records::go_on(path, mark, left)
+        Records::resume(path, mark, left)
     }
 
     /// Creates a new file that starts with the open trials of an earlier daemon, whose supervisor
     /// still runs them.
-    pub fn go_on(path: &Path, mark: &Mark, left: BTreeMap<Fence, OpenTrial>) -> io::Result<Self> {
+    pub fn resume(path: &Path, mark: &Mark, left: BTreeMap<Fence, OpenTrial>) -> io::Result<Self> {
         let mut head = Vec::new();
         Record::Opened { boot: boot_id()?, mark: mark.0.clone() }.seal_into(&mut head);
         let mut bytes = head.clone();
         seal_all(&left, &mut bytes);
-        let is_named = !left.is_empty();
-        let mut synced = Synced::new(path, mark.clone());
-        synced.withdraw()?;
+        let is_directory_synced = !left.is_empty();
+        let mut watermark = Watermark::new(path, mark.clone());
+        watermark.withdraw()?;
         // Open trials of an earlier daemon must survive a power failure.
-        let durability = if is_named { Durability::Full } else { Durability::None };
+        let durability = if is_directory_synced { Durability::Full } else { Durability::None };
         let file = AtomicFile::write(path, &bytes, durability)?;
         Ok(Records {
             path: path.to_owned(),
             file,
             length: bytes.len() as u64,
-            is_named,
+            is_directory_synced,
             waiting: Vec::new(),
             is_urgent: false,
             has_ended: false,
             head,
-            synced,
+            watermark,
             open: left,
         })
     }
@@ -126,7 +126,7 @@ impl Records {
         self.open.entry(process.fence).or_default().process = Some(process);
     }
 
-    /// Notes that no process of the trial is left, while the leader's answer is still missing.
+    /// Records that no process of the trial is left, while the leader's answer is still missing.
     pub fn over(&mut self, fence: Fence) {
         if let Some(trial) = self.open.get_mut(&fence) {
             trial.process = None;
@@ -139,15 +139,15 @@ impl Records {
         self.open.entry(outcome.fence).or_default().outcome = Some(outcome.clone());
     }
 
-    /// Notes that the leader has answered, so that the trial's records can be dropped. This record
-    /// can wait: without it a later daemon reports the trial once more, and is answered again.
+    /// Records the leader's acknowledgement, after which the trial's records can be dropped. This
+    /// write is not urgent: if it is lost, a later daemon just reports the trial again.
     pub fn ended(&mut self, fence: Fence) {
         Record::Ended { fence }.seal_into(&mut self.waiting);
         self.has_ended = true;
         self.open.remove(&fence);
     }
 
-    /// Kills all processes that have begun and not ended, by their identity. After the death of a
+    /// Kills all processes that have started and not ended, by their identity. After the death of a
     /// supervisor this is the only way to find processes that cleared their environment.
     pub fn kill_open(&self) {
         kill_groups(self.open.values().filter_map(|trial| trial.process.as_ref()));
@@ -161,7 +161,7 @@ impl Records {
         if self.length > FILE_BYTES_MAX {
             self.compact()?;
         } else {
-            // At its offset, so that a retry replaces what a full disk has cut.
+            // Write at an explicit offset, so that a retry overwrites a partial write.
             self.file.write_all_at(&self.waiting, self.length)?;
             self.length += self.waiting.len() as u64;
         }
@@ -172,18 +172,18 @@ impl Records {
 
     /// Makes the records durable before the start of a trial that must not run twice, so that the
     /// start is known after a loss of power.
-    pub fn sync(&mut self, is_careful: bool) -> io::Result<()> {
-        if !is_careful {
+    pub fn sync(&mut self, needs_fsync: bool) -> io::Result<()> {
+        if !needs_fsync {
             return Ok(());
         }
         self.file.sync_data()?;
-        if !std::mem::replace(&mut self.is_named, true) {
-            files::sync_parent(&self.path).inspect_err(|_| self.is_named = false)?;
+        if !std::mem::replace(&mut self.is_directory_synced, true) {
+            files::sync_parent(&self.path).inspect_err(|_| self.is_directory_synced = false)?;
         }
-        self.synced.note(self.length)
+        self.watermark.note(self.length)
     }
 
-    /// Writes the file anew without the trials that the leader has answered for.
+    /// Compacts the file, dropping acknowledged trials.
     pub fn clean(&mut self) -> io::Result<()> {
         if std::mem::take(&mut self.has_ended) {
             self.compact().inspect_err(|_| self.has_ended = true)?;
@@ -196,9 +196,9 @@ impl Records {
     fn compact(&mut self) -> io::Result<()> {
         let mut bytes = self.head.clone();
         seal_all(&self.open, &mut bytes);
-        self.synced.withdraw()?;
+        self.watermark.withdraw()?;
         self.file = AtomicFile::write(&self.path, &bytes, Durability::Full)?;
-        self.is_named = true;
+        self.is_directory_synced = true;
         self.length = bytes.len() as u64;
         Ok(())
     }
@@ -212,7 +212,7 @@ fn seal_all(open: &BTreeMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
     }
 }
 
-/// Adds the path of a file to an error with it.
+/// Adds a path to the message of an I/O error.
 pub fn naming(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

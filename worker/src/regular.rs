@@ -8,15 +8,15 @@ use dagmar_storage::regular::{self, FLAGS, checked};
 use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, fstatfs, openat2};
 use rustix::io::Errno;
 
-use crate::tenant;
+use crate::run_as;
 
 pub fn open(path: &Path) -> io::Result<File> {
     open_with(path, OFlags::RDONLY)
 }
 
-/// Reads a file, or fails with `FileTooLarge` if it has more than `most` bytes.
-pub fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
-    regular::read(open(path)?, most)
+/// Reads a file, or fails with `FileTooLarge` if it has more than `max_bytes` bytes.
+pub fn read(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+    regular::read(open(path)?, max_bytes)
 }
 
 /// Replaces the content of a file that exists.
@@ -27,7 +27,7 @@ pub fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
 fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
     let (flags, mode) = (FLAGS | access, Mode::empty());
     let plain = || rustix::fs::open(path, flags, mode);
-    let opened = tenant::act(|| match tenant::current() {
+    let opened = run_as::impersonate(|| match run_as::current() {
         None => plain(),
         // `/proc/self/fd` and `/proc/self/cwd` lead past closed directories to the daemon's files.
         Some(_) => match openat2(CWD, path, flags, mode, ResolveFlags::NO_MAGICLINKS) {
@@ -37,7 +37,7 @@ fn open_with(path: &Path, access: OFlags) -> io::Result<File> {
         },
     })?;
     // A thread may read the memory map of its own process, whatever its user.
-    if tenant::current().is_some() && fstatfs(&opened)?.f_type == PROC_SUPER_MAGIC {
+    if run_as::current().is_some() && fstatfs(&opened)?.f_type == PROC_SUPER_MAGIC {
         return Err(Errno::ACCESS.into());
     }
     checked(opened.into())

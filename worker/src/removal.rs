@@ -12,7 +12,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
 use rustix::io::Errno;
 
-use crate::tenant::open_directory;
+use crate::run_as::open_directory;
 
 /// Deeper directories are moved to the top, and removed from there.
 const DEPTH_MAX: usize = 64;

@@ -1,8 +1,6 @@
 //! The supervisor's client: starts or adopts a supervisor, sends requests, and reads its events on
 //! a thread.
 
-mod marked;
-
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::Shutdown;
@@ -16,24 +14,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use dagmar_supervisor::family;
+use dagmar_supervisor::procfs;
 use dagmar_supervisor::protocol::{Event, Frames, ListedTask, OnClose, Request, RequestBatch};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
-use rustix::process::Signal;
+use rustix::process::{Signal, WaitOptions};
 use tracing::{debug, warn};
 
-use crate::tenant;
-pub use marked::kill_marked;
-use marked::{is_helper, is_marked, kill_all};
+use crate::run_as;
 
 /// The time limit for finding and killing the processes of a supervisor that died.
-const SWEEP_WITHIN: Duration = Duration::from_secs(5);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time limit for the first answer of an adopted supervisor; after it, it counts as hung.
-const ADOPTED_WITHIN: Duration = Duration::from_secs(10);
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time between a dying process closing its files and its end.
-const DYING_WITHIN: Duration = Duration::from_millis(500);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A call to the listener.
 #[derive(Debug)]
@@ -47,8 +43,8 @@ pub enum Notice<'a> {
         /// False if it ended before it could start anything.
         has_served: bool,
     },
-    /// The last call. The supervisor and its processes go on without this daemon.
-    Parted,
+    /// The last call. The supervisor and its processes keep running without this daemon.
+    Detached,
 }
 
 /// A running supervisor. When it is dropped, [`OnDisconnect`] decides about its processes.
@@ -60,13 +56,13 @@ pub struct Supervisor {
     pid: u32,
     reader: Mutex<Option<JoinHandle<()>>>,
     closing: Arc<AtomicBool>,
-    parting: Arc<AtomicBool>,
+    detaching: Arc<AtomicBool>,
     mark: Mark,
     outlives: bool,
 }
 
-/// A supervisor that an earlier daemon left, before anybody listens to it.
-pub struct Found {
+/// A supervisor left by an earlier daemon, connected but not yet adopted.
+pub struct AdoptableSupervisor {
     socket: UnixStream,
     frames: Frames,
     pid: u32,
@@ -115,7 +111,7 @@ impl Supervisor {
         // If the supervisor dies, its processes become ours, and can be found and ended.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let (ours, theirs) = UnixStream::pair()?;
-        let mut command = tenant::command(program);
+        let mut command = run_as::command(program);
         command
             .arg0("dagmar-supervisor")
             .arg(dagmar_supervisor::ARGUMENT)
@@ -140,7 +136,7 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Sends the first requests. A supervisor that is already gone is no error: the listener hears
+    /// Sends the first requests. A supervisor that is already gone is not an error: the listener hears
     /// of its end.
     pub fn greet(&self, batch: &RequestBatch) -> io::Result<()> {
         match self.send(batch) {
@@ -150,7 +146,11 @@ impl Supervisor {
     }
 
     /// Connects to the supervisor that an earlier daemon left at its socket.
-    pub fn find(mark: Mark, cpu_millis: u32, on_disconnect: &OnDisconnect) -> io::Result<Found> {
+    pub fn find(
+        mark: Mark,
+        cpu_millis: u32,
+        on_disconnect: &OnDisconnect,
+    ) -> io::Result<AdoptableSupervisor> {
         let OnDisconnect::Keep { socket, .. } = on_disconnect else {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -158,17 +158,17 @@ impl Supervisor {
             ));
         };
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
-        let (_directory, socket) = short(socket)?;
+        let (_directory, socket) = short_socket_path(socket)?;
         let ours = UnixStream::connect(socket)?;
         let mut hello = on_disconnect.hello(&mark, cpu_millis);
         hello.push(&Request::List);
         (&ours).write_all(hello.bytes())?;
-        ours.set_read_timeout(Some(ADOPTED_WITHIN))?;
+        ours.set_read_timeout(Some(ADOPTION_TIMEOUT))?;
         let mut frames = Frames::default();
         let (pid, tasks) = await_list(&ours, &mut frames)?;
         ours.set_read_timeout(None)?;
         debug!(pid, tasks = tasks.len(), "found the supervisor of an earlier daemon");
-        Ok(Found { socket: ours, frames, pid, mark, tasks })
+        Ok(AdoptableSupervisor { socket: ours, frames, pid, mark, tasks })
     }
 
     fn over(
@@ -178,18 +178,18 @@ impl Supervisor {
         child: Option<Child>,
         listen: impl FnMut(Notice<'_>) + Send + 'static,
     ) -> io::Result<Self> {
-        let (closing, parting) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let (closing, detaching) = (Arc::new(AtomicBool::new(false)), Arc::default());
         let (socket, (frames, pid)) = (ours.try_clone()?, heard);
         let reader = Reader {
             socket,
             frames,
             has_served: child.is_none(),
             pid,
-            started: family::show(pid).map(|shown| shown.start_ticks),
+            started: procfs::stat(pid).map(|info| info.start_ticks),
             outlives,
             mark: mark.clone(),
             closing: closing.clone(),
-            parting: Arc::clone(&parting),
+            detaching: Arc::clone(&detaching),
         };
         let reader = std::thread::Builder::new()
             .name("supervisor".to_owned())
@@ -201,13 +201,13 @@ impl Supervisor {
             pid,
             reader: Mutex::new(Some(reader)),
             closing,
-            parting,
+            detaching,
             mark,
             outlives,
         })
     }
 
-    /// Sends requests. An error means that the supervisor is gone, which the listener is told too.
+    /// Sends requests. An error means that the supervisor is gone; the listener is notified too.
     pub fn send(&self, batch: &RequestBatch) -> io::Result<()> {
         if batch.is_empty() {
             return Ok(());
@@ -228,20 +228,20 @@ impl Supervisor {
         }
     }
 
-    /// Whether somebody has sent SIGTERM to the supervisor, which blocks that signal.
-    pub fn has_got_term(&self) -> bool {
-        family::is_pending(self.pid, Signal::TERM)
+    /// Whether SIGTERM was sent to the supervisor, which blocks that signal.
+    pub fn has_pending_sigterm(&self) -> bool {
+        procfs::is_pending(self.pid, Signal::TERM)
     }
 
     /// Whether processes may run that trials have left. The supervisor ends one that has cleared
     /// its environment only when no trial runs.
     pub fn may_have_orphans(&self) -> bool {
-        !family::Orphans::of(self.pid).are_none()
+        !procfs::Orphans::of(self.pid).are_none()
     }
 
     /// Continues a supervisor that was stopped (SIGSTOP), so that it can end its tasks.
     pub fn resume(&self) {
-        if let Some(pid) = family::to_pid(self.pid) {
+        if let Some(pid) = procfs::to_pid(self.pid) {
             let _ = rustix::process::kill_process(pid, Signal::CONT);
         }
     }
@@ -260,7 +260,7 @@ impl Supervisor {
         if let Some(mut child) = child
             && !child.wait().is_ok_and(|status| status.success())
         {
-            kill_marked(&self.mark, SWEEP_WITHIN);
+            kill_marked(&self.mark, SWEEP_TIMEOUT);
         }
     }
 }
@@ -268,8 +268,8 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         if self.outlives {
-            // The supervisor goes on for the next daemon, so its end is not awaited.
-            self.parting.store(true, Ordering::Relaxed);
+            // The supervisor keeps running for the next daemon, so its end is not awaited.
+            self.detaching.store(true, Ordering::Relaxed);
             let _ = self.socket.shutdown(Shutdown::Both);
             self.child.lock().unwrap_or_else(PoisonError::into_inner).take();
             self.join();
@@ -283,21 +283,21 @@ impl Drop for Supervisor {
     }
 }
 
-impl Found {
+impl AdoptableSupervisor {
     pub fn mark(&self) -> &Mark {
         &self.mark
     }
 
     /// Takes the supervisor over. The events that it kept come first.
     pub fn listen(self, listen: impl FnMut(Notice<'_>) + Send + 'static) -> io::Result<Supervisor> {
-        let Found { socket, frames, pid, mark, .. } = self;
+        let AdoptableSupervisor { socket, frames, pid, mark, .. } = self;
         Supervisor::over(socket, (frames, pid), (mark, true), None, listen)
     }
 }
 
-/// Another name of a socket. The system allows 107 bytes, and directories are often longer. Valid
-/// while the returned file is open.
-fn short(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
+/// A short alias for a socket path, which is limited to 107 bytes. Valid while the returned file is
+/// open.
+fn short_socket_path(socket: &Path) -> io::Result<(OwnedFd, PathBuf)> {
     let (Some(directory), Some(name)) = (socket.parent(), socket.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
     };
@@ -327,7 +327,7 @@ impl OnDisconnect {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let (_directory, socket) = short(socket)?;
+        let (_directory, socket) = short_socket_path(socket)?;
         Ok(Stdio::from(OwnedFd::from(UnixListener::bind(socket)?)))
     }
 
@@ -346,13 +346,13 @@ impl OnDisconnect {
 
 /// Reads the first answers of an adopted supervisor: its pid and its trials.
 fn await_list(socket: &UnixStream, frames: &mut Frames) -> io::Result<(u32, Vec<ListedTask>)> {
-    let mut speaker = 0;
+    let mut supervisor_pid = 0;
     let no_supervisor = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
     loop {
         match frames.next_body().map(|body| body.map(Event::read)) {
-            Ok(Some(Ok(Event::Listed(held)))) => return Ok((speaker, held)),
+            Ok(Some(Ok(Event::Listed(held)))) => return Ok((supervisor_pid, held)),
             Ok(Some(Ok(Event::Welcome { pid }))) => {
-                speaker = pid;
+                supervisor_pid = pid;
                 continue;
             }
             Ok(Some(Ok(other))) => return Err(no_supervisor(format!("{other:?} before its list"))),
@@ -374,23 +374,23 @@ struct Reader {
     frames: Frames,
     /// The supervisor's pid; 0 until it is known.
     pid: u32,
-    /// Whether it got as far as to say its pid.
+    /// Whether it has sent its pid.
     has_served: bool,
     /// Start time of the supervisor, in ticks since boot.
     started: Option<u64>,
     outlives: bool,
     mark: Mark,
     closing: Arc<AtomicBool>,
-    parting: Arc<AtomicBool>,
+    detaching: Arc<AtomicBool>,
 }
 
 impl Reader {
     fn read(mut self, mut listen: impl FnMut(Notice<'_>)) {
         let mut frames = std::mem::take(&mut self.frames);
         // Events may have arrived together with the list of trials.
-        let mut goes_on = self.take(&mut frames, &mut listen);
+        let mut is_readable = self.take(&mut frames, &mut listen);
         listen(Notice::Pause);
-        while goes_on {
+        while is_readable {
             match frames.read_from(&self.socket) {
                 Ok(0) => break,
                 Ok(_) => {}
@@ -400,11 +400,11 @@ impl Reader {
                     break;
                 }
             }
-            goes_on = self.take(&mut frames, &mut listen);
+            is_readable = self.take(&mut frames, &mut listen);
             listen(Notice::Pause);
         }
-        if self.parting.load(Ordering::Relaxed) {
-            listen(Notice::Parted);
+        if self.detaching.load(Ordering::Relaxed) {
+            listen(Notice::Detached);
             return;
         }
         let asked = self.closing.load(Ordering::Relaxed);
@@ -412,7 +412,7 @@ impl Reader {
         let lives = !asked && self.is_alive();
         if lives && self.outlives {
             warn!("another daemon took over the supervisor");
-            listen(Notice::Parted);
+            listen(Notice::Detached);
             return;
         }
         if !asked {
@@ -422,17 +422,19 @@ impl Reader {
         }
         while matches!(self.socket.read(&mut [0; 4096]), Ok(1..)) {}
         if !asked {
-            kill_all(SWEEP_WITHIN, |pid| is_marked(pid, &self.mark) || self.is_nameless(pid));
+            kill_all(SWEEP_TIMEOUT, |pid| {
+                is_marked(pid, &self.mark) || self.is_unmarked_orphan(pid)
+            });
         }
         listen(Notice::Closed { asked, has_served: self.has_served });
     }
 
-    /// Whether the supervisor goes on. A dying process closes its files a moment before its end,
-    /// so the answer takes up to [`DYING_WITHIN`].
+    /// Whether the supervisor is still running. A dying process closes its files just before it
+    /// exits, so this takes up to [`EXIT_TIMEOUT`].
     fn is_alive(&self) -> bool {
-        let give_up_at = Instant::now() + DYING_WITHIN;
+        let give_up_at = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < give_up_at {
-            if family::show(self.pid).is_none_or(|shown| shown.zombie) {
+            if procfs::stat(self.pid).is_none_or(|info| info.zombie) {
                 return false;
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -442,18 +444,18 @@ impl Reader {
 
     /// Whether this supervisor left a process without marks. Such a process has become a child of
     /// ours, is younger than the supervisor and not in our session; we start nothing else that is.
-    fn is_nameless(&self, pid: u32) -> bool {
+    fn is_unmarked_orphan(&self, pid: u32) -> bool {
         let us = std::process::id();
-        let (Some(shown), Some(own)) = (family::show(pid), family::show(us)) else { return false };
-        shown.parent == us
-            && !shown.zombie
-            && shown.session != own.session
-            && self.started.is_some_and(|started| started <= shown.start_ticks)
-            && family::marks_of(pid).supervisor.is_none()
+        let (Some(info), Some(own)) = (procfs::stat(pid), procfs::stat(us)) else { return false };
+        info.parent == us
+            && !info.zombie
+            && info.session != own.session
+            && self.started.is_some_and(|started| started <= info.start_ticks)
+            && procfs::marks_of(pid).supervisor.is_none()
             && !is_helper(pid)
     }
 
-    /// Passes on all complete events. Returns false if the stream cannot be understood.
+    /// Forwards all complete events. Returns false if the stream cannot be understood.
     fn take(&mut self, frames: &mut Frames, listen: &mut impl FnMut(Notice<'_>)) -> bool {
         loop {
             match frames.next_body().map(|body| body.map(Event::read)) {
@@ -466,5 +468,46 @@ impl Reader {
                 }
             }
         }
+    }
+}
+
+/// Kills every process that carries `mark`, and repeats that until none is left. Returns their
+/// number.
+pub fn kill_marked(mark: &Mark, within: Duration) -> usize {
+    kill_all(within, |pid| is_marked(pid, mark))
+}
+
+fn is_marked(pid: u32, mark: &Mark) -> bool {
+    procfs::marks_of(pid).supervisor.as_deref() == Some(mark.0.as_bytes())
+}
+
+/// Whether a process is a supervisor or a guard; both end by themselves.
+fn is_helper(pid: u32) -> bool {
+    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    line.starts_with(b"dagmar-supervisor\0") || line.starts_with(b"dagmar-guard\0")
+}
+
+/// Kills the processes that `is_target` selects, with their descendants, until none is left.
+/// Returns their number.
+fn kill_all(within: Duration, is_target: impl Fn(u32) -> bool) -> usize {
+    let give_up_at = Instant::now() + within;
+    let mut killed = std::collections::BTreeSet::new();
+    loop {
+        let mut left = false;
+        for root in procfs::all_pids().filter(|pid| is_target(*pid)) {
+            for pid in procfs::tree(root) {
+                left = true;
+                killed.insert(pid);
+                procfs::kill(pid);
+            }
+        }
+        // As subreaper we may have inherited some of them; reap those that have ended.
+        for pid in killed.iter().copied().filter_map(procfs::to_pid) {
+            let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
+        }
+        if !left || Instant::now() >= give_up_at {
+            return killed.len();
+        }
+        std::thread::sleep(Duration::from_millis(2));
     }
 }

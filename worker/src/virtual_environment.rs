@@ -1,6 +1,6 @@
 //! Virtual environments for steps: one for each list of packages, built once.
 //!
-//! The first step that needs an environment builds it: its process begins as a *builder*, this
+//! The first step that needs an environment builds it: its process starts as a *builder*, this
 //! program executed again, and becomes the step when all packages are there. So the log of the step
 //! has the output of the build, and a cancel or a time limit ends it like the step itself. Other
 //! steps that need the same environment wait for a lock beside it.
@@ -25,10 +25,10 @@ use dagmar_storage::files::{AtomicFile, Durability};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use self::local::Local;
+use self::local::LocalPackage;
 use crate::removal::remove_all;
 use crate::task::packages::{by_content, folders_of};
-use crate::{regular, tenant};
+use crate::{regular, run_as};
 
 /// The first argument that makes a program the builder of an environment.
 pub const ARGUMENT: &str = "__virtual-environment";
@@ -39,7 +39,7 @@ pub const VIRTUAL_ENV: &str = "VIRTUAL_ENV";
 /// The exit code of a step whose environment could not be built.
 const NOT_BUILT: u8 = 125;
 
-/// Lockfiles with the hashes of a thousand packages are smaller.
+/// Larger than a lockfile with the hashes of a thousand packages.
 const LIST_BYTES_MAX: u64 = 16 << 20;
 
 /// The number of files that a list of requirements may include, directly or not.
@@ -51,11 +51,11 @@ const PACKAGES: &str = "dagmar-packages.txt";
 /// The file with the hash of each package, as it was installed.
 const HASHES: &str = "dagmar-hashes.json";
 
-/// Environments in which this process has found all packages.
-static WHOLE: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
+/// Environments that this process has verified.
+static VERIFIED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
 /// The environment that a task describes, if any; or the reason why it cannot have it.
-pub type Inspected = Result<Option<VirtualEnvironment>, String>;
+pub type ResolvedEnvironment = Result<Option<VirtualEnvironment>, String>;
 
 /// The environment of a task, as its executor describes it to the builder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ pub struct VirtualEnvironment {
     is_locked: bool,
     /// The directory to which paths of packages are relative.
     project: PathBuf,
-    /// The folders of packages of which the environment gets copies.
+    /// The directories of packages of which the environment gets copies.
     copied: Vec<PathBuf>,
     /// Whether the environment was whole when it was inspected.
     #[serde(skip)]
@@ -76,19 +76,22 @@ pub struct VirtualEnvironment {
 }
 
 impl VirtualEnvironment {
-    /// The environment of a task of the project in `directory`, among `all` that were built. None
-    /// if the task describes none. `is_copy`: the directory goes with the trial.
-    pub fn of(task: &Task, project: (&Path, bool), all: &Path) -> Inspected {
-        let wanted = task.surroundings.python.as_ref();
-        wanted.map(|wanted| tenant::act(|| Self::inspect(wanted, project, all))).transpose()
+    /// The environment of a task of the project in `directory`, under the cache directory `all`.
+    /// None if the task declares none. `is_copy` means that the directory is removed with the
+    /// trial.
+    pub fn of(task: &Task, project: (&Path, bool), all: &Path) -> ResolvedEnvironment {
+        let requested = task.surroundings.python.as_ref();
+        requested
+            .map(|requested| run_as::impersonate(|| Self::inspect(requested, project, all)))
+            .transpose()
     }
 
     fn inspect(
-        wanted: &PythonEnvironment,
+        requested: &PythonEnvironment,
         (directory, is_copy): (&Path, bool),
         all: &Path,
     ) -> Result<Self, String> {
-        let PythonEnvironment { version, packages, requirements, lockfile } = wanted;
+        let PythonEnvironment { version, packages, requirements, lockfile } = requested;
         let is_locked = !lockfile.is_empty();
         let name = if is_locked { lockfile } else { requirements };
         let file = (!name.is_empty()).then(|| directory.join(name));
@@ -97,8 +100,9 @@ impl VirtualEnvironment {
             add_text(file, &mut text, 0, &mut 0)
                 .map_err(|error| format!("its packages cannot be read from {name}: {error}"))?;
         }
-        let local = text.lines().filter_map(|line| Local::named_by(line, directory, is_copy));
-        let local: Vec<Local> = local.collect();
+        let local =
+            text.lines().filter_map(|line| LocalPackage::named_by(line, directory, is_copy));
+        let local: Vec<LocalPackage> = local.collect();
         for package in &local {
             text += &package.state().map_err(|error| {
                 format!("its package {} cannot be read: {error}", package.path.display())
@@ -111,7 +115,7 @@ impl VirtualEnvironment {
         let (place, project) = (all.join(&hash[..32]), directory.to_owned());
         let is_built = false;
         let found = Self { place, version, packages, file, is_locked, project, copied, is_built };
-        Ok(Self { is_built: found.is_whole(), ..found })
+        Ok(Self { is_built: found.is_complete(), ..found })
     }
 
     /// The variables that make this the active environment of a task.
@@ -135,25 +139,25 @@ impl VirtualEnvironment {
 
     /// Whether the environment is whole, and neither its interpreter nor a package has been
     /// removed or changed since.
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.place.join(PACKAGES).is_file() && self.interpreter().exists() && self.has_packages()
     }
 
-    /// Compares the packages with those that were installed. Each process looks until it has found
-    /// all of them once. A step may have added others.
+    /// Verifies that the installed packages are unchanged; a step may have added others. A
+    /// successful check is cached for the life of the process.
     fn has_packages(&self) -> bool {
-        let whole = || WHOLE.lock().unwrap_or_else(PoisonError::into_inner);
-        if whole().contains(&self.place) {
+        let verified = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
+        if verified().contains(&self.place) {
             return true;
         }
-        let Ok(noted) = regular::read(&self.place.join(HASHES), LIST_BYTES_MAX) else {
+        let Ok(recorded) = regular::read(&self.place.join(HASHES), LIST_BYTES_MAX) else {
             return false;
         };
-        let noted: Packages = serde_json::from_slice(&noted).unwrap_or_default();
+        let recorded: Packages = serde_json::from_slice(&recorded).unwrap_or_default();
         let found = hashes(&self.place);
-        let has_all = noted.iter().all(|(name, hash)| found.get(name) == Some(hash));
+        let has_all = recorded.iter().all(|(name, hash)| found.get(name) == Some(hash));
         if has_all {
-            whole().insert(self.place.clone());
+            verified().insert(self.place.clone());
         }
         has_all
     }
@@ -184,14 +188,14 @@ impl VirtualEnvironment {
         let lock = File::options().create(true).append(true).mode(0o600).open(lock);
         let lock = lock.map_err(cannot)?;
         flock(&lock, FlockOperation::LockExclusive).map_err(|error| cannot(error.into()))?;
-        if self.is_whole() {
+        if self.is_complete() {
             return Ok(());
         }
         eprintln!("building the Python environment {}", self.place.display());
         if self.place.exists() {
             remove_all(&self.place).map_err(cannot)?;
         }
-        let has_uv = tenant::command("uv").arg("--version").output().is_ok();
+        let has_uv = run_as::command("uv").arg("--version").output().is_ok();
         let python = self.interpreter();
         let mut make = match (has_uv, self.version.as_str()) {
             (true, "") => command("uv", &["venv", "--quiet"]),
@@ -207,7 +211,7 @@ impl VirtualEnvironment {
             run("its packages", &mut pip)?;
         }
         // Replaces the links of `-e`, and what was built from older sources: uv has a cache, and
-        // setuptools trusts the folder `build` of a package unless it is given another one.
+        // setuptools trusts the directory `build` of a package unless it is given another one.
         for (number, package) in self.copied.iter().enumerate() {
             let settings = self.place.join("setuptools.cfg");
             let text = format!("[build]\nbuild_base = {}/build/{number}\n", self.place.display());
@@ -223,12 +227,12 @@ impl VirtualEnvironment {
                 fs::set_permissions(&pip, fs::Permissions::from_mode(0o755)).map_err(cannot)?;
             }
         }
-        self.note_packages(&python).map_err(cannot)
+        self.record_packages(&python).map_err(cannot)
     }
 
     fn installer(&self, has_uv: bool) -> Command {
         let python = self.interpreter();
-        let mut pip = tenant::command(if has_uv { Path::new("uv") } else { &python });
+        let mut pip = run_as::command(if has_uv { Path::new("uv") } else { &python });
         match has_uv {
             true => pip.args(["pip", "install", "--python"]).arg(&python),
             false => pip.args(["-m", "pip", "install", "--disable-pip-version-check"]),
@@ -238,11 +242,11 @@ impl VirtualEnvironment {
     }
 
     /// Lists the installed packages with their versions, which a name alone does not tell.
-    fn note_packages(&self, python: &Path) -> io::Result<()> {
+    fn record_packages(&self, python: &Path) -> io::Result<()> {
         let list = "import platform; from importlib.metadata import distributions\n\
                     print('python', platform.python_version())\n\
                     print(*sorted({f'{d.name}=={d.version}' for d in distributions()}), sep='\\n')";
-        let listed = tenant::command(python).args(["-I", "-c", list]).output()?;
+        let listed = run_as::command(python).args(["-I", "-c", list]).output()?;
         if !listed.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&listed.stderr).into_owned()));
         }
@@ -259,10 +263,11 @@ fn hashes(environment: &Path) -> Packages {
     packages.map(|(name, hash)| (name, hash.to_string())).collect()
 }
 
-/// The folder of all environments, which the workers of a user share.
-pub fn place(inherited: &[(OsString, OsString)], otherwise: &Path) -> PathBuf {
-    let variable = |wanted: &str| {
-        let (_, path) = inherited.iter().find(|(name, path)| name == wanted && !path.is_empty())?;
+/// The directory of all environments, which the workers of a user share.
+pub fn cache_dir(inherited: &[(OsString, OsString)], otherwise: &Path) -> PathBuf {
+    let variable = |requested: &str| {
+        let (_, path) =
+            inherited.iter().find(|(name, path)| name == requested && !path.is_empty())?;
         Some(PathBuf::from(path))
     };
     let cache = variable("XDG_CACHE_HOME").or(variable("HOME").map(|home| home.join(".cache")));
@@ -272,7 +277,7 @@ pub fn place(inherited: &[(OsString, OsString)], otherwise: &Path) -> PathBuf {
 /// The list of packages with this identity, if such an environment is still on this machine.
 pub fn packages(identity: &str) -> Option<String> {
     let inherited: Vec<_> = std::env::vars_os().collect();
-    let all = fs::read_dir(place(&inherited, Path::new(""))).ok()?;
+    let all = fs::read_dir(cache_dir(&inherited, Path::new(""))).ok()?;
     let lists = all.flatten().map(|entry| entry.path().join(PACKAGES));
     let lists = lists.filter_map(|list| regular::read(&list, LIST_BYTES_MAX).ok());
     let mut lists = lists.filter(|list| format!("sha256:{}", Digest::of(list)) == identity);
@@ -304,14 +309,14 @@ fn add_text(file: &Path, text: &mut String, depth: usize, files: &mut usize) -> 
 
 /// A command whose output goes into the log of the step.
 fn command(program: &str, arguments: &[&str]) -> Command {
-    let mut command = tenant::command(program);
+    let mut command = run_as::command(program);
     command.args(arguments);
     command
 }
 
 fn run(what: &str, command: &mut Command) -> Result<(), String> {
     let program = command.get_program().to_string_lossy().into_owned();
-    // The output of the step has only its own lines, so these are errors.
+    // The build logs to stderr, so that stdout holds only the step's own output.
     let ended = command.stdin(Stdio::null()).stdout(io::stderr()).status();
     match ended {
         Ok(status) if status.success() => Ok(()),
@@ -329,7 +334,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let why = match (built, arguments.next()) {
         (Err(why), _) => why,
         (Ok(()), None) => "there is no step".to_owned(),
-        (Ok(()), Some(program)) => tenant::command(program).args(arguments).exec().to_string(),
+        (Ok(()), Some(program)) => run_as::command(program).args(arguments).exec().to_string(),
     };
     eprintln!("dagmar: no Python environment for this step: {why}");
     ExitCode::from(NOT_BUILT)

@@ -86,13 +86,18 @@ impl Remote for Depot {
     }
 
     /// Adds a numbered mark, because nothing in the store is rewritten.
-    fn keep(&self, key: Digest, _: (&str, Fence), list: Option<Digest>) -> Result<(), Error> {
+    fn set_checkpoint(
+        &self,
+        key: Digest,
+        _: (&str, Fence),
+        list: Option<Digest>,
+    ) -> Result<(), Error> {
         let number = self.wait(self.shared.list_after(&place_of_kept(key), ""))?.len();
         let list = list.map_or_else(|| "none".to_owned(), |list| list.to_string());
         self.wait(self.shared.put_marker(&format!("{}/{number:010}-{list}", place_of_kept(key))))
     }
 
-    fn kept(&self, key: Digest) -> Result<Option<Digest>, Error> {
+    fn checkpoint(&self, key: Digest) -> Result<Option<Digest>, Error> {
         let marks = self.wait(self.shared.list_after(&place_of_kept(key), ""))?;
         Ok(marks.iter().max().and_then(|last| Digest::from_hex(last.split_once('-')?.1)))
     }

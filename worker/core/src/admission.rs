@@ -1,11 +1,10 @@
-//! Admission: which leased trial is handed to the supervisor next, within this worker's cpus.
+//! Admission: which leased trial is dispatched to the supervisor next, within this worker's CPUs.
 //!
-//! More trials are handed over than can run at once. The surplus waits for cpus at the supervisor,
-//! so that no cpu idles while the end of a process is reported to the agent. The others wait here
-//! in one queue in the order of their fences, which is the order in which they were granted. A
-//! trial that does not fit holds back every later one that needs cpus, so that a stream of small
-//! trials never starves a big one. Priorities are already part of the order of grants. A trial
-//! whose older process still runs is parked and holds back no other.
+//! More trials are dispatched than can run at once. The surplus waits at the supervisor, so that no
+//! CPU idles while an exit is reported to the agent. The rest wait here in one queue in fence
+//! order, which is the order of their grants and already reflects priorities. A trial that does not
+//! fit blocks every later one that needs CPUs, so that small trials never starve a big one. A trial
+//! whose older process is still running is parked and blocks no other.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +12,13 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Start;
 use dagmar_common::limits::HANDED_AHEAD;
 
-use crate::held::TrialKey;
+use crate::fence_table::TrialKey;
 
 #[derive(Debug)]
 pub(crate) struct Admission {
     capacity_millis: u32,
     /// Milli-cpus of all trials at the supervisor, running or waiting there.
-    handed_millis: u64,
+    dispatched_millis: u64,
     waiting: BTreeMap<Fence, Start>,
     /// Trials whose older process still runs on this host.
     parked: BTreeMap<Fence, (TrialKey, Start)>,
@@ -28,7 +27,7 @@ pub(crate) struct Admission {
 impl Admission {
     pub fn new(capacity_millis: u32) -> Self {
         let (waiting, parked) = (BTreeMap::new(), BTreeMap::new());
-        Admission { capacity_millis, handed_millis: 0, waiting, parked }
+        Admission { capacity_millis, dispatched_millis: 0, waiting, parked }
     }
 
     pub fn capacity_millis(&self) -> u32 {
@@ -39,19 +38,19 @@ impl Admission {
         self.waiting.insert(start.fence, start);
     }
 
-    /// Whether trials wait for cpus, here or at the supervisor.
+    /// Whether trials wait for CPUs, here or at the supervisor.
     pub fn has_waiting(&self) -> bool {
-        !self.waiting.is_empty() || self.handed_millis > u64::from(self.capacity_millis)
+        !self.waiting.is_empty() || self.dispatched_millis > u64::from(self.capacity_millis)
     }
 
     pub fn park(&mut self, trial: TrialKey, start: Start) {
         self.parked.insert(start.fence, (trial, start));
     }
 
-    /// Takes the first trial that `may` be handed over now; the others hold back no one. A trial
-    /// with [`Care`](dagmar_common::graph::Care) is handed over only when it can begin at once:
-    /// after the death of a supervisor a trial that waited there counts as started, and the
-    /// deadline of an exclusive one may pass while it waits.
+    /// Takes the first trial that `may` be dispatched now; ineligible trials block no others. A
+    /// trial with [`Care`](dagmar_common::graph::Care) is dispatched only when it can start at
+    /// once: if the supervisor dies, a trial queued there counts as started, and the deadline of an
+    /// exclusive one may pass while it waits.
     pub fn next(&mut self, may: impl Fn(&Start) -> bool) -> Option<Start> {
         let fits = |start: &Start| {
             let need = self.need(start.task.resources.cpu_millis);
@@ -61,8 +60,8 @@ impl Admission {
                 true if start.code.is_some() || !start.task.catalog.is_empty() => 2,
                 true => 1 + HANDED_AHEAD,
             };
-            let most = u64::from(self.capacity_millis) * u64::from(rounds);
-            need == 0 || self.handed_millis + need <= most
+            let limit = u64::from(self.capacity_millis) * u64::from(rounds);
+            need == 0 || self.dispatched_millis + need <= limit
         };
         let first = self.waiting.values().find(|start| may(start))?;
         let fence = if fits(first) {
@@ -76,14 +75,14 @@ impl Admission {
         Some(start)
     }
 
-    /// Charges cpus, also for a process that an earlier daemon of this worker left running.
+    /// Charges CPUs, also for a process that an earlier daemon of this worker left running.
     pub fn take(&mut self, cpu_millis: u32) {
-        self.handed_millis += self.need(cpu_millis);
+        self.dispatched_millis += self.need(cpu_millis);
     }
 
-    /// Frees the cpus of a process that is gone, and queues the trial that was parked behind it.
+    /// Frees the CPUs of a process that is gone, and queues the trial that was parked behind it.
     pub fn release(&mut self, cpu_millis: u32, trial: Option<&TrialKey>) {
-        self.handed_millis -= self.need(cpu_millis);
+        self.dispatched_millis -= self.need(cpu_millis);
         let Some(trial) = trial else { return };
         let next = self.parked.iter().find(|(_, (of, _))| of == trial).map(|(fence, _)| *fence);
         if let Some((_, start)) = next.and_then(|fence| self.parked.remove(&fence)) {
@@ -91,7 +90,7 @@ impl Admission {
         }
     }
 
-    /// Removes a trial that never began.
+    /// Removes a trial that never started.
     pub fn drop(&mut self, fence: Fence) {
         if self.waiting.remove(&fence).is_none() {
             self.parked.remove(&fence);
@@ -103,12 +102,12 @@ impl Admission {
         u64::from(cpu_millis.min(self.capacity_millis))
     }
 
-    pub fn check(&self, queued: &[Fence], handed: impl Iterator<Item = u32>) {
+    pub fn check(&self, queued: &[Fence], dispatched: impl Iterator<Item = u32>) {
         let mut waiting: Vec<Fence> =
             self.waiting.keys().chain(self.parked.keys()).copied().collect();
         waiting.sort();
         assert_eq!(waiting, queued, "the queue and the table differ");
-        let used: u64 = handed.map(|millis| self.need(millis)).sum();
-        assert_eq!(used, self.handed_millis, "cpus of what was handed over");
+        let used: u64 = dispatched.map(|millis| self.need(millis)).sum();
+        assert_eq!(used, self.dispatched_millis, "cpus of what was handed over");
     }
 }

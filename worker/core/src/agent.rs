@@ -1,8 +1,7 @@
 //! The agent: the worker's side of the lease protocol, as a function from inputs to outputs.
 
-mod farewell;
 mod hello;
-mod speech;
+mod outbox;
 
 use std::sync::Arc;
 
@@ -19,16 +18,16 @@ use dagmar_common::time::{BootTime, Now, WallTime};
 
 use crate::admission::Admission;
 pub use hello::Identity;
-use speech::Outbox;
+use outbox::Outbox;
 
-use crate::held::{FenceTable, Phase, Remembered, RememberedAs, TrialKey, Work};
+use crate::fence_table::{FenceTable, Lease, Phase, Remembered, RememberedAs, TrialKey};
+use crate::io::{AgentInput, AgentOutput, Leaving, Stop};
 use crate::stream::Stream;
-use crate::turn::{AgentInput, AgentOutput, Leaving, Stop};
 
 /// The time until which exclusive processes may live on this worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExclusiveDeadline {
-    /// No heartbeat was acknowledged yet: no exclusive process may begin.
+    /// No heartbeat was acknowledged yet: no exclusive process may start.
     NotGranted,
     Until(BootTime),
     /// The worker lives in the process of its only coordinator, and they die together.
@@ -50,7 +49,7 @@ pub struct Agent {
     exclusive_deadline: ExclusiveDeadline,
     /// The time since which outcomes wait in the outbox.
     outcomes_wait_since: Option<BootTime>,
-    /// The leader knows a newer incarnation of this worker; this one begins nothing new.
+    /// The leader knows a newer incarnation of this worker; this one starts nothing new.
     stale: bool,
     rejoins: bool,
     /// Shared by every outcome that has no last lines.
@@ -87,10 +86,10 @@ impl Agent {
                 RememberedAs::Gone { started } => Phase::Gone { started },
             };
             let trial = TrialKey::new(record.run, record.path);
-            let mut work = Work::new(Some(trial), record.cpu_millis, phase);
-            work.recorded = true;
-            let runs = work.is_running();
-            if self.held.insert(record.fence, work) && runs {
+            let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
+            lease.recorded = true;
+            let runs = lease.is_running();
+            if self.held.insert(record.fence, lease) && runs {
                 self.admission.take(record.cpu_millis);
             }
         }
@@ -105,9 +104,9 @@ impl Agent {
         let deadline = self.exclusive_deadline;
         let may = |start: &Start| !start.task.care.exclusive || deadline.allows_start(now.boot);
         while let Some(start) = self.admission.next(may) {
-            if let Some(work) = self.held.get_mut(start.fence) {
-                work.phase = Phase::HANDED_OVER;
-                work.recorded = true;
+            if let Some(lease) = self.held.get_mut(start.fence) {
+                lease.phase = Phase::DISPATCHED;
+                lease.recorded = true;
             }
             out.push(AgentOutput::Run(start));
         }
@@ -125,9 +124,10 @@ impl Agent {
         held.into_iter().chain(stream).min()
     }
 
-    /// Every fence that the leader has not answered for, as a hello lists them.
+    /// Every fence that the leader has not acknowledged, as a hello lists them.
     pub fn held(&self) -> Vec<HeldFence> {
-        let held = |(fence, work): (Fence, &Work)| HeldFence { fence, state: work.phase.as_held() };
+        let held =
+            |(fence, lease): (Fence, &Lease)| HeldFence { fence, state: lease.phase.as_held() };
         self.held.iter().map(held).collect()
     }
 
@@ -154,12 +154,12 @@ impl Agent {
             AgentInput::ProcessNotStarted { fence } => self.process_gone(fence, false),
             AgentInput::StagingFailed { fence, reason } => {
                 if self.leaves_executor(fence).is_some() {
-                    self.becomes(fence, Phase::NotStaged(reason.into()));
+                    self.transition(fence, Phase::NotStaged(reason.into()));
                 }
             }
             AgentInput::HealthChecked { fault } => self.health_checked(fault, out),
             AgentInput::ProcessStopped { fence } => self.process_gone(fence, true),
-            AgentInput::Leaving => self.give_all_back(out),
+            AgentInput::Leaving => self.return_all(out),
             AgentInput::Retiring => self.retire(out),
         }
     }
@@ -175,9 +175,9 @@ impl Agent {
             self.exclusive_deadline = ExclusiveDeadline::Unlimited;
         }
         let mut stream = Stream::open(number, born, self.now.boot);
-        for (fence, work) in self.held.iter_mut() {
-            work.told_begun = work.is_running();
-            if work.told_begun {
+        for (fence, lease) in self.held.iter_mut() {
+            lease.start_reported = lease.is_running();
+            if lease.start_reported {
                 stream.toggle_begun(fence);
             }
         }
@@ -259,8 +259,8 @@ impl Agent {
         // Rebuilt from scratch, since a verdict of a hello may have put a fence into it already.
         self.outbox = Outbox::default();
         let mut over = Vec::new();
-        for (fence, work) in self.held.iter() {
-            match work.phase {
+        for (fence, lease) in self.held.iter() {
+            match lease.phase {
                 // The hello has no times, and the trial may have been queued by then.
                 Phase::Running { began: Some(at), .. } => {
                     self.outbox.begun.push(Begun { fence, at });
@@ -280,12 +280,12 @@ impl Agent {
             return;
         }
         if self.stale || self.is_leaving || self.unhealthy.is_some() {
-            self.held.insert(fence, Work::new(None, 0, Phase::Gone { started: false }));
+            self.held.insert(fence, Lease::new(None, 0, Phase::Gone { started: false }));
             self.report(fence);
             return;
         }
         if start.task.function == Function::Noop {
-            self.held.insert(fence, Work::new(None, 0, Phase::NoOp(self.now.wall)));
+            self.held.insert(fence, Lease::new(None, 0, Phase::NoOp(self.now.wall)));
             self.report(fence);
             return;
         }
@@ -293,17 +293,17 @@ impl Agent {
         let others: Vec<Fence> = self.held.fences_of(&trial).collect();
         let is_older = others.last().is_some_and(|newest| *newest > fence);
         if is_older {
-            // This worker has seen a newer lease of the trial, so this one must not begin.
-            let work = Work::new(Some(trial), cpu_millis, Phase::Gone { started: false });
-            self.held.insert(fence, work);
+            // This worker has seen a newer lease of the trial, so this one must not start.
+            let lease = Lease::new(Some(trial), cpu_millis, Phase::Gone { started: false });
+            self.held.insert(fence, lease);
             self.report(fence);
             return;
         }
         for older in others {
-            self.give_back_queued(older);
+            self.return_queued(older);
         }
         let has_process = self.held.running_of(&trial).is_some();
-        self.held.insert(fence, Work::new(Some(trial.clone()), cpu_millis, Phase::Queued));
+        self.held.insert(fence, Lease::new(Some(trial.clone()), cpu_millis, Phase::Queued));
         if has_process {
             self.admission.park(trial, start);
         } else {
@@ -314,8 +314,8 @@ impl Agent {
     /// Forgets fences that the leader answered. A trial that still runs or waits is kept.
     fn answered(&mut self, mut fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
         fences.retain(|fence| {
-            let over = self.held.get(*fence).is_some_and(|work| work.phase.is_over());
-            over && self.held.remove(*fence).is_some_and(|work| work.recorded)
+            let over = self.held.get(*fence).is_some_and(|lease| lease.phase.is_over());
+            over && self.held.remove(*fence).is_some_and(|lease| lease.recorded)
         });
         if !fences.is_empty() {
             out.push(AgentOutput::Forget(fences));
@@ -323,20 +323,20 @@ impl Agent {
     }
 
     fn cancel(&mut self, fence: Fence, out: &mut Vec<AgentOutput>) {
-        match self.held.get(fence).map(|work| &work.phase) {
+        match self.held.get(fence).map(|lease| &lease.phase) {
             Some(Phase::Running { .. }) => self.stop(fence, Stop::Cancelled, out),
-            Some(Phase::Queued) => self.give_back_queued(fence),
+            Some(Phase::Queued) => self.return_queued(fence),
             Some(_) => {}
             None => {
                 // The start never arrived, and the leader will not send it after a cancel.
-                self.held.insert(fence, Work::new(None, 0, Phase::Gone { started: false }));
+                self.held.insert(fence, Lease::new(None, 0, Phase::Gone { started: false }));
                 self.report(fence);
             }
         }
     }
 
     fn kill(&mut self, fence: Fence, out: &mut Vec<AgentOutput>) {
-        match self.held.get(fence).map(|work| &work.phase) {
+        match self.held.get(fence).map(|lease| &lease.phase) {
             Some(Phase::Running { .. }) => self.stop(fence, Stop::NotLeased, out),
             Some(Phase::Queued) => {
                 self.admission.drop(fence);
@@ -349,33 +349,33 @@ impl Agent {
 
     /// Asks for a stop once for each reason. A lost lease outweighs a cancelled run.
     fn stop(&mut self, fence: Fence, why: Stop, out: &mut Vec<AgentOutput>) {
-        let Some(work) = self.held.get_mut(fence) else { return };
-        let Phase::Running { stopping, .. } = &mut work.phase else { return };
+        let Some(lease) = self.held.get_mut(fence) else { return };
+        let Phase::Running { stopping, .. } = &mut lease.phase else { return };
         if stopping.is_none_or(|already| already < why) {
             *stopping = Some(why);
             out.push(AgentOutput::Stop { fence, why });
         }
     }
 
-    /// Gives back what has not begun. The supervisor knows it of trials that wait there for a cpu.
+    /// Returns trials that have not started. For dispatched ones, only the supervisor can tell.
     fn recall(&mut self, fences: Vec<Fence>, out: &mut Vec<AgentOutput>) {
-        let mut handed = Vec::new();
+        let mut dispatched = Vec::new();
         for fence in fences {
-            match self.held.get(fence).map(|work| &work.phase) {
-                Some(Phase::Queued) => self.give_back_queued(fence),
-                Some(Phase::Running { began: None, .. }) => handed.push(fence),
+            match self.held.get(fence).map(|lease| &lease.phase) {
+                Some(Phase::Queued) => self.return_queued(fence),
+                Some(Phase::Running { began: None, .. }) => dispatched.push(fence),
                 _ => {}
             }
         }
-        if !handed.is_empty() {
-            out.push(AgentOutput::TakeBack(handed));
+        if !dispatched.is_empty() {
+            out.push(AgentOutput::TakeBack(dispatched));
         }
     }
 
-    fn give_back_queued(&mut self, fence: Fence) {
-        let Some(work) = self.held.get_mut(fence) else { return };
-        if matches!(work.phase, Phase::Queued) {
-            work.phase = Phase::Gone { started: false };
+    fn return_queued(&mut self, fence: Fence) {
+        let Some(lease) = self.held.get_mut(fence) else { return };
+        if matches!(lease.phase, Phase::Queued) {
+            lease.phase = Phase::Gone { started: false };
             self.admission.drop(fence);
             self.report(fence);
         }
@@ -384,9 +384,9 @@ impl Agent {
     /// Drops the queue without a report: the newer incarnation's hello has ended those leases.
     fn become_stale(&mut self) {
         self.stale = true;
-        let queued = |work: &Work| matches!(work.phase, Phase::Queued);
+        let queued = |lease: &Lease| matches!(lease.phase, Phase::Queued);
         let queued: Vec<Fence> =
-            self.held.iter().filter(|(_, work)| queued(work)).map(|(fence, _)| fence).collect();
+            self.held.iter().filter(|(_, lease)| queued(lease)).map(|(fence, _)| fence).collect();
         for fence in queued {
             self.admission.drop(fence);
             self.held.remove(fence);
@@ -394,8 +394,8 @@ impl Agent {
     }
 
     fn process_started(&mut self, fence: Fence, at: WallTime) {
-        let Some(work) = self.held.get_mut(fence) else { return };
-        if let Phase::Running { began, .. } = &mut work.phase {
+        let Some(lease) = self.held.get_mut(fence) else { return };
+        if let Phase::Running { began, .. } = &mut lease.phase {
             *began = Some(at);
             self.outbox.begun.push(Begun { fence, at });
         }
@@ -406,34 +406,34 @@ impl Agent {
         let Some(stopping) = self.leaves_executor(fence) else { return };
         match stopping {
             Some(Stop::NotLeased) => {
-                self.becomes(fence, Phase::Gone { started: true });
+                self.transition(fence, Phase::Gone { started: true });
                 return;
             }
             // Even if it exits 0 on TERM, since its work may be half done.
             Some(Stop::Cancelled) => outcome.ending = Ending::Cancelled,
             None => {}
         }
-        self.becomes(fence, Phase::Finished(Box::new(bounded(outcome))));
+        self.transition(fence, Phase::Finished(Box::new(bounded(outcome))));
     }
 
     fn process_gone(&mut self, fence: Fence, started: bool) {
         if self.leaves_executor(fence).is_some() {
-            self.becomes(fence, Phase::Gone { started });
+            self.transition(fence, Phase::Gone { started });
         }
     }
 
-    /// Frees the cpus of a trial that left the executor, and returns why it was being stopped.
+    /// Frees the CPUs of a trial that left the executor, and returns why it was being stopped.
     /// None if the executor did not have this fence.
     fn leaves_executor(&mut self, fence: Fence) -> Option<Option<Stop>> {
-        let work = self.held.get(fence)?;
-        let Phase::Running { stopping, .. } = work.phase else { return None };
-        self.admission.release(work.cpu_millis, work.trial.as_ref());
+        let lease = self.held.get(fence)?;
+        let Phase::Running { stopping, .. } = lease.phase else { return None };
+        self.admission.release(lease.cpu_millis, lease.trial.as_ref());
         Some(stopping)
     }
 
-    fn becomes(&mut self, fence: Fence, phase: Phase) {
-        if let Some(work) = self.held.get_mut(fence) {
-            work.phase = phase;
+    fn transition(&mut self, fence: Fence, phase: Phase) {
+        if let Some(lease) = self.held.get_mut(fence) {
+            lease.phase = phase;
             self.report(fence);
         }
     }
@@ -441,13 +441,13 @@ impl Agent {
     /// Asserts the invariants that hold between any two turns.
     pub fn check(&self) {
         self.held.check();
-        let queued = self.held.iter().filter(|(_, work)| matches!(work.phase, Phase::Queued));
+        let queued = self.held.iter().filter(|(_, lease)| matches!(lease.phase, Phase::Queued));
         let queued: Vec<Fence> = queued.map(|(fence, _)| fence).collect();
-        let running = self.held.iter().filter(|(_, work)| work.is_running());
-        self.admission.check(&queued, running.map(|(_, work)| work.cpu_millis));
+        let running = self.held.iter().filter(|(_, lease)| lease.is_running());
+        self.admission.check(&queued, running.map(|(_, lease)| lease.cpu_millis));
         if let Some(stream) = &self.stream {
-            let told = self.held.iter().filter(|(_, work)| work.told_begun);
-            stream.check(told.fold(0, |sum, (fence, _)| sum ^ fence.hash()));
+            let reported = self.held.iter().filter(|(_, lease)| lease.start_reported);
+            stream.check(reported.fold(0, |sum, (fence, _)| sum ^ fence.hash()));
         }
         assert!(!self.stale || queued.is_empty(), "a stale worker has a queue");
         assert_eq!(self.admission.capacity_millis(), self.identity.cpu_millis);
@@ -455,7 +455,7 @@ impl Agent {
 }
 
 impl ExclusiveDeadline {
-    /// Whether a process that begins now has enough time left to work and to be stopped.
+    /// Whether a process that starts now has enough time left to work and to be stopped.
     fn allows_start(self, now: BootTime) -> bool {
         match self {
             ExclusiveDeadline::NotGranted => false,
@@ -478,4 +478,20 @@ fn bounded(outcome: Outcome) -> Outcome {
         other => other,
     };
     Outcome { ending, outputs: Vec::new(), last_lines: why.into(), ..outcome }
+}
+
+impl Agent {
+    /// Returns all trials that have not started, and any that arrive from now on.
+    fn return_all(&mut self, out: &mut Vec<AgentOutput>) {
+        self.is_leaving = true;
+        let held = self.held.iter().map(|(fence, _)| fence).collect();
+        self.recall(held, out);
+    }
+
+    /// Offers no CPUs from the next hello on, so that the leader grants nothing more. Running
+    /// trials continue.
+    fn retire(&mut self, out: &mut Vec<AgentOutput>) {
+        self.identity.cpu_millis = 0;
+        self.leave(Leaving::Retires, out);
+    }
 }

@@ -2,7 +2,7 @@
 
 use dagmar_common::limits::MIN_FREE_BYTES;
 
-/// By default the floor is at most one part in so many of the disk, so that small disks work.
+/// The default floor is at most the disk size divided by this, so that small disks work.
 const DEFAULT_SHARE: u64 = 20;
 /// With fewer free inodes not even a small workspace can be made.
 const FREE_INODES_MIN: u64 = 64;

@@ -1,16 +1,16 @@
-//! The worker's core: its leases, its end of a session, its capacity. No clock and no I/O.
+//! The worker's state machine: its leases, its side of a session, its capacity. No clock, no I/O.
 
 mod admission;
 mod agent;
 mod disk;
-mod held;
+mod fence_table;
+mod io;
 mod stream;
-mod turn;
 
 pub use agent::{Agent, Identity};
 pub use disk::{DiskFault, DiskSpace};
-pub use held::{Remembered, RememberedAs};
-pub use turn::{AgentInput, AgentOutput, Leaving, Stop};
+pub use fence_table::{Remembered, RememberedAs};
+pub use io::{AgentInput, AgentOutput, Leaving, Stop};
 
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@ use dagmar_common::lease::{FromWorker, Heartbeat, Numbered, ToWorker};
 use dagmar_common::limits::{HEARTBEAT_EVERY, LEADER_SILENT_AFTER};
 use dagmar_common::time::BootTime;
 
-use crate::turn::AgentOutput;
+use crate::io::AgentOutput;
 
 #[derive(Debug)]
 pub(crate) struct Stream {
@@ -17,26 +17,26 @@ pub(crate) struct Stream {
     received: u64,
     sent: u64,
     /// The time of the last acknowledgement from the leader.
-    heard: BootTime,
-    beats_at: BootTime,
+    last_heard: BootTime,
+    next_heartbeat: BootTime,
     /// The XOR of the hashes of all fences that were reported as begun and not as ended.
     begun_sum: u64,
     /// Unacknowledged heartbeats: number and time of sending.
-    beats: VecDeque<(u64, BootTime)>,
+    heartbeats: VecDeque<(u64, BootTime)>,
 }
 
 impl Stream {
     pub fn open(number: StreamNo, born_ready: Option<Session>, now: BootTime) -> Self {
-        let (session, beats_at) = (born_ready, now + HEARTBEAT_EVERY);
+        let (session, next_heartbeat) = (born_ready, now + HEARTBEAT_EVERY);
         Stream {
             number,
             session,
             received: 0,
             sent: 0,
-            heard: now,
-            beats_at,
+            last_heard: now,
+            next_heartbeat,
             begun_sum: 0,
-            beats: VecDeque::new(),
+            heartbeats: VecDeque::new(),
         }
     }
 
@@ -44,21 +44,21 @@ impl Stream {
         self.session.is_some()
     }
 
-    /// Notes the session. A heartbeat is due at once, because the answer may have come late and
+    /// Records the session. A heartbeat is due at once, because the answer may have come late and
     /// the leader counts the silence since its own start.
     pub fn answered(&mut self, session: Session, now: BootTime) {
         self.session = Some(session);
-        self.heard = now;
-        self.beats_at = now;
+        self.last_heard = now;
+        self.next_heartbeat = now;
     }
 
     /// Returns when the acknowledged heartbeat was sent; None for a number that was never sent.
     pub fn acknowledged(&mut self, number: u64, now: BootTime) -> Option<BootTime> {
-        self.heard = now;
-        while let Some((sent, at)) = self.beats.front().copied()
+        self.last_heard = now;
+        while let Some((sent, at)) = self.heartbeats.front().copied()
             && sent <= number
         {
-            self.beats.pop_front();
+            self.heartbeats.pop_front();
             if sent == number {
                 return Some(at);
             }
@@ -89,21 +89,21 @@ impl Stream {
     }
 
     pub fn is_silent(&self, now: BootTime) -> bool {
-        now >= self.heard + LEADER_SILENT_AFTER
+        now >= self.last_heard + LEADER_SILENT_AFTER
     }
 
     pub fn send_heartbeat_if_due(&mut self, now: BootTime, out: &mut Vec<AgentOutput>) {
-        if self.is_answered() && now >= self.beats_at {
-            self.beats_at = now + HEARTBEAT_EVERY;
+        if self.is_answered() && now >= self.next_heartbeat {
+            self.next_heartbeat = now + HEARTBEAT_EVERY;
             let (received, sent, begun_sum) = (self.received, self.sent, self.begun_sum);
             self.send(FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum }), out);
-            self.beats.push_back((self.sent, now));
+            self.heartbeats.push_back((self.sent, now));
         }
     }
 
     pub fn wakes_at(&self) -> BootTime {
-        let silent = self.heard + LEADER_SILENT_AFTER;
-        if self.is_answered() { silent.min(self.beats_at) } else { silent }
+        let silent = self.last_heard + LEADER_SILENT_AFTER;
+        if self.is_answered() { silent.min(self.next_heartbeat) } else { silent }
     }
 
     pub fn check(&self, begun_sum: u64) {

@@ -19,12 +19,12 @@ mod health;
 
 const OTHERS: std::ops::Range<u64> = 91..91 + HANDED_AHEAD as u64;
 
-/// An agent with two cpus whose leader is the test.
+/// An agent with two CPUs whose leader is the test.
 struct Desk {
     agent: Agent,
     seconds: u64,
     stream: u64,
-    told: u64,
+    reported: u64,
     /// The agent's outputs since the last check, as text.
     did: Vec<String>,
 }
@@ -39,7 +39,7 @@ impl Desk {
             labels: Vec::new(),
             ..Identity::default()
         });
-        Desk { agent, seconds: 0, stream: 0, told: 0, did: Vec::new() }
+        Desk { agent, seconds: 0, stream: 0, reported: 0, did: Vec::new() }
     }
 
     fn ready() -> Self {
@@ -49,24 +49,24 @@ impl Desk {
         desk
     }
 
-    /// Fills the quota of trials that wait at the supervisor; two more cpus fit before trials wait
+    /// Fills the quota of trials that wait at the supervisor; two more CPUs fit before trials wait
     /// in the agent.
     fn busy() -> Self {
         let mut desk = Desk::ready();
         let others = OTHERS.map(|fence| process(fence, &format!("o{fence}"), 2_000));
-        desk.told(ToWorker::Start(others.collect()));
+        desk.reported(ToWorker::Start(others.collect()));
         desk.did.clear();
         desk
     }
 
     fn others_are_gone(&mut self) {
         OTHERS.for_each(|fence| self.hears(AgentInput::ProcessStopped { fence: Fence(fence) }));
-        self.told(ToWorker::Recorded(OTHERS.map(Fence).collect()));
+        self.reported(ToWorker::Recorded(OTHERS.map(Fence).collect()));
         self.did.clear();
     }
 
     fn connect(&mut self, born_ready: Option<Session>) {
-        (self.stream, self.told) = (self.stream + 1, 0);
+        (self.stream, self.reported) = (self.stream + 1, 0);
         self.hears(AgentInput::Connected { stream: StreamNo(self.stream), born_ready });
     }
 
@@ -83,19 +83,19 @@ impl Desk {
     }
 
     fn input(&mut self, message: ToWorker) -> AgentInput {
-        self.told += 1;
-        let message = Numbered { number: self.told, message };
+        self.reported += 1;
+        let message = Numbered { number: self.reported, message };
         AgentInput::Received { stream: StreamNo(self.stream), message }
     }
 
-    fn told(&mut self, message: ToWorker) {
+    fn reported(&mut self, message: ToWorker) {
         let input = self.input(message);
         self.hears(input);
     }
 
     fn answered(&mut self, verdicts: &[(u64, Verdict)]) {
         let verdicts = verdicts.iter().map(|(fence, verdict)| (Fence(*fence), *verdict)).collect();
-        self.told(ToWorker::HelloAnswer(HelloAnswer { session: Session(2), verdicts }));
+        self.reported(ToWorker::HelloAnswer(HelloAnswer { session: Session(2), verdicts }));
     }
 
     fn passes(&mut self, seconds: u64) {
@@ -207,21 +207,21 @@ fn no_ops_of_one_turn_are_one_message() {
     let second = desk.input(ToWorker::Start(vec![noop(3)]));
     desk.turn(vec![first, second]);
     desk.check("outcomes 1:Succeeded 2:Succeeded 3:Succeeded");
-    desk.told(ToWorker::Recorded(vec![Fence(1), Fence(2), Fence(3)]));
+    desk.reported(ToWorker::Recorded(vec![Fence(1), Fence(2), Fence(3)]));
     desk.check("");
     assert!(desk.agent.is_idle());
 }
 
 #[test]
-fn a_process_is_run_told_reported_and_forgotten() {
+fn a_trial_is_started_reported_and_forgotten() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     desk.check("runs 1");
     desk.hears(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(3) });
     desk.check("begun [1]");
     desk.ends(1, Ending::Failed(ExitReason::TimeLimit));
     desk.check("outcomes 1:Failed(TimeLimit)");
-    desk.told(ToWorker::Recorded(vec![Fence(1)]));
+    desk.reported(ToWorker::Recorded(vec![Fence(1)]));
     desk.check("forgets [1]");
     assert!(desk.agent.is_idle());
 }
@@ -230,21 +230,21 @@ fn a_process_is_run_told_reported_and_forgotten() {
 fn small_trials_do_not_overtake_a_big_one_that_waits() {
     let mut desk = Desk::busy();
     let starts = vec![process(1, "a", 1_000), process(2, "b", 2_000), process(3, "c", 250)];
-    desk.told(ToWorker::Start(starts));
+    desk.reported(ToWorker::Start(starts));
     desk.check("runs 1");
-    desk.told(ToWorker::Start(vec![process(4, "d", 0), process(5, "e", 9_000)]));
+    desk.reported(ToWorker::Start(vec![process(4, "d", 0), process(5, "e", 9_000)]));
     desk.check("runs 4");
     desk.ends(1, Ending::Succeeded);
     desk.check("runs 2");
     desk.ends(2, Ending::Succeeded);
     desk.check("runs 3");
-    // A trial that wants more cpus than there are runs alone.
+    // A trial that wants more CPUs than there are runs alone.
     desk.ends(3, Ending::Succeeded);
     desk.check("runs 5");
     desk.ends(5, Ending::Succeeded);
     desk.others_are_gone();
     // No trial waits any more, so the outcome is sent at once.
-    desk.told(ToWorker::Start(vec![process(6, "f", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(6, "f", 1_000)]));
     desk.ends(6, Ending::Succeeded);
     desk.check("runs 6, outcomes 6:Succeeded");
 }
@@ -252,22 +252,22 @@ fn small_trials_do_not_overtake_a_big_one_that_waits() {
 #[test]
 fn a_trial_that_waits_at_the_supervisor_can_be_cancelled() {
     let mut desk = Desk::ready();
-    let most = 2 * (1 + u64::from(HANDED_AHEAD));
-    let starts = (1..=most + 1).map(|fence| process(fence, &format!("s{fence}"), 1_000));
-    desk.told(ToWorker::Start(starts.collect()));
-    let runs: Vec<String> = (1..=most).map(|fence| format!("runs {fence}")).collect();
+    let limit = 2 * (1 + u64::from(HANDED_AHEAD));
+    let starts = (1..=limit + 1).map(|fence| process(fence, &format!("s{fence}"), 1_000));
+    desk.reported(ToWorker::Start(starts.collect()));
+    let runs: Vec<String> = (1..=limit).map(|fence| format!("runs {fence}")).collect();
     desk.check(&runs.join(", "));
-    desk.told(ToWorker::Cancel(vec![Fence(most)]));
-    desk.check(&format!("stops {most} Cancelled"));
-    desk.hears(AgentInput::ProcessNotStarted { fence: Fence(most) });
-    desk.check(&format!("runs {}, returned {most}:false", most + 1));
+    desk.reported(ToWorker::Cancel(vec![Fence(limit)]));
+    desk.check(&format!("stops {limit} Cancelled"));
+    desk.hears(AgentInput::ProcessNotStarted { fence: Fence(limit) });
+    desk.check(&format!("runs {}, returned {limit}:false", limit + 1));
 }
 
 #[test]
 fn outcomes_are_delayed_only_while_trials_wait() {
     let mut desk = Desk::busy();
     let starts: Vec<_> = (1..=9).map(|fence| process(fence, &format!("s{fence}"), 1_000)).collect();
-    desk.told(ToWorker::Start(starts));
+    desk.reported(ToWorker::Start(starts));
     desk.check("runs 1, runs 2");
     desk.ends(1, Ending::Succeeded);
     desk.ends(2, Ending::Succeeded);
@@ -280,9 +280,9 @@ fn outcomes_are_delayed_only_while_trials_wait() {
 }
 
 #[test]
-fn a_new_leader_hears_when_trials_have_begun() {
+fn a_new_leader_receives_the_start_times_of_trials() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     desk.hears(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(3) });
     desk.check("runs 1, begun [1]");
     desk.hears(AgentInput::Disconnected { stream: StreamNo(1) });
@@ -296,10 +296,10 @@ fn a_new_leader_hears_when_trials_have_begun() {
 fn a_hello_lists_every_fence_and_nothing_follows_before_its_answer() {
     let mut desk = Desk::busy();
     let starts = vec![process(1, "a", 1_000), process(2, "b", 1_000), process(3, "c", 1_000)];
-    desk.told(ToWorker::Start(starts));
+    desk.reported(ToWorker::Start(starts));
     desk.ends(1, Ending::Succeeded);
     desk.check("runs 1, runs 2, runs 3");
-    desk.told(ToWorker::Start(vec![process(4, "d", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(4, "d", 1_000)]));
     desk.hears(AgentInput::Disconnected { stream: StreamNo(1) });
     desk.connect(None);
     let others: Vec<_> = OTHERS.map(|fence| format!("{fence}=Running")).collect();
@@ -310,7 +310,7 @@ fn a_hello_lists_every_fence_and_nothing_follows_before_its_answer() {
     desk.check("runs 4");
     desk.answered(&[(1, Verdict::Report), (2, Verdict::Keep), (3, Verdict::Kill)]);
     desk.check("stops 3 NotLeased, begun [4], outcomes 1:Succeeded 2:Succeeded, beat");
-    // The exit of a process that we killed is no outcome, even with code 0.
+    // The exit of a process that we killed is not an outcome, even with code 0.
     desk.ends(3, Ending::Succeeded);
     desk.check("returned 3:true");
 }
@@ -331,14 +331,14 @@ fn an_older_stream_is_not_read() {
 #[test]
 fn a_gap_or_silence_ends_the_stream() {
     let mut desk = Desk::ready();
-    desk.told += 1;
-    desk.told(ToWorker::Start(vec![noop(1)]));
+    desk.reported += 1;
+    desk.reported(ToWorker::Start(vec![noop(1)]));
     desk.check("leaves OutOfOrder");
     desk.connect(None);
     desk.answered(&[]);
     desk.check("hello, beat");
     desk.passes(5);
-    desk.told(ToWorker::HeartbeatAcknowledged { number: 1 });
+    desk.reported(ToWorker::HeartbeatAcknowledged { number: 1 });
     desk.passes(5);
     desk.passes(5);
     desk.check("beat, beat, beat");
@@ -352,11 +352,11 @@ fn a_gap_or_silence_ends_the_stream() {
 #[test]
 fn cancel_stops_running_trials_and_returns_waiting_ones() {
     let mut desk = Desk::busy();
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
     desk.check("runs 1");
-    desk.told(ToWorker::Cancel(vec![Fence(1), Fence(2), Fence(3)]));
+    desk.reported(ToWorker::Cancel(vec![Fence(1), Fence(2), Fence(3)]));
     desk.check("stops 1 Cancelled, returned 2:false 3:false");
-    desk.told(ToWorker::Cancel(vec![Fence(1)]));
+    desk.reported(ToWorker::Cancel(vec![Fence(1)]));
     desk.check("");
     // Even with exit code 0 after TERM, since its work may be half done.
     desk.ends(1, Ending::Succeeded);
@@ -367,11 +367,11 @@ fn cancel_stops_running_trials_and_returns_waiting_ones() {
 #[test]
 fn recall_returns_only_waiting_trials() {
     let mut desk = Desk::busy();
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
-    desk.told(ToWorker::Recall(vec![Fence(1), Fence(2), Fence(9)]));
-    // The supervisor knows whether the first one has begun.
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    desk.reported(ToWorker::Recall(vec![Fence(1), Fence(2), Fence(9)]));
+    // The supervisor knows whether the first one has started.
     desk.check("runs 1, takes back [1], returned 2:false");
-    desk.told(ToWorker::Recorded(vec![Fence(2)]));
+    desk.reported(ToWorker::Recorded(vec![Fence(2)]));
     desk.ends(1, Ending::Succeeded);
     desk.passes(1);
     desk.check("outcomes 1:Succeeded");
@@ -380,14 +380,14 @@ fn recall_returns_only_waiting_trials() {
 #[test]
 fn two_fences_of_a_trial_never_run_side_by_side() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(5, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(5, "a", 1_000)]));
     desk.check("runs 5");
-    desk.told(ToWorker::Start(vec![process(8, "a", 1_000), process(6, "b", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(8, "a", 1_000), process(6, "b", 1_000)]));
     desk.check("runs 6");
-    // A fence older than one in the table never begins.
-    desk.told(ToWorker::Start(vec![process(7, "a", 1_000)]));
+    // A fence older than one in the table never starts.
+    desk.reported(ToWorker::Start(vec![process(7, "a", 1_000)]));
     desk.check("returned 7:false");
-    desk.told(ToWorker::Kill(vec![Fence(5)]));
+    desk.reported(ToWorker::Kill(vec![Fence(5)]));
     desk.check("stops 5 NotLeased");
     desk.hears(AgentInput::ProcessStopped { fence: Fence(5) });
     desk.check("runs 8, returned 5:true");
@@ -396,18 +396,18 @@ fn two_fences_of_a_trial_never_run_side_by_side() {
 #[test]
 fn a_repeated_start_is_answered_with_its_state() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     desk.check("runs 1");
     desk.ends(1, Ending::Succeeded);
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     desk.check("outcomes 1:Succeeded, outcomes 1:Succeeded");
 }
 
 #[test]
 fn a_start_that_could_not_be_recorded_is_returned() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     desk.hears(AgentInput::ProcessNotStarted { fence: Fence(1) });
     desk.check("runs 1, returned 1:false");
 }
@@ -415,15 +415,15 @@ fn a_start_that_could_not_be_recorded_is_returned() {
 #[test]
 fn a_stale_worker_finishes_what_runs_and_rejoins() {
     let mut desk = Desk::busy();
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
-    desk.told(ToWorker::Stale);
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    desk.reported(ToWorker::Stale);
     desk.check("runs 1");
-    desk.told(ToWorker::Start(vec![noop(3)]));
+    desk.reported(ToWorker::Start(vec![noop(3)]));
     desk.check("returned 3:false");
     desk.others_are_gone();
     desk.ends(1, Ending::Succeeded);
     desk.check("outcomes 1:Succeeded");
-    desk.told(ToWorker::Refused(vec![Fence(1), Fence(3)]));
+    desk.reported(ToWorker::Refused(vec![Fence(1), Fence(3)]));
     desk.check("forgets [1], rejoins");
     desk.passes(1);
     desk.check("");
@@ -450,14 +450,14 @@ fn a_new_daemon_restores_its_recorded_fences() {
     desk.ends(4, Ending::Failed(ExitReason::Signal(15)));
     desk.answered(&[(2, Verdict::Report), (3, Verdict::Report), (4, Verdict::Cancel)]);
     desk.check("outcomes 2:Succeeded 4:Cancelled, returned 3:true, beat");
-    desk.told(ToWorker::Recorded(vec![Fence(2), Fence(3), Fence(4)]));
+    desk.reported(ToWorker::Recorded(vec![Fence(2), Fence(3), Fence(4)]));
     desk.check("forgets [2, 3, 4]");
 }
 
 #[test]
 fn an_outcome_over_its_bound_becomes_a_failure() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     let mut outcome = outcome(1, Ending::Succeeded);
     let value = Value::text(&"x".repeat(70_000));
     outcome.outputs.push(Written { name: "big".into(), value, way: OutputWay::File });
@@ -468,8 +468,8 @@ fn an_outcome_over_its_bound_becomes_a_failure() {
 #[test]
 fn a_waiting_fence_is_returned_for_a_newer_one_of_its_trial() {
     let mut desk = Desk::busy();
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
-    desk.told(ToWorker::Start(vec![process(3, "b", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(3, "b", 1_000)]));
     desk.check("runs 1, returned 2:false");
     desk.ends(1, Ending::Succeeded);
     desk.check("runs 3");
@@ -478,11 +478,11 @@ fn a_waiting_fence_is_returned_for_a_newer_one_of_its_trial() {
 #[test]
 fn a_lost_lease_outweighs_a_cancelled_run() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000), process(2, "b", 1_000)]));
-    desk.told(ToWorker::Cancel(vec![Fence(1)]));
-    desk.told(ToWorker::Kill(vec![Fence(1), Fence(2)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000), process(2, "b", 1_000)]));
+    desk.reported(ToWorker::Cancel(vec![Fence(1)]));
+    desk.reported(ToWorker::Kill(vec![Fence(1), Fence(2)]));
     desk.check("runs 1, runs 2, stops 1 Cancelled, stops 1 NotLeased, stops 2 NotLeased");
-    desk.told(ToWorker::Cancel(vec![Fence(1), Fence(2)]));
+    desk.reported(ToWorker::Cancel(vec![Fence(1), Fence(2)]));
     desk.check("");
     desk.ends(1, Ending::Succeeded);
     desk.ends(2, Ending::Succeeded);
@@ -490,11 +490,11 @@ fn a_lost_lease_outweighs_a_cancelled_run() {
 }
 
 #[test]
-fn a_worker_that_leaves_gives_back_what_has_not_begun() {
+fn a_leaving_worker_returns_unstarted_trials() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000)]));
     desk.hears(AgentInput::Leaving);
     desk.check("runs 1, takes back [1]");
-    desk.told(ToWorker::Start(vec![process(3, "c", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(3, "c", 1_000)]));
     desk.check("returned 3:false");
 }

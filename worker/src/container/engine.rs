@@ -15,8 +15,8 @@ use bollard::query_parameters::{
 };
 use tokio_stream::{Stream, StreamExt};
 
-/// The pause between two lines about a download.
-const TOLD_EVERY: Duration = Duration::from_secs(5);
+/// The interval between progress lines during a pull.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 const NOT_FOUND: u16 = 404;
 
@@ -38,12 +38,12 @@ impl Engine {
             Err(error) => Err(error),
         }
         .map_err(|error| {
-            let place = std::env::var("DOCKER_HOST");
-            let place = place.map_or_else(|_| String::new(), |place| format!(" at {place}"));
+            let host = std::env::var("DOCKER_HOST");
+            let host = host.map_or_else(|_| String::new(), |host| format!(" at {host}"));
             format!(
-                "no container engine answers{place}: {}; start Docker or Podman, or name its \
+                "no container engine answers{host}: {}; start Docker or Podman, or name its \
                  socket in DOCKER_HOST",
-                told_by(&error)
+                engine_message(&error)
             )
         })
     }
@@ -52,14 +52,14 @@ impl Engine {
     pub async fn image(&self, name: &str) -> Result<ImageInspect, String> {
         match self.0.inspect_image(name).await {
             Err(Error::DockerResponseServerError { status_code: NOT_FOUND, .. }) => {}
-            found => return found.map_err(|error| told_by(&error)),
+            found => return found.map_err(|error| engine_message(&error)),
         }
         self.pull(name).await?;
-        self.0.inspect_image(name).await.map_err(|error| told_by(&error))
+        self.0.inspect_image(name).await.map_err(|error| engine_message(&error))
     }
 
     /// Finds an image that this machine has.
-    pub async fn image_here(&self, name: &str) -> Option<ImageInspect> {
+    pub async fn local_image(&self, name: &str) -> Option<ImageInspect> {
         self.0.inspect_image(name).await.ok()
     }
 
@@ -71,17 +71,19 @@ impl Engine {
         let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag).build();
         let mut pulling = Box::pin(self.0.create_image(Some(options), None, None));
         let mut layers = std::collections::BTreeMap::new();
-        let mut told = Instant::now();
-        while let Some(news) = pulling.next().await {
-            let news = news.map_err(|error| {
-                format!("the image `{name}` cannot be pulled: {}", told_by(&error))
+        let mut last_report = Instant::now();
+        while let Some(progress) = pulling.next().await {
+            let progress = progress.map_err(|error| {
+                format!("the image `{name}` cannot be pulled: {}", engine_message(&error))
             })?;
-            let detail = news.progress_detail.unwrap_or_default();
-            if let (Some(layer), Some(done), Some(all)) = (news.id, detail.current, detail.total) {
+            let detail = progress.progress_detail.unwrap_or_default();
+            if let (Some(layer), Some(done), Some(all)) =
+                (progress.id, detail.current, detail.total)
+            {
                 layers.insert(layer, (done, all));
             }
-            if told.elapsed() >= TOLD_EVERY {
-                told = Instant::now();
+            if last_report.elapsed() >= PROGRESS_INTERVAL {
+                last_report = Instant::now();
                 let sum = |of: fn(&(i64, i64)) -> i64| layers.values().map(of).sum::<i64>() >> 20;
                 eprintln!("pulled {} of {} MiB", sum(|layer| layer.0), sum(|layer| layer.1));
             }
@@ -94,8 +96,7 @@ impl Engine {
         self.0.create_container(Some(options), body).await.map(|_| ())
     }
 
-    /// Starts a container, and returns its output from the first byte on, and its input if it
-    /// `reads`.
+    /// Starts a container and attaches to all of its output, and to its input if `reads` is set.
     pub async fn start(&self, name: &str, reads: bool) -> Result<AttachContainerResults, Error> {
         let options = AttachContainerOptionsBuilder::default();
         let options = options.stream(true).stdin(reads).stdout(true).stderr(true).build();
@@ -104,14 +105,14 @@ impl Engine {
         Ok(attached)
     }
 
-    /// Passes on all output of a container, and returns its exit code.
+    /// Forwards a container's output until it exits, and returns its exit code.
     pub async fn follow(
         &self,
         name: &str,
         mut output: Pin<Box<dyn Stream<Item = Result<LogOutput, Error>> + Send>>,
     ) -> Result<i64, Error> {
         while let Some(output) = output.next().await {
-            // A reader that is gone ends this process soon.
+            // If the reader is gone, this process exits soon anyway.
             let _ = match output? {
                 LogOutput::StdErr { message } => std::io::stderr().write_all(&message),
                 LogOutput::StdOut { message }
@@ -131,17 +132,16 @@ impl Engine {
         }
     }
 
-    /// Gives the terminal of a container its rows and columns.
     pub async fn resize(&self, name: &str, (rows, columns): (i32, i32)) {
         let options = ResizeContainerTTYOptionsBuilder::default().h(rows).w(columns).build();
-        // The next look tries again.
+        // Best effort: the next change of size tries again.
         let _ = self.0.resize_container_tty(name, options).await;
     }
 
     /// Asks the process of a container to end.
     pub async fn terminate(&self, name: &str) {
         let options = KillContainerOptionsBuilder::default().signal("TERM").build();
-        // An error means that it has ended.
+        // An error means that it has already exited.
         let _ = self.0.kill_container(name, Some(options)).await;
     }
 
@@ -158,15 +158,15 @@ impl Engine {
         let _ = self.0.remove_container(name, Some(options)).await;
     }
 
-    /// Whether the root of containers is the user of this process.
+    /// Whether root in a container maps to the user of this process.
     pub async fn is_rootless(&self) -> bool {
         let options = self.0.info().await.ok().and_then(|info| info.security_options);
         options.unwrap_or_default().iter().any(|option| option.contains("rootless"))
     }
 }
 
-/// The words of the engine, without those of the library around them.
-pub fn told_by(error: &Error) -> String {
+/// The engine's own error message, without the client library's wrapping.
+pub fn engine_message(error: &Error) -> String {
     match error {
         Error::DockerResponseServerError { message, .. } => message.trim().to_owned(),
         Error::DockerStreamError { error } => error.trim().to_owned(),

@@ -1,4 +1,4 @@
-//! The terminal of somebody who types commands in a container.
+//! The terminal of an interactive container shell.
 
 use std::io::{self, IsTerminal, Read};
 use std::pin::Pin;
@@ -7,14 +7,14 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::unbounded_channel;
 
-/// The largest piece of input that is passed on at once.
-const PIECE_BYTES: usize = 4_096;
+/// The largest chunk of input that is forwarded at once.
+const CHUNK_BYTES: usize = 4_096;
 
-/// A terminal that passes on each key. On drop it is as before.
+/// A terminal in raw mode. Its settings are restored on drop.
 pub struct Terminal(Termios);
 
 impl Terminal {
-    /// None if the input is no terminal.
+    /// None if stdin is not a terminal.
     pub fn take() -> Option<Terminal> {
         let before = io::stdin().is_terminal().then(|| tcgetattr(io::stdin()).ok())??;
         let mut raw = before.clone();
@@ -36,18 +36,18 @@ impl Drop for Terminal {
     }
 }
 
-/// Passes on all input of this process, and then its end.
-pub async fn pass_on(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
+/// Forwards stdin to the container until EOF.
+pub async fn forward_stdin(mut input: Pin<Box<dyn AsyncWrite + Send>>) {
     let (typed, mut pieces) = unbounded_channel();
     let read = move || {
-        let mut piece = [0; PIECE_BYTES];
+        let mut piece = [0; CHUNK_BYTES];
         while let Ok(length @ 1..) = io::stdin().read(&mut piece) {
             if typed.send(piece[..length].to_vec()).is_err() {
                 return;
             }
         }
     };
-    // Waits for a key even when the container has ended, so the runtime must not wait for it.
+    // The read blocks even after the container has exited, so the runtime must not wait for it.
     let _ = std::thread::Builder::new().name("typed".to_owned()).spawn(read);
     while let Some(piece) = pieces.recv().await {
         if input.write_all(&piece).await.is_err() || input.flush().await.is_err() {

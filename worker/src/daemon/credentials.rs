@@ -1,4 +1,4 @@
-//! Credentials of a worker: a token on one machine, a certificate between two.
+//! Worker credentials: a token for a coordinator on the same machine, else a certificate.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,10 +11,9 @@ use dagmar_common::ids::WorkerId;
 use dagmar_common::member::Role;
 use dagmar_daemon::systemd;
 
-/// The ending of a file with the hash of the token that made the certificate.
-const USED: &str = "token";
-/// The pause before a coordinator that does not answer is asked again.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The extension of the file that holds the hash of the token used to obtain the certificate.
+const TOKEN_HASH_EXTENSION: &str = "token";
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Finds the credentials, and joins the cluster if a new token allows it.
 pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Credentials, Error> {
@@ -43,13 +42,15 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
             None => Err(Error::new(Code::Forbidden, "the token file holds no token")
                 .with_help("dagmar token create worker    on the coordinator's machine")),
         },
-        _ => patiently(places, || Token::find(&places.first(), None)).map(Credentials::Token),
+        _ => retry_while_unreachable(places, || Token::find(&places.first(), None))
+            .map(Credentials::Token),
     }
 }
 
-/// Whether the token came after the one that made the certificate, which may lie there for ever.
+/// Whether the token differs from the one that obtained the certificate. A used token may stay in
+/// its file indefinitely.
 fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
-    match std::fs::read_to_string(path.with_extension(USED)) {
+    match std::fs::read_to_string(path.with_extension(TOKEN_HASH_EXTENSION)) {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
         // The certificate was issued elsewhere, or the worker died before it noted the token.
         Err(_) => {
@@ -73,26 +74,32 @@ fn join(places: &Places, token: &JoinToken, path: &Path) -> Result<Credentials, 
         .map_err(|error| Error::new(Code::Internal, format!("cannot connect to join: {error}")))?;
     let key = NewKey::generate()?;
     let once = || runtime.block_on(connection::join(places, token, (&key, "worker"), path));
-    patiently(places, once)?;
-    connection::private_file(&path.with_extension(USED), &token.hash().to_string())?;
+    retry_while_unreachable(places, once)?;
+    connection::private_file(
+        &path.with_extension(TOKEN_HASH_EXTENSION),
+        &token.hash().to_string(),
+    )?;
     tracing::info!(coordinator = %places, certificate = %path.display(), "has joined the cluster");
     Ok(Credentials::Certificate(path.to_owned()))
 }
 
-/// Repeats an attempt while nobody answers: a coordinator may start after its workers.
-fn patiently<T>(places: &Places, attempt: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-    let mut last_said = String::new();
+/// Retries while the coordinator is unreachable: it may start after its workers.
+fn retry_while_unreachable<T>(
+    places: &Places,
+    attempt: impl Fn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut last_message = String::new();
     loop {
         match attempt() {
             Err(error) if error.code == Code::Unreachable => {
-                let said = error.to_string();
-                if said != last_said {
+                let description = error.to_string();
+                if description != last_message {
                     tracing::warn!("{}\ntries again", error.report());
-                    // Else systemd would restart a service that waits for its coordinator.
+                    // Otherwise systemd would restart a service that waits for its coordinator.
                     systemd::ready(format_args!("looks for {places}"));
-                    last_said = said;
+                    last_message = description;
                 }
-                std::thread::sleep(PAUSE);
+                std::thread::sleep(RETRY_DELAY);
             }
             done => return done,
         }

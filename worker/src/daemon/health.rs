@@ -9,9 +9,9 @@ use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{DiskFault, DiskSpace};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use crate::shell::Shell;
+use crate::driver::WorkerDriver;
 
-const CHECK_EVERY: Span = Span::from_secs(1);
+const CHECK_INTERVAL: Span = Span::from_secs(1);
 /// Directories in the data directory that grow with steps; each may be a mount of its own.
 const GROWING: [&str; 4] = ["workspaces", "blobs", "work", "logs"];
 
@@ -30,14 +30,14 @@ impl HealthCheck {
     }
 
     /// Checks the disks if that is due. Caches are evicted before the worker counts as unhealthy.
-    pub fn run_if_due(&mut self, now: BootTime, shell: &mut Shell) {
+    pub fn run_if_due(&mut self, now: BootTime, driver: &mut WorkerDriver) {
         if now < self.next_check {
             return;
         }
-        self.next_check = now + CHECK_EVERY;
+        self.next_check = now + CHECK_INTERVAL;
         let evicted = self
             .find_fault()
-            .map_or(Ok(()), |(_, space, fault)| shell.evict_caches(space.bytes_to_evict(fault)));
+            .map_or(Ok(()), |(_, space, fault)| driver.evict_caches(space.bytes_to_evict(fault)));
         let fault = self.find_fault().map(|(directory, _, fault)| describe(directory, fault));
         if fault != self.last_fault {
             if let Err(error) = evicted {
@@ -49,7 +49,7 @@ impl HealthCheck {
             }
             self.last_fault.clone_from(&fault);
         }
-        shell.health_checked(fault);
+        driver.health_checked(fault);
     }
 
     fn find_fault(&self) -> Option<(&Path, DiskSpace, DiskFault)> {
@@ -76,7 +76,7 @@ fn measure(directory: &Path) -> Option<DiskSpace> {
     })
 }
 
-/// The reason names no current amount, since each new text costs a hello.
+/// The reason omits the current free space, because every change of text costs a new hello.
 fn describe(directory: &Path, fault: DiskFault) -> String {
     let directory = directory.display();
     let reason = match fault {

@@ -13,14 +13,14 @@ use dagmar_storage::files;
 use crate::records;
 
 pub const FILE: &str = "worker";
-/// Has what a row of lifetimes belongs to, and its number.
-const ROW: &str = "records.row";
+/// Holds the current records epoch and what it is valid for.
+const EPOCH_FILE: &str = "records.row";
 const VERSION: u16 = 1;
 const ID_BYTES: usize = 16;
 
-/// Makes the next incarnation durable, and the id too at the first start. A certificate decides
-/// which id the worker has.
-pub fn next_life(
+/// Persists the next incarnation, and the worker id on first start. The id in a certificate takes
+/// precedence.
+pub fn next_incarnation(
     data: &Path,
     lock: &File,
     certified: Option<WorkerId>,
@@ -37,28 +37,29 @@ pub fn next_life(
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
     envelope::seal_into(Kind::WorkerIdentity, VERSION, &body, &mut bytes);
     files::replace_durably(&path, &bytes)?;
-    let row = row_of_lives(data, lock, id);
-    let row = row.map_err(|error| Error::storage("write into", data, &error))?;
-    let nonce = u64::from(row) << 32 | u64::from(random()? as u32);
+    let epoch = records_epoch(data, lock, id);
+    let epoch = epoch.map_err(|error| Error::storage("write into", data, &error))?;
+    let nonce = u64::from(epoch) << 32 | u64::from(random()? as u32);
     Ok((WorkerId(id), Incarnation { number, nonce }))
 }
 
-/// Names the row of lifetimes whose records are whole. It ends when the host restarts, when the
-/// records are deleted, and in a copy of the directory, which has another `lock`.
-fn row_of_lives(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
-    let (path, lock) = (data.join(ROW), lock.metadata()?);
+/// Identifies the series of incarnations whose records are complete. A new epoch starts when the
+/// host reboots, when the records are deleted, and in a copy of the directory, whose `lock` is a
+/// different file.
+fn records_epoch(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
+    let (path, lock) = (data.join(EPOCH_FILE), lock.metadata()?);
     let of = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
     let noted = match data.join(records::FILE).exists() {
         true => fs::read_to_string(&path).unwrap_or_default(),
         false => String::new(),
     };
-    let before = noted.strip_prefix(&of).and_then(|row| row.strip_suffix('\n')?.parse().ok());
-    if let Some(row) = before {
-        return Ok(row);
+    let before = noted.strip_prefix(&of).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
+    if let Some(epoch) = before {
+        return Ok(epoch);
     }
-    let row = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
-    fs::write(path, format!("{of}{row}\n"))?;
-    Ok(row)
+    let epoch = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
+    fs::write(path, format!("{of}{epoch}\n"))?;
+    Ok(epoch)
 }
 
 fn read(bytes: &[u8]) -> Result<(u128, u64), String> {
@@ -93,7 +94,7 @@ mod tests {
 
     fn life(directory: &TempDir, certified: Option<WorkerId>) -> (WorkerId, Incarnation) {
         let lock = File::options().create(true).append(true).open(directory.path().join("lock"));
-        next_life(directory.path(), &lock.unwrap(), certified).unwrap()
+        next_incarnation(directory.path(), &lock.unwrap(), certified).unwrap()
     }
 
     #[test]
@@ -116,7 +117,7 @@ mod tests {
         let (second, third) = (next(&directory), next(&directory));
         assert!(second.remembers(first) && third.remembers(first) && third.remembers(second));
         assert!(!first.remembers(second) && second.nonce != third.nonce);
-        for name in [FILE, records::FILE, ROW] {
+        for name in [FILE, records::FILE, EPOCH_FILE] {
             fs::copy(directory.path().join(name), copy.path().join(name)).unwrap();
         }
         assert!(!next(&copy).remembers(third));
@@ -133,7 +134,7 @@ mod tests {
         bytes[20] ^= 1;
         fs::write(&path, bytes).unwrap();
         let lock = File::open(directory.path().join("lock")).unwrap();
-        let refused = next_life(directory.path(), &lock, None);
+        let refused = next_incarnation(directory.path(), &lock, None);
         assert_eq!(refused.map_err(|it| it.code), Err(Code::Damaged));
     }
 }

@@ -1,4 +1,4 @@
-//! Uploads the segments of this worker, so that its output outlives it.
+//! Uploads this worker's log segments, so that task output outlives the worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,68 +21,71 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status, Streaming};
 
 use super::Event;
-use super::link::Join;
+use super::lease_stream::JoinConfig;
 use super::removals::Removals;
 
-/// How soon new output is noticed.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// The pause after an upload that failed.
-const PAUSE: Duration = Duration::from_secs(1);
-/// One message of the upload. Larger than any chunk.
+/// How often to check for new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The size of one upload message; larger than any chunk.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Uploads to every coordinator for as long as the process lives: each may have to lead.
-pub async fn upload_everywhere(join: Join, events: Sender<Event>) {
+/// Uploads to every coordinator, since any of them may become the leader.
+pub async fn upload_to_all(join: JoinConfig, events: Sender<Event>) {
     let mut served = BTreeSet::new();
     loop {
-        for place in join.places.all() {
-            if served.insert(place.clone()) {
-                tokio::spawn(upload_to(join.clone(), place, events.clone()));
+        for address in join.places.all() {
+            if served.insert(address.clone()) {
+                tokio::spawn(upload_to(join.clone(), address, events.clone()));
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn upload_to(join: Join, place: Address, events: Sender<Event>) {
-    let mut is_told = false;
+async fn upload_to(join: JoinConfig, address: Address, events: Sender<Event>) {
+    let mut has_warned = false;
     loop {
-        match connection::connect(&place.clone().into(), &join.credentials).await {
+        match connection::connect(&address.clone().into(), &join.credentials).await {
             Ok(connection) => {
                 let removals = Removals::of(&connection, &join, events);
-                return upload(connection, &join, Some(&place), removals).await;
+                return upload(connection, &join, Some(&address), removals).await;
             }
-            // The lease stream needs one of them, and says so itself.
-            Err(error) if !is_told && join.places.all().len() > 1 => {
-                tracing::warn!("cannot reach the coordinator at {place}: {error}; tries again");
-                is_told = true;
+            // With a single coordinator, the lease stream already logs the failure.
+            Err(error) if !has_warned && join.places.all().len() > 1 => {
+                tracing::warn!("cannot reach the coordinator at {address}: {error}; tries again");
+                has_warned = true;
             }
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Uploads to a leader that this worker reaches only through another coordinator.
-pub async fn upload_through(connection: Connection, join: Join, events: Sender<Event>) {
+pub async fn upload_through(connection: Connection, join: JoinConfig, events: Sender<Event>) {
     let removals = Removals::of(&connection, &join, events);
     upload(connection, &join, None, removals).await;
 }
 
-/// Uploads over a connection that is opened again whenever it breaks: to the coordinator at its
-/// other end, or without an address to the leader.
-async fn upload(connection: Connection, join: &Join, to: Option<&Address>, mut removals: Removals) {
-    let place = to.map_or_else(|| "the leader".to_owned(), Address::to_string);
+/// Uploads to the coordinator at `to`, or to the leader if that is None. Restarts after errors.
+async fn upload(
+    connection: Connection,
+    join: &JoinConfig,
+    to: Option<&Address>,
+    mut removals: Removals,
+) {
+    let address = to.map_or_else(|| "the leader".to_owned(), Address::to_string);
     loop {
         match Upload::begin(&connection, join.worker, to.is_none()).await {
             Ok(upload) => {
                 if let Err(error) = upload.run(join, &mut removals).await {
-                    tracing::warn!(%error, "{place} gets no output at the moment; tries again");
+                    tracing::warn!(%error, "{address} gets no output at the moment; tries again");
                 }
             }
             Err(status) => tracing::debug!(%status, "the upload of output did not begin"),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -91,7 +94,7 @@ struct Upload {
     responses: Streaming<v1::StoreLogsResponse>,
     /// Bytes of each segment that the coordinator has.
     stored: BTreeMap<u32, u64>,
-    /// Whether there may be removals to follow: at the beginning, and when the coordinator says so.
+    /// Whether removals may be pending: initially, and when the coordinator announces some.
     has_removals: bool,
 }
 
@@ -120,17 +123,17 @@ impl Upload {
         Ok(upload)
     }
 
-    async fn run(mut self, join: &Join, removals: &mut Removals) -> io::Result<()> {
+    async fn run(mut self, join: &JoinConfig, removals: &mut Removals) -> io::Result<()> {
         let directory = join.segments.directory();
-        let (mut written, mut told) = (None, None);
+        let (mut written, mut reported) = (None, None);
         loop {
             // First, so that no output of a removed run is sent.
             if std::mem::take(&mut self.has_removals) || removals.are_due() {
                 removals.follow().await;
             }
             let host_fault = Some(join.fault.borrow().clone());
-            if host_fault != told {
-                told.clone_from(&host_fault);
+            if host_fault != reported {
+                reported.clone_from(&host_fault);
                 let request =
                     v1::StoreLogsRequest { host_fault, ..v1::StoreLogsRequest::default() };
                 self.requests.send(request).await.map_err(io::Error::other)?;
@@ -141,16 +144,16 @@ impl Upload {
                     self.segment(&directory, segment).await?;
                 }
             }
-            match timeout(LOOK_EVERY, self.responses.message()).await {
+            match timeout(POLL_INTERVAL, self.responses.message()).await {
                 Ok(Ok(Some(response))) => _ = self.take(&response),
-                // Another connection follows.
+                // The caller opens a new stream.
                 Ok(_) => return Ok(()),
                 Err(_) => {}
             }
         }
     }
 
-    /// Sends what one segment has more than the coordinator.
+    /// Sends the part of a segment that the coordinator does not have yet.
     async fn segment(&mut self, directory: &Path, segment: u32) -> io::Result<()> {
         let path = segment_path(directory, segment);
         let mut offset = self.stored.get(&segment).copied().unwrap_or(0);
@@ -182,7 +185,7 @@ impl Upload {
         }
     }
 
-    /// Notes a response; false if it answers no request.
+    /// Applies a response. Returns false if it was unsolicited.
     fn take(&mut self, response: &v1::StoreLogsResponse) -> bool {
         self.has_removals |= response.has_removals;
         self.stored.extend(response.segments.iter().map(|it| (it.segment, it.length)));

@@ -1,10 +1,10 @@
-//! The worker daemon: joins a coordinator, runs what it leases, and tells what became of it.
+//! The worker daemon: joins a coordinator, runs leased trials, and reports their outcomes.
 
+mod cluster_store;
 mod credentials;
-mod files;
 mod health;
 mod identity;
-mod link;
+mod lease_stream;
 mod logs;
 mod members;
 mod removals;
@@ -35,30 +35,30 @@ use dagmar_storage::prerelease;
 use dagmar_supervisor::clock;
 use dagmar_worker_core::Identity;
 
+use crate::driver::{DriverOutput, WorkerDriver};
 use crate::eviction::Eviction;
-use crate::executor::gpus::Offered;
+use crate::executor::gpus::GpuOffer;
 use crate::executor::process::Config;
-use crate::offer;
 use crate::records::{self, Leftovers};
-use crate::shell::{Shell, ShellOutput};
+use crate::resources;
+use crate::run_as::RunAs;
 use crate::stages::Stages;
 use crate::supervisor::{OnDisconnect, Supervisor};
 use crate::task::secrets;
-use crate::tenant::RunAs;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use health::HealthCheck;
-use link::Link;
-use retirement::{Duty, Retirement};
+use lease_stream::LeaseSender;
+use retirement::{Retirement, RetirementAction};
 use tokio::sync::{oneshot, watch};
 
 /// How often output of running tasks is written to its segments, from where it is uploaded.
-const CHECKPOINT_EVERY: Span = Span::from_millis(200);
+const FLUSH_INTERVAL: Span = Span::from_millis(200);
 
 /// The socket of the supervisor, for the next daemon.
 const SOCKET: &str = "supervisor";
-/// How long tasks go on without a daemon; then they are killed.
-const KEPT_FOR: Duration = Duration::from_secs(24 * 3_600);
+/// How long tasks keep running without a daemon before they are killed.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// How a worker daemon is started.
 #[derive(Clone, Debug, clap::Args)]
@@ -79,11 +79,11 @@ pub struct WorkerArguments {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub cpus: Option<u32>,
     /// A label that steps can require; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = offer::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::label)]
     pub label: Vec<(String, String)>,
     /// An amount that steps can ask for, such as `licences=3` or `memory=8GB`; may be repeated.
     /// Memory and gpus are found unless given
-    #[arg(long, value_name = "NAME=AMOUNT", value_parser = offer::resource)]
+    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::resource)]
     pub resource: Vec<(String, u64)>,
     /// File with a token: one from `dagmar token create worker`, which is needed once, or that of a
     /// coordinator on this machine; `-` reads it from standard input
@@ -94,14 +94,14 @@ pub struct WorkerArguments {
     #[arg(long, value_name = "USER", overrides_with = "task_user")]
     pub task_user: Option<String>,
     /// End when there was nothing to do for this time, such as 5m
-    #[arg(long, value_name = "TIME", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
     pub exit_when_idle: Option<Span>,
     /// Take no more steps after this time, such as 4h, and end when the last one has ended
-    #[arg(long, value_name = "TIME", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
     pub max_lifetime: Option<Span>,
     /// The time after which the scheduler of this host ends the worker. It gets only steps whose
     /// `timeout` fits into what is left, and those without one
-    #[arg(long, value_name = "TIME", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
     pub ends_in: Option<Span>,
     /// Time without contact after which the steps of this worker run elsewhere, such as 60s for a
     /// spot instance; at least 60s, and that of the coordinator unless given
@@ -120,22 +120,21 @@ pub struct WorkerArguments {
 
 /// An event that the daemon's loop handles.
 enum Event {
-    Opened(StreamNo, Link),
+    Opened(StreamNo, LeaseSender),
     Received(StreamNo, Numbered<ToWorker>),
     Closed(StreamNo),
-    /// Runs with these files were removed. Says whether nothing of them is left in this worker's
-    /// files.
+    /// Runs with these blobs were removed. The reply is true once this worker has no trace of them.
     Removed(Vec<Digest>, oneshot::Sender<bool>),
     /// Something happened in the executor.
     Wake,
-    /// Ends this daemon; its tasks go on.
+    /// Stops this daemon and leaves its tasks running.
     Leave,
     /// Ends this daemon and its tasks.
     Stop,
 }
 
-/// Runs until SIGTERM, which leaves its tasks to the next daemon, or SIGINT, which ends them too. A
-/// worker for a while has no next daemon, and waits for its tasks instead.
+/// Runs until SIGTERM, which leaves tasks to the next daemon, or SIGINT, which stops them too. An
+/// ephemeral worker has no next daemon, so on SIGTERM it waits for its tasks.
 pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     arguments.log.init();
     choose_cryptography();
@@ -144,14 +143,15 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     prerelease::check_directory(&arguments.data, [arguments.data.join(identity::FILE)])?;
     let data = prepare(&arguments.data)?;
     let lock = lock(&data)?;
-    let tenant = tenant(arguments.task_user.as_deref(), &data)?;
+    let run_as = set_up_task_user(arguments.task_user.as_deref(), &data)?;
     let credentials = credentials::find(&places, arguments.token_file.as_deref(), &data)?;
-    let members = members::Members::recall(&data, &join, &places);
+    let members = members::KnownCoordinators::load(&data, &join, &places);
     let certified = credentials::worker(&credentials)?;
-    let (worker, incarnation) = identity::next_life(&data, &lock, certified)?;
+    let (worker, incarnation) = identity::next_incarnation(&data, &lock, certified)?;
     let stay = arguments.ends_in.map(|time| (STAY.to_owned(), time.0));
-    let (gpus, resources) = offer::with(arguments.resource.into_iter().chain(stay).collect());
-    // Steps find the folder of secrets that systemd gives to this service.
+    let (gpus, resources) =
+        resources::with_overrides(arguments.resource.into_iter().chain(stay).collect());
+    // Steps find the directory of secrets that systemd gives to this service.
     let names = arguments.secret.iter().map(String::as_str);
     let secrets = variables(names.chain([secrets::SYSTEMD_FOLDER]));
     for name in &arguments.secret {
@@ -175,38 +175,45 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let waker = events.clone();
     // Events sent after the end have no reader.
     let wake = move || waker.send(Event::Wake).unwrap_or_default();
-    let store = Box::new(files::Files::of(&places, &credentials)?);
-    let stages = Stages::apart(&data, store, tenant.clone(), wake.clone())?;
-    let config = Config { secrets, ..config(&data, gpus, tenant)? };
-    let shell = Shell::start_with(identity.clone(), config, Some(stages), wake);
-    let mut shell = shell.map_err(|error| {
+    let store = Box::new(cluster_store::ClusterStore::of(&places, &credentials)?);
+    let stages = Stages::isolated(&data, store, run_as.clone(), wake.clone())?;
+    let config = Config { secrets, ..config(&data, gpus, run_as)? };
+    let driver = WorkerDriver::start_with(identity.clone(), config, Some(stages), wake);
+    let mut driver = driver.map_err(|error| {
         Error::new(Code::Internal, format!("cannot start the supervisor process: {error}"))
     })?;
-    let segments = shell.processes().logs().clone();
+    let segments = driver.processes().logs().clone();
     let (faults, fault) = watch::channel(String::new());
-    let joined =
-        link::Join { places, members, credentials, worker, name: identity.name, segments, fault };
+    let joined = lease_stream::JoinConfig {
+        places,
+        members,
+        credentials,
+        worker,
+        name: identity.name,
+        segments,
+        fault,
+    };
     let eviction = Arc::new(Eviction::default());
     if arguments.exit_when_idle.or(arguments.max_lifetime).is_some() {
-        shell.expect(eviction.clone());
+        driver.watch_eviction(eviction.clone());
     }
-    let runtime = link::start(joined, eviction, events)?;
-    // A coordinator may be away for long, and systemd would restart a service that waits for it.
+    let runtime = lease_stream::start(joined, eviction, events)?;
+    // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("looks for {join}"));
     let retirement = Retirement::new(now().boot, arguments.exit_when_idle, arguments.max_lifetime);
     let (health, checkpoint) = (HealthCheck::new(&data, arguments.min_free_space), BootTime(0));
-    let daemon = Daemon { shell, link: None, checkpoint, fault: None, faults, retirement, health };
+    let daemon = Daemon { driver, link: None, checkpoint, fault: None, faults, retirement, health };
     let ended = daemon.serve(&inputs);
     runtime.shutdown_background();
     ended
 }
 
-/// The time in which a worker that stops gives back what has not begun.
-const FAREWELL: Span = Span::from_millis(500);
+/// The time that a stopping worker takes to return the trials that have not started.
+const DRAIN_TIMEOUT: Span = Span::from_millis(500);
 
 struct Daemon {
-    shell: Shell,
-    link: Option<(StreamNo, Link)>,
+    driver: WorkerDriver,
+    link: Option<(StreamNo, LeaseSender)>,
     checkpoint: BootTime,
     /// Why this host cannot start steps.
     fault: Option<String>,
@@ -218,13 +225,13 @@ struct Daemon {
 
 impl Daemon {
     fn serve(mut self, events: &Receiver<Event>) -> Result<(), Error> {
-        let mut said = Vec::new();
+        let mut outputs = Vec::new();
         loop {
             let now = now();
-            self.health.run_if_due(now.boot, &mut self.shell);
-            let wakes_at = self.shell.wakes_at().unwrap_or(self.checkpoint).min(self.checkpoint);
-            let patience = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
-            let first = match events.recv_timeout(patience) {
+            self.health.run_if_due(now.boot, &mut self.driver);
+            let wakes_at = self.driver.wakes_at().unwrap_or(self.checkpoint).min(self.checkpoint);
+            let timeout = Duration::from_micros(wakes_at.0.saturating_sub(now.boot.0));
+            let first = match events.recv_timeout(timeout) {
                 Ok(event) => Some(event),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -232,40 +239,40 @@ impl Daemon {
             for event in first.into_iter().chain(events.try_iter()) {
                 match event {
                     Event::Opened(stream, link) => {
-                        self.shell.connected(stream, None);
+                        self.driver.connected(stream, None);
                         self.link = Some((stream, link));
                     }
-                    Event::Received(stream, message) => self.shell.received(stream, message),
-                    Event::Closed(stream) => self.shell.disconnected(stream),
+                    Event::Received(stream, message) => self.driver.received(stream, message),
+                    Event::Closed(stream) => self.driver.disconnected(stream),
                     Event::Removed(blobs, answer) => self.forget(&blobs, answer),
                     Event::Wake => {}
                     Event::Leave if self.retirement.leave(now.boot) => {}
                     Event::Leave => {
                         systemd::stopping();
-                        self.give_back(events, &mut said)?;
+                        self.give_back(events, &mut outputs)?;
                         tracing::info!("stops; its tasks go on for the next worker in --data");
-                        self.shell.leave();
+                        self.driver.leave();
                         return Ok(());
                     }
                     Event::Stop => {
                         systemd::stopping();
-                        self.shell.processes().shut_down();
+                        self.driver.processes().shut_down();
                         return Ok(());
                     }
                 }
             }
-            self.turn(&mut said)?;
-            match self.retirement.duty(now.boot, self.shell.is_idle()) {
-                Duty::Work => {}
-                Duty::Retire => {
+            self.turn(&mut outputs)?;
+            match self.retirement.next_action(now.boot, self.driver.is_idle()) {
+                RetirementAction::Work => {}
+                RetirementAction::Retire => {
                     tracing::info!("takes no more steps, and ends when the last one has ended");
-                    self.shell.retire();
+                    self.driver.retire();
                 }
-                Duty::End => {
+                RetirementAction::End => {
                     systemd::stopping();
-                    self.give_back(events, &mut said)?;
+                    self.give_back(events, &mut outputs)?;
                     tracing::info!("stops, since it has nothing to do");
-                    self.shell.processes().shut_down();
+                    self.driver.processes().shut_down();
                     return Ok(());
                 }
             }
@@ -273,7 +280,7 @@ impl Daemon {
     }
 
     fn forget(&self, blobs: &[Digest], answer: oneshot::Sender<bool>) {
-        let gone = self.shell.forget(blobs).unwrap_or_else(|error| {
+        let gone = self.driver.forget(blobs).unwrap_or_else(|error| {
             tracing::warn!("files of removed runs stay here: {error}; tries again");
             false
         });
@@ -281,57 +288,57 @@ impl Daemon {
         let _ = answer.send(gone);
     }
 
-    /// Gives back what has not begun, so that it does not wait for the next daemon.
+    /// Returns the trials that have not started, so that they do not wait for the next daemon.
     fn give_back(
         &mut self,
         events: &Receiver<Event>,
-        said: &mut Vec<ShellOutput>,
+        outputs: &mut Vec<DriverOutput>,
     ) -> Result<(), Error> {
-        self.shell.give_back();
-        let until = now().boot + FAREWELL;
+        self.driver.give_back();
+        let until = now().boot + DRAIN_TIMEOUT;
         loop {
-            self.turn(said)?;
+            self.turn(outputs)?;
             let left = until.0.saturating_sub(now().boot.0);
             match events.recv_timeout(Duration::from_micros(left)) {
-                Ok(Event::Received(stream, message)) => self.shell.received(stream, message),
+                Ok(Event::Received(stream, message)) => self.driver.received(stream, message),
                 Ok(_) => {}
                 Err(_) => return Ok(()),
             }
         }
     }
 
-    fn turn(&mut self, said: &mut Vec<ShellOutput>) -> Result<(), Error> {
+    fn turn(&mut self, outputs: &mut Vec<DriverOutput>) -> Result<(), Error> {
         let now = now();
         if now.boot >= self.checkpoint {
-            self.checkpoint = now.boot + CHECKPOINT_EVERY;
-            self.shell.checkpoint();
-            self.tell_faults();
+            self.checkpoint = now.boot + FLUSH_INTERVAL;
+            self.driver.checkpoint();
+            self.report_faults();
         }
-        self.shell.turn(now, said).map_err(|error| {
+        self.driver.turn(now, outputs).map_err(|error| {
             Error::new(Code::Internal, format!("no process can be started here: {error}"))
         })?;
-        for said in said.drain(..) {
-            match said {
-                ShellOutput::Message { stream, message } => self.send(stream, message),
-                ShellOutput::Closed { stream } => {
+        for outputs in outputs.drain(..) {
+            match outputs {
+                DriverOutput::Message { stream, message } => self.send(stream, message),
+                DriverOutput::Closed { stream } => {
                     // Dropping the link closes the stream; the connection then opens another one.
                     self.link.take_if(|(current, _)| *current == stream);
                 }
-                ShellOutput::HostFault(Some(why)) => {
+                DriverOutput::HostFault(Some(why)) => {
                     tracing::error!("no task can start here: {why}; trying again");
                     self.fault = Some(format!("cannot start steps: {why}"));
                 }
-                ShellOutput::HostFault(None) => {
+                DriverOutput::HostFault(None) => {
                     tracing::info!("tasks can start again");
                     self.fault = None;
                 }
-                ShellOutput::Unwelcome => {
+                DriverOutput::Rejected => {
                     let message = "the coordinator takes this worker no more";
                     return Err(Error::new(Code::Forbidden, message)
                         .with_detail("it was removed, or a newer copy of its --data is in use")
                         .with_help("another, empty --data: the worker then joins as a new one"));
                 }
-                ShellOutput::SupervisorLost => {
+                DriverOutput::SupervisorLost => {
                     tracing::error!("the supervisor process died; its tasks are given back");
                 }
             }
@@ -339,11 +346,11 @@ impl Daemon {
         Ok(())
     }
 
-    fn tell_faults(&self) {
-        let fault = self.fault.clone().or_else(|| self.shell.stuck()).unwrap_or_default();
-        self.faults.send_if_modified(|told| {
-            let is_new = *told != fault;
-            *told = fault;
+    fn report_faults(&self) {
+        let fault = self.fault.clone().or_else(|| self.driver.stuck()).unwrap_or_default();
+        self.faults.send_if_modified(|reported| {
+            let is_new = *reported != fault;
+            *reported = fault;
             is_new
         });
     }
@@ -361,28 +368,28 @@ fn now() -> Now {
     Now { boot: BootTime(clock::boot_us()), wall: WallTime(clock::wall_us()) }
 }
 
-/// Finds the user of steps, and lets it into the directories that it needs.
-fn tenant(wanted: Option<&str>, data: &Path) -> Result<Option<RunAs>, Error> {
-    // Else every process of the same user reads the environment of this one.
+/// Chooses the task user and grants it access to the directories that it needs.
+fn set_up_task_user(requested: Option<&str>, data: &Path) -> Result<Option<RunAs>, Error> {
+    // Otherwise every process of the same user reads the environment of this one.
     let hidden = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     hidden.map_err(|errno| Error::new(Code::Internal, errno.to_string()))?;
-    let Some(mut tenant) = RunAs::choose(wanted, rustix::process::geteuid(), data)? else {
+    let Some(mut run_as) = RunAs::choose(requested, rustix::process::geteuid(), data)? else {
         tracing::warn!("steps run as the user of this worker, and can read its files");
         return Ok(None);
     };
     let home = data.join("work");
     make(&home)?;
-    let admitted = tenant.admit(data, &home, &["workspaces", "python", "tasks"]);
-    admitted.map_err(|error| Error::storage("open", data, &error))?;
-    tenant.equip(inherited(), &home);
-    tenant.clone().install().map_err(|error| {
-        Error::new(Code::Usage, format!("cannot act as the user `{}`: {error}", tenant.name))
+    let granted = run_as.grant_access(data, &home, &["workspaces", "python", "tasks"]);
+    granted.map_err(|error| Error::storage("open", data, &error))?;
+    run_as.set_environment(inherited(), &home);
+    run_as.clone().install().map_err(|error| {
+        Error::new(Code::Usage, format!("cannot act as the user `{}`: {error}", run_as.name))
             .with_help("giving this worker the capabilities CAP_SETUID and CAP_SETGID")
     })?;
-    Ok(Some(tenant))
+    Ok(Some(run_as))
 }
 
-/// Tasks get a clean environment: nothing of the daemon's but what each program expects.
+/// Tasks get a clean environment, with only those variables of the daemon that programs expect.
 fn inherited() -> Vec<(OsString, OsString)> {
     const INHERITED: [&str; 25] = [
         "PATH",
@@ -415,23 +422,23 @@ fn inherited() -> Vec<(OsString, OsString)> {
     variables(INHERITED)
 }
 
-/// Variables of this process, those that it has.
+/// The values of those of `names` that are set in this process.
 fn variables<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<(OsString, OsString)> {
     let found = names.into_iter().map(|name| (OsString::from(name), std::env::var_os(name)));
     found.filter_map(|(name, value)| Some((name, value?))).collect()
 }
 
-fn config(data: &Path, gpus: Vec<String>, tenant: Option<RunAs>) -> Result<Config, Error> {
+fn config(data: &Path, gpus: Vec<String>, run_as: Option<RunAs>) -> Result<Config, Error> {
     let tasks = data.join("work");
     make(&tasks)?;
-    let environment = match &tenant {
-        Some(tenant) => tenant.environment.clone(),
+    let environment = match &run_as {
+        Some(run_as) => run_as.environment.clone(),
         None => inherited(),
     };
-    let on_disconnect = OnDisconnect::Keep { socket: data.join(SOCKET), wait: KEPT_FOR };
-    // A step that asks for no gpu sees none, so that nobody's gpu is shared by accident.
+    let on_disconnect = OnDisconnect::Keep { socket: data.join(SOCKET), wait: ADOPTION_TIMEOUT };
+    // A step that asks for no GPU sees none, so that nobody's GPU is shared by accident.
     let for_others = (!gpus.is_empty()).then(String::new);
-    let gpus = Offered { names: gpus, for_others };
+    let gpus = GpuOffer { names: gpus, for_others };
     Ok(Config { environment, on_disconnect, gpus, ..Config::in_place(data.to_owned(), tasks) })
 }
 
@@ -441,7 +448,7 @@ pub fn end_tasks(data: &Path) -> Result<(), Error> {
     let _lock = lock(data)?;
     let records = data.join(records::FILE);
     let left = Leftovers::read(&records).map_err(|e| Error::storage("read", &records, &e))?;
-    let keep = OnDisconnect::Keep { socket: data.join(SOCKET), wait: KEPT_FOR };
+    let keep = OnDisconnect::Keep { socket: data.join(SOCKET), wait: ADOPTION_TIMEOUT };
     let Some(mark) = left.mark().cloned() else { return Ok(()) };
     let found = Supervisor::find(mark, 0, &keep).and_then(|found| found.listen(|_| ()));
     match found {
@@ -453,7 +460,7 @@ pub fn end_tasks(data: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// The data directory by its full name, closed to others.
+/// Creates the data directory, private to this user, and returns its canonical path.
 fn prepare(data: &Path) -> Result<PathBuf, Error> {
     make(data)?;
     ignore_if_empty(data).map_err(|error| Error::storage("write into", data, &error))?;
@@ -465,7 +472,7 @@ fn make(directory: &Path) -> Result<(), Error> {
     made.map_err(|error| Error::storage("make", directory, &error))
 }
 
-/// Held for life: two daemons must not share one identity.
+/// Held until the process exits: two daemons must not share one identity.
 fn lock(data: &Path) -> Result<File, Error> {
     let path = data.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
@@ -488,7 +495,7 @@ fn cpus() -> u32 {
     std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(1))
 }
 
-/// A failure to hand an event to the daemon's loop means that it has ended.
-fn tell(events: &Sender<Event>, event: Event) -> io::Result<()> {
+/// Fails only if the daemon's loop has ended.
+fn send_event(events: &Sender<Event>, event: Event) -> io::Result<()> {
     events.send(event).map_err(|_| io::ErrorKind::BrokenPipe.into())
 }

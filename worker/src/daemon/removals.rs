@@ -1,4 +1,4 @@
-//! The removal of what runs have left here, once a coordinator has removed these runs.
+//! Purges the local data of runs that a coordinator has removed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,39 +12,39 @@ use dagmar_proto::v1;
 use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
 use tokio::sync::oneshot;
 
-use super::link::{Join, MESSAGE_BYTES_MAX};
-use super::{Event, tell};
+use super::lease_stream::{JoinConfig, MESSAGE_BYTES_MAX};
+use super::{Event, send_event};
 use crate::logs::segments::Segments;
 
-/// The pause before another try, if something had to stay. A coordinator tells what is new.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The delay before retrying an incomplete purge. New removals are announced by the coordinator.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The removals of one coordinator, which remembers those that this worker has followed.
+/// The removals of one coordinator, which tracks which of them this worker has applied.
 pub struct Removals {
     service: WorkerServiceClient<Connection>,
     worker: WorkerId,
     segments: Arc<Segments>,
     events: Sender<Event>,
-    /// The number of the last one that this process has followed.
+    /// The number of the last removal that this process has applied.
     done: u64,
-    /// The last try after which something is left to do.
+    /// The time of the last attempt, if it was incomplete.
     failed: Option<Instant>,
 }
 
 impl Removals {
-    pub fn of(connection: &Connection, join: &Join, events: Sender<Event>) -> Removals {
+    pub fn of(connection: &Connection, join: &JoinConfig, events: Sender<Event>) -> Removals {
         let service = WorkerServiceClient::new(connection.clone());
         let service = service.max_decoding_message_size(MESSAGE_BYTES_MAX);
         let (worker, segments) = (join.worker, join.segments.clone());
         Removals { service, worker, segments, events, done: 0, failed: None }
     }
 
-    /// Whether it is time for another try.
+    /// Whether a retry is due.
     pub fn are_due(&self) -> bool {
-        self.failed.is_some_and(|at| at.elapsed() >= PAUSE)
+        self.failed.is_some_and(|at| at.elapsed() >= RETRY_DELAY)
     }
 
-    /// Follows all removals that are new to this worker.
+    /// Applies all removals that are new to this worker.
     pub async fn follow(&mut self) {
         let is_done = self.follow_all().await.unwrap_or_else(|error| {
             tracing::debug!("what removed runs have left stays here: {error}; tries again");
@@ -53,7 +53,7 @@ impl Removals {
         self.failed = (!is_done).then(Instant::now);
     }
 
-    /// Returns false if something had to stay for now.
+    /// Returns false if some data could not be removed yet.
     async fn follow_all(&mut self) -> Result<bool, Error> {
         loop {
             let request = v1::FindRemovalRequest {
@@ -77,11 +77,12 @@ impl Removals {
         }
     }
 
-    /// Removes all but output. Returns false if some of it has to stay for now.
+    /// Removes everything except log output. Returns false if some data could not be removed yet.
     async fn forget(&self, blobs: Vec<Digest>) -> bool {
         let (answer, gone) = oneshot::channel();
         // Without an answer this daemon ends, and the next one asks again.
-        tell(&self.events, Event::Removed(blobs, answer)).is_ok() && gone.await.unwrap_or(false)
+        send_event(&self.events, Event::Removed(blobs, answer)).is_ok()
+            && gone.await.unwrap_or(false)
     }
 }
 

@@ -1,11 +1,11 @@
-//! The end of a worker that a scheduler has started for a while: when it idles, or is old enough.
+//! Retirement of an ephemeral worker, after an idle timeout or at the end of its lifetime.
 
 use dagmar_common::time::{BootTime, Span};
 
-/// When a worker ends by itself.
+/// Decides when a worker exits on its own.
 #[derive(Clone, Copy, Debug)]
 pub struct Retirement {
-    idle_for_most: Option<Span>,
+    idle_timeout: Option<Span>,
     /// The end of its lifetime.
     until: Option<BootTime>,
     idle_since: BootTime,
@@ -13,43 +13,44 @@ pub struct Retirement {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum RetirementAction {
     Work,
-    /// Take no more steps from now on. Told once.
+    /// Stop accepting steps. Returned only once.
     Retire,
     /// Nothing is left to do.
     End,
 }
 
 impl Retirement {
-    pub fn new(now: BootTime, idle_for_most: Option<Span>, lifetime: Option<Span>) -> Self {
+    pub fn new(now: BootTime, idle_timeout: Option<Span>, lifetime: Option<Span>) -> Self {
         let until = lifetime.map(|lifetime| now + lifetime);
-        Retirement { idle_for_most, until, idle_since: now, is_retired: false }
+        Retirement { idle_timeout, until, idle_since: now, is_retired: false }
     }
 
-    /// Ends the lifetime now. False if the worker has none and is there to stay.
+    /// Ends the lifetime now. Returns false for a permanent worker.
     pub fn leave(&mut self, now: BootTime) -> bool {
-        let is_there_to_stay = self.idle_for_most.is_none() && self.until.is_none();
-        if !is_there_to_stay {
+        let is_permanent = self.idle_timeout.is_none() && self.until.is_none();
+        if !is_permanent {
             self.until = Some(now);
         }
-        !is_there_to_stay
+        !is_permanent
     }
 
-    pub fn duty(&mut self, now: BootTime, is_idle: bool) -> Duty {
+    pub fn next_action(&mut self, now: BootTime, is_idle: bool) -> RetirementAction {
         if !is_idle {
             self.idle_since = now;
         }
         let is_old = self.until.is_some_and(|until| now >= until);
-        let is_bored = self.idle_for_most.is_some_and(|most| now >= self.idle_since + most);
+        let is_idle_too_long =
+            self.idle_timeout.is_some_and(|timeout| now >= self.idle_since + timeout);
         match (is_idle, is_old) {
-            (true, true) => Duty::End,
-            (true, false) if is_bored => Duty::End,
+            (true, true) => RetirementAction::End,
+            (true, false) if is_idle_too_long => RetirementAction::End,
             (false, true) if !self.is_retired => {
                 self.is_retired = true;
-                Duty::Retire
+                RetirementAction::Retire
             }
-            _ => Duty::Work,
+            _ => RetirementAction::Work,
         }
     }
 }
@@ -63,13 +64,14 @@ mod tests {
         let second = |second: u64| BootTime(0) + Span::from_secs(second);
         let mut retirement =
             Retirement::new(second(0), idle.map(Span::from_secs), lifetime.map(Span::from_secs));
-        let duty = |(at, has_work): (u64, char)| match retirement.duty(second(at), has_work != 'x')
+        let next_action = |(at, has_work): (u64, char)| match retirement
+            .next_action(second(at), has_work != 'x')
         {
-            Duty::Work => 'w',
-            Duty::Retire => 'r',
-            Duty::End => 'e',
+            RetirementAction::Work => 'w',
+            RetirementAction::Retire => 'r',
+            RetirementAction::End => 'e',
         };
-        (0..).zip(work.chars()).map(duty).collect()
+        (0..).zip(work.chars()).map(next_action).collect()
     }
 
     #[test]
@@ -80,7 +82,7 @@ mod tests {
         assert_eq!(duties(Some(9), Some(2), "---"), "wwe");
         let mut for_a_while = Retirement::new(BootTime(0), Some(Span::from_secs(9)), None);
         assert!(for_a_while.leave(BootTime(1)));
-        assert_eq!(for_a_while.duty(BootTime(1), false), Duty::Retire);
+        assert_eq!(for_a_while.next_action(BootTime(1), false), RetirementAction::Retire);
         assert!(!Retirement::new(BootTime(0), None, None).leave(BootTime(1)));
     }
 }

@@ -1,4 +1,4 @@
-//! The gpus of this worker: each belongs to one trial at a time.
+//! The GPUs of this worker: each belongs to one trial at a time.
 
 use std::collections::BTreeMap;
 
@@ -7,30 +7,30 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::Start;
 use dagmar_supervisor::packed::Packed;
 
-use crate::offer::VISIBLE_GPUS;
+use crate::resources::VISIBLE_GPUS;
 
-/// The gpus that tasks may use.
+/// The GPUs that tasks may use.
 #[derive(Clone, Debug, Default)]
-pub struct Offered {
+pub struct GpuOffer {
     /// Names as `CUDA_VISIBLE_DEVICES` takes them.
     pub names: Vec<String>,
-    /// The value of that variable for tasks that ask for no gpu; None: not set.
+    /// The value of that variable for tasks that ask for no GPU; None: not set.
     pub for_others: Option<String>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Gpus {
-    offered: Offered,
+    offered: GpuOffer,
     holders: BTreeMap<Fence, Vec<String>>,
 }
 
 impl Gpus {
-    pub fn new(offered: Offered) -> Self {
+    pub fn new(offered: GpuOffer) -> Self {
         Gpus { offered, holders: BTreeMap::new() }
     }
 
-    /// Gives a trial the gpus that its task asks for. False if fewer are free: a process that was
-    /// told to stop may hold one for a moment longer than its lease.
+    /// Allocates the GPUs that a task requests. Returns false if too few are free: a stopping
+    /// process may hold one slightly longer than its lease.
     pub fn take(&mut self, fence: Fence, task: &Task) -> bool {
         let count = usize::try_from(amount_of(&task.placement.amounts, GPUS)).unwrap_or(usize::MAX);
         let is_taken = |name: &&String| self.holders.values().flatten().any(|held| held == *name);
@@ -43,7 +43,7 @@ impl Gpus {
         is_enough
     }
 
-    /// Notes the gpus of a trial that an earlier daemon started.
+    /// Records the GPUs of a trial that an earlier daemon started.
     pub fn restore(&mut self, fence: Fence, names: Vec<String>) {
         if !names.is_empty() {
             self.holders.insert(fence, names);
@@ -58,7 +58,7 @@ impl Gpus {
         self.holders.get(&fence).map_or(&[], Vec::as_slice)
     }
 
-    /// Adds the variable that names the gpus of a trial, unless its step sets that variable.
+    /// Adds the variable that names the GPUs of a trial, unless its step sets that variable.
     pub fn add_variable(&self, start: &Start, additions: &mut Packed) {
         let is_set = |(name, _): &(String, String)| name == VISIBLE_GPUS;
         if let Some(gpus) = self.visible_to(start.fence)
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn each_gpu_belongs_to_one_trial() {
         let names = ["0", "1", "2"].map(str::to_owned).to_vec();
-        let mut gpus = Gpus::new(Offered { names, for_others: Some(String::new()) });
+        let mut gpus = Gpus::new(GpuOffer { names, for_others: Some(String::new()) });
         let take = |gpus: &mut Gpus, fence, count| {
             let mut task = (*testing::start(fence, "true").task).clone();
             task.placement.amounts = vec![(GPUS.to_owned(), count)];

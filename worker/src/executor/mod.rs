@@ -4,15 +4,15 @@
 //! delivers cancellation, and captures and masks the output. An [`Executor`] only decides which
 //! process that is, so these guarantees hold for all of them.
 
+mod command_line;
 pub mod gpus;
-mod kept;
-mod kills;
-mod listen;
+mod journal;
+mod listener;
+mod oom;
 pub(crate) mod plugin;
 pub mod process;
 mod trials;
 mod unread;
-mod words;
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ pub struct TaskLaunch<'a> {
     pub task: &'a Task,
     /// The project, or the trial's copy of it.
     pub project: &'a Path,
-    /// The folder of the Python package `dagmar`.
+    /// The directory of the Python package `dagmar`.
     pub library: &'a Path,
 }
 
@@ -42,7 +42,7 @@ pub trait Executor {
     /// The program and arguments that are put in front of the command.
     ///
     /// This is called on the agent's thread and must not block. Slow work belongs in the launcher,
-    /// which passes on output, exit code and SIGTERM for as long as the command runs.
+    /// which forwards output, exit code and SIGTERM for as long as the command runs.
     fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String>;
 
     /// Whether the supervisor sees every process of the task. Only then can the task be forked from

@@ -14,9 +14,9 @@ use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
 use serde_json::{Value as Json, json};
 
 use super::{Executor, NOT_STARTED, TaskLaunch};
+use crate::run_as;
 use crate::stages::directory_of;
 use crate::task::variables;
-use crate::tenant;
 
 /// The first argument that makes this program the launcher.
 pub const ARGUMENT: &str = "__executor";
@@ -55,11 +55,11 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     params["step"] = env::var("DAGMAR_STEP")?.into();
     let call = PluginCall { plugin: &plugin, operation: PluginOperation::PrepareCommand, params };
     // In the process group of the step, so that a cancellation reaches the plugin too.
-    let result = call.send(|program| tenant::command(program))?;
+    let result = call.send(|program| run_as::command(program))?;
     let words = strings(&result["command"]).unwrap_or_default();
     let [program, rest @ ..] = &words[..] else {
         return Err(call.invalid_result("a list of strings in `result.command`").into());
     };
-    let error = tenant::command(program).args(rest).exec();
+    let error = run_as::command(program).args(rest).exec();
     Err(format!("`{program}`, which `{}` chose, cannot be run: {error}", plugin.program()).into())
 }

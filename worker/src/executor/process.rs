@@ -18,7 +18,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Outcome, Start};
 use dagmar_common::limits::LOG_BYTES_MAX;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_supervisor::bounds::NEVER;
+use dagmar_supervisor::limits::NEVER;
 use dagmar_supervisor::packed::Packed;
 use dagmar_supervisor::protocol::{Cause, Request, RequestBatch, Spawn};
 use rustix::io::Errno;
@@ -26,45 +26,45 @@ use tracing::{debug, warn};
 
 pub(super) use adopt::restored;
 pub use config::Config;
-use refusal::NotAsked;
+use refusal::StartRefusal;
 
+use super::command_line::{CommandLine, command_line};
 use super::gpus::Gpus;
-use super::kept::{self, Kept};
-use super::listen::Listener;
+use super::journal::{self, Journal};
+use super::listener::Listener;
 use super::trials::{Report, Running, Shared, Trials};
 use super::unread;
-use super::words::{Words, command_line};
 use crate::logs::segments::Segments;
 use crate::mutexes;
 use crate::records::{self, Leftovers, OpenTrial, RecordedTrial, Records, naming};
+use crate::run_as;
 use crate::stages::{Ended, Workspace, directory_of, objects_of};
 use crate::supervisor::{Mark, Supervisor};
 use crate::task::environment::Prepared;
 use crate::task::python::Python;
-use crate::task::vault::Vaults;
-use crate::task::warm::Cold;
+use crate::task::secret_cache::SecretCaches;
+use crate::task::warm::ColdSteps;
 use crate::task::{exports, outputs, secrets};
-use crate::tenant;
 
 /// A running executor. When it is dropped, [`OnDisconnect`] decides about its processes.
 pub struct Processes {
     pub(crate) supervisor: Supervisor,
     shared: Arc<Shared>,
     directory: Packed,
-    /// The same as a path.
+    /// `directory` as a path.
     project: PathBuf,
     python: Python,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
-    vaults: Arc<Vaults>,
+    secret_caches: Arc<SecretCaches>,
     workspaces: PathBuf,
     mutexes: Option<PathBuf>,
     terminal: Option<PathBuf>,
     grace_us: u64,
     outlives: bool,
     left: BTreeMap<Fence, OpenTrial>,
-    /// Trials of an earlier daemon that go on.
-    going: BTreeMap<Fence, Cause>,
+    /// Trials adopted from an earlier daemon.
+    adopted: BTreeMap<Fence, Cause>,
     follows_crash: bool,
     /// The supervisor was started by an earlier daemon.
     is_adopted: bool,
@@ -78,29 +78,29 @@ pub fn sweep(root: &Path) -> io::Result<usize> {
 
 impl Processes {
     /// Kills the processes of an earlier daemon and starts a supervisor, which never runs trials
-    /// of more than `cpu_millis` at once. `tell` is called with batches of reports, on a thread of
+    /// of more than `cpu_millis` at once. `report` is called with batches of reports, on a thread of
     /// its own.
     pub fn start(
         config: &Config,
         cpu_millis: u32,
-        tell: impl FnMut(Vec<Report>) + Send + 'static,
+        report: impl FnMut(Vec<Report>) + Send + 'static,
     ) -> io::Result<Self> {
         let logs = Arc::new(Segments::open(&config.root.join("logs"))?);
-        Processes::after(logs, config, cpu_millis, tell)
+        Processes::with_logs(logs, config, cpu_millis, report)
     }
 
-    /// Does the same after the death of a supervisor, and goes on with its logs, so that readers
+    /// Like [`start`](Self::start), but reuses the logs of a supervisor that died, so that readers
     /// of output are not interrupted.
-    pub fn after(
+    pub fn with_logs(
         logs: Arc<Segments>,
         config: &Config,
         cpu_millis: u32,
-        mut tell: impl FnMut(Vec<Report>) + Send + 'static,
+        mut report: impl FnMut(Vec<Report>) + Send + 'static,
     ) -> io::Result<Self> {
-        let journal = config.root.join(kept::FILE);
+        let journal = config.root.join(journal::FILE);
         let begun = config.root.join(records::FILE);
         unread::wait_for_writer(&config.root);
-        let starts = kept::read(&journal).map_err(naming(&journal))?;
+        let starts = journal::read(&journal).map_err(naming(&journal))?;
         let mut left = Leftovers::read(&begun).map_err(naming(&begun))?;
         let killed = left.sweep();
         if killed > 0 {
@@ -114,10 +114,10 @@ impl Processes {
             environments: config.environments(&python, &mut hello),
             records: Records::create(&begun, &mark, left.open.clone()).map_err(naming(&begun))?,
             gpus: Gpus::new(config.gpus.clone()),
-            kept: Kept::create(&journal, BTreeMap::new()).map_err(naming(&journal))?,
-            unsure: BTreeSet::new(),
+            journal: Journal::create(&journal, BTreeMap::new()).map_err(naming(&journal))?,
+            unconfirmed: BTreeSet::new(),
             workspaces: HashMap::new(),
-            cold: Cold::default(),
+            cold: ColdSteps::default(),
             ended: HashMap::new(),
             waiting: RequestBatch::default(),
             lost: false,
@@ -130,7 +130,7 @@ impl Processes {
             Supervisor::start(program, mark, cpu_millis, on_disconnect, move |notice| {
                 let reports = listener.take(notice);
                 if !reports.is_empty() {
-                    tell(reports);
+                    report(reports);
                 }
             })?;
         if !config.outlives() {
@@ -147,7 +147,7 @@ impl Processes {
         supervisor: Supervisor,
         shared: Arc<Shared>,
         left: BTreeMap<Fence, OpenTrial>,
-        going: BTreeMap<Fence, Cause>,
+        adopted: BTreeMap<Fence, Cause>,
     ) -> io::Result<Self> {
         let mut directory = Packed::new();
         if !directory.push(config.directory.as_os_str().as_bytes()) {
@@ -162,14 +162,14 @@ impl Processes {
             project,
             python,
             environment: config.for_secrets(),
-            vaults: config.vaults.clone(),
+            secret_caches: config.secret_caches.clone(),
             workspaces: config.workspaces.clone(),
             mutexes: config.mutexes.clone(),
             terminal: config.terminal.clone(),
             grace_us: config.grace.0,
             outlives: config.outlives(),
             left,
-            going,
+            adopted,
             is_adopted: false,
             follows_crash: false,
         })
@@ -181,18 +181,17 @@ impl Processes {
         self.follows_crash
     }
 
-    /// Takes the trials that an earlier daemon was asked to run, and that the leader has not
-    /// answered for.
-    pub fn take_left(&mut self) -> BTreeMap<Fence, OpenTrial> {
+    /// Takes the trials that an earlier daemon requested and the leader has not acknowledged.
+    pub fn take_leftovers(&mut self) -> BTreeMap<Fence, OpenTrial> {
         std::mem::take(&mut self.left)
     }
 
-    /// Deletes the records of trials whose ends were answered.
+    /// Deletes the records of trials whose outcomes were acknowledged.
     pub fn forget(&self, fences: &[Fence]) {
         let mut trials = self.shared.trials();
         for fence in fences {
             trials.records.ended(*fence);
-            trials.kept.end(*fence);
+            trials.journal.end(*fence);
         }
         if self.outlives {
             let mut batch = RequestBatch::default();
@@ -201,7 +200,7 @@ impl Processes {
         }
     }
 
-    /// Writes the files about trials anew, without ended ones. `is_idle`: there is no other.
+    /// Compacts the trial files, dropping ended trials. `is_idle` means that the agent has none.
     pub fn clean(&self, is_idle: bool) -> io::Result<()> {
         self.shared.trials().clean(is_idle)
     }
@@ -211,7 +210,7 @@ impl Processes {
     }
 
     /// Gives a trial its workspace, right before [`run`](Self::run) starts it there.
-    pub fn place(&self, fence: Fence, workspace: Workspace) {
+    pub fn assign_workspace(&self, fence: Fence, workspace: Workspace) {
         self.shared.trials().workspaces.insert(fence, workspace);
     }
 
@@ -220,8 +219,8 @@ impl Processes {
         self.shared.trials().ended.remove(&fence)
     }
 
-    /// Records an outcome whose files are stored, before the agent hears of it. Only then the files
-    /// of the trial may go: a daemon that is killed before has to publish it again.
+    /// Records the outcome of a published trial before the agent sees it. Only then may the trial's
+    /// files be deleted: a daemon killed earlier has to publish it again.
     pub fn record(&self, outcome: &Outcome, ended: Ended) {
         let records = &mut self.shared.trials().records;
         records.finished(outcome);
@@ -231,7 +230,7 @@ impl Processes {
         outputs::remove(&ended.output, true);
     }
 
-    /// Starts trials. Returns reports for those that could not begin; the others are reported by
+    /// Starts trials. Returns reports for those that could not start; the others are reported by
     /// the listener.
     pub fn run(&self, starts: &[Start]) -> Vec<Report> {
         let mut reports = Vec::new();
@@ -240,7 +239,7 @@ impl Processes {
         let mut asked = Vec::with_capacity(starts.len());
         for start in starts {
             let fence = start.fence;
-            match self.ask(&mut trials, start, &mut spawns) {
+            match self.request_spawn(&mut trials, start, &mut spawns) {
                 Ok(()) => asked.push(fence),
                 Err(refusal) => {
                     trials.gpus.release(fence);
@@ -249,11 +248,11 @@ impl Processes {
             }
         }
         let spawns_asked = asked.len();
-        let is_careful = starts.iter().any(|start| !start.task.care.is_none());
+        let needs_fsync = starts.iter().any(|start| !start.task.care.is_none());
         let segment = self.shared.logs.current();
-        let kept = trials.keep(starts, segment);
-        let recorded = trials.records.write().and_then(|()| trials.records.sync(is_careful));
-        if let Err(error) = kept.and(recorded) {
+        let journaled = trials.journal_starts(starts, segment);
+        let recorded = trials.records.write().and_then(|()| trials.records.sync(needs_fsync));
+        if let Err(error) = journaled.and(recorded) {
             // Lease rule L10: without a start record no start.
             let reason = format!("cannot record the start of steps: {error}");
             for fence in asked {
@@ -277,34 +276,34 @@ impl Processes {
         reports
     }
 
-    fn ask(
+    fn request_spawn(
         &self,
         trials: &mut Trials,
         start: &Start,
         spawns: &mut RequestBatch,
-    ) -> Result<(), NotAsked> {
+    ) -> Result<(), StartRefusal> {
         let fence = start.fence;
         let workspace = trials.workspaces.remove(&fence);
         let Function::Process(command) = &start.task.function else {
             warn!("trial {fence} is no process; returned");
-            return Err(NotAsked::Returned(None));
+            return Err(StartRefusal::Returned(None));
         };
         if trials.lost || trials.running.contains_key(&fence) {
-            return Err(NotAsked::Returned(None));
+            return Err(StartRefusal::Returned(None));
         }
         let project = self.base(workspace.as_ref());
         let words = self.words(start, command, workspace.as_ref())?;
-        let (places, vault) = ([project, &self.project], self.vaults.of(start));
-        let secrets = secrets::look_up(&start.task, &self.environment, &vault, places)
-            .map_err(|why| NotAsked::never(fence, &why, Errno::NOKEY))?;
+        let (places, secret_cache) = ([project, &self.project], self.secret_caches.of(start));
+        let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, places)
+            .map_err(|why| StartRefusal::never(fence, &why, Errno::NOKEY))?;
         if !trials.gpus.take(fence, &start.task) {
-            return Err(NotAsked::Returned(None));
+            return Err(StartRefusal::Returned(None));
         }
         let lock = self.lock_of(start)?;
         let own = &words.variables(&start.task, &self.environment, &secrets.variables);
         let waiting = &mut trials.waiting;
-        let prepared = trials.environments.prepare(start, words.tells_exports, own, waiting);
-        let prepared = prepared.map_err(|error| NotAsked::without_parameters(fence, &error))?;
+        let prepared = trials.environments.prepare(start, words.collects_exports, own, waiting);
+        let prepared = prepared.map_err(|error| StartRefusal::without_parameters(fence, &error))?;
         let Prepared { key, number, mut additions, output } = prepared;
         trials.gpus.add_variable(start, &mut additions);
         let place = (project, workspace.is_some());
@@ -330,7 +329,7 @@ impl Processes {
         let running = Running {
             key,
             output,
-            given: words.tells_exports.then(|| start.scope.clone()),
+            given: words.collects_exports.then(|| start.scope.clone()),
             returns: start.task.returns.clone(),
             masks: secrets.masks(),
             kinds: Arc::clone(&start.kinds),
@@ -351,17 +350,17 @@ impl Processes {
         start: &Start,
         line: &TaskCommand,
         workspace: Option<&Workspace>,
-    ) -> Result<Words, NotAsked> {
+    ) -> Result<CommandLine, StartRefusal> {
         let (task, project, terminal) = (&start.task, self.base(workspace), &self.terminal);
         let inspected = workspace.map(Workspace::python);
         let words = inspected.unwrap_or_else(|| self.python.environment(task)).and_then(|found| {
             let python = (&self.python, found);
-            tenant::act(|| command_line(line, task, python, project, terminal.as_deref()))
+            run_as::impersonate(|| command_line(line, task, python, project, terminal.as_deref()))
         });
-        words.map_err(|why| NotAsked::never(start.fence, &why, Errno::INVAL))
+        words.map_err(|why| StartRefusal::never(start.fence, &why, Errno::INVAL))
     }
 
-    /// The working directory of a trial; None if that is the one of all tasks.
+    /// The working directory of a trial; None for the default one.
     fn working_dir_of(&self, start: &Start, workspace: Option<&Workspace>) -> Option<Packed> {
         if workspace.is_none() && start.task.surroundings.working_dir.is_none() {
             return None;
@@ -369,7 +368,7 @@ impl Processes {
         let base = self.base(workspace);
         let path = match start.task.surroundings.container {
             None => directory_of(&start.task, base),
-            // The working directory exists only there.
+            // The working directory exists only inside the container.
             Some(_) => base.to_owned(),
         };
         let mut directory = Packed::new();
@@ -381,18 +380,18 @@ impl Processes {
         workspace.map_or(&self.project, Workspace::path)
     }
 
-    /// Whether files are looked at when the trial ends.
+    /// Whether the trial goes through the publishing stage when it ends.
     fn publishes(
         &self,
         start: &Start,
         workspace: Option<&Workspace>,
         output: &Path,
-    ) -> Result<bool, NotAsked> {
+    ) -> Result<bool, StartRefusal> {
         if !start.task.catalog.put.is_empty() {
-            // Beside this file an exit that nobody read is no outcome: its files are not stored
-            // yet.
+            // While this file exists, an unread exit is not an outcome: the artifacts are not
+            // stored.
             exports::create_anew(output)
-                .map_err(|error| NotAsked::unwritten("the outputs", &error))?;
+                .map_err(|error| StartRefusal::unwritten("the outputs", &error))?;
             return Ok(true);
         }
         let gets_objects = start.task.catalog.get.iter().any(|pattern| is_object(pattern));
@@ -401,20 +400,20 @@ impl Processes {
     }
 
     /// The lock that the supervisor must hold for a trial with a mutex: its file and its holder.
-    fn lock_of(&self, start: &Start) -> Result<Option<Packed>, NotAsked> {
+    fn lock_of(&self, start: &Start) -> Result<Option<Packed>, StartRefusal> {
         let (Some(directory), Some(name)) = (&self.mutexes, &start.task.mutex) else {
             return Ok(None);
         };
-        let unwritten = |error| NotAsked::unwritten("the mutexes", &error);
+        let unwritten = |error| StartRefusal::unwritten("the mutexes", &error);
         let file = mutexes::file(directory, name).map_err(unwritten)?;
         let holder = format!("{}/{}", start.name.run_id, start.name.path);
         let mut lock = Packed::new();
-        let is_whole = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());
-        if is_whole { Ok(Some(lock)) } else { Err(unwritten(io::ErrorKind::InvalidInput.into())) }
+        let is_valid = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());
+        if is_valid { Ok(Some(lock)) } else { Err(unwritten(io::ErrorKind::InvalidInput.into())) }
     }
 
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
-    /// returned if they never began.
+    /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
         let mut batch = RequestBatch::default();
         debug!(trials = fences.len(), "the supervisor is asked to stop");
@@ -435,7 +434,7 @@ impl Processes {
         self.send(&batch);
     }
 
-    /// Takes trials back that have not begun.
+    /// Recalls trials that have not started.
     pub fn recall(&self, fences: &[Fence]) {
         let mut batch = RequestBatch::default();
         fences.iter().for_each(|fence| batch.push(&Request::Recall { fence: fence.0 }));
@@ -452,7 +451,7 @@ impl Processes {
     /// Writes the tasks' output so far to disk; called by a timer.
     pub fn checkpoint(&self) {
         self.shared.logs.checkpoint();
-        self.shared.kills.look(Instant::now());
+        self.shared.kills.sample(Instant::now());
     }
 
     /// Stops all tasks and the supervisor, and waits for their end.

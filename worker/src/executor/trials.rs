@@ -15,13 +15,13 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::RequestBatch;
 
 use super::gpus::Gpus;
-use super::kept::{Kept, KeptStart};
-use super::kills::Kills;
+use super::journal::{Journal, JournalEntry};
+use super::oom::OomKills;
 use crate::logs::segments::Segments;
 use crate::records::Records;
 use crate::stages::{Ended, Workspace};
 use crate::task::environment::{Environments, ScopeKey};
-use crate::task::warm::{Cold, Step};
+use crate::task::warm::{ColdSteps, Step};
 use crate::virtual_environment::VirtualEnvironment;
 
 /// A report of the executor on one of its trials.
@@ -51,7 +51,7 @@ pub enum Report {
 pub(super) struct Shared {
     trials: Mutex<Trials>,
     pub(super) logs: Arc<Segments>,
-    pub(super) kills: Kills,
+    pub(super) kills: OomKills,
 }
 
 pub(super) struct Trials {
@@ -59,15 +59,15 @@ pub(super) struct Trials {
     pub(super) environments: Environments,
     pub(super) records: Records,
     /// The journal for the next daemon.
-    pub(super) kept: Kept,
+    pub(super) journal: Journal,
     pub(super) gpus: Gpus,
     /// Trials of an earlier daemon that may never have reached the supervisor.
-    pub(super) unsure: BTreeSet<Fence>,
+    pub(super) unconfirmed: BTreeSet<Fence>,
     /// The workspaces of trials that are about to start.
     pub(super) workspaces: HashMap<Fence, Workspace>,
     /// Trials whose process has ended, and whose files are still to be stored.
     pub(super) ended: HashMap<Fence, Ended>,
-    pub(super) cold: Cold,
+    pub(super) cold: ColdSteps,
     /// Requests that are sent together with the next spawns.
     pub(super) waiting: RequestBatch,
     /// The supervisor is gone.
@@ -80,10 +80,10 @@ pub(super) struct Running {
     pub(super) output: PathBuf,
     /// The parameters given to a script whose exports are collected; None for other commands.
     pub(super) given: Option<Scope>,
-    /// The values that the task promises.
+    /// The values that the task declares it returns.
     pub(super) returns: Vec<Return>,
     pub(super) kinds: Arc<ParameterKinds>,
-    /// Masks the secrets in what the task hands on.
+    /// Masks the secrets in what the task publishes.
     pub(super) masks: Option<Masks>,
     /// The name of the program, for messages.
     pub(super) program: String,
@@ -94,7 +94,7 @@ pub(super) struct Running {
     pub(super) began: Option<WallTime>,
     /// The task, and the directory in which it runs.
     pub(super) place: (Arc<Task>, PathBuf),
-    /// Whether the trial hands on files, or has a workspace.
+    /// Whether the trial publishes files, or has a workspace.
     pub(super) publishes: bool,
     /// Removed with this value, however the trial ends.
     pub(super) workspace: Option<Workspace>,
@@ -102,7 +102,7 @@ pub(super) struct Running {
 
 impl Shared {
     pub(super) fn new(trials: Trials, logs: Arc<Segments>) -> Arc<Self> {
-        Arc::new(Shared { trials: Mutex::new(trials), logs, kills: Kills::of_this_machine() })
+        Arc::new(Shared { trials: Mutex::new(trials), logs, kills: OomKills::of_this_machine() })
     }
 
     pub(super) fn trials(&self) -> MutexGuard<'_, Trials> {
@@ -119,26 +119,26 @@ impl Trials {
         self.gpus.release(fence);
         // A trial with files is needed until its outcome is recorded.
         if !running.publishes {
-            self.kept.end(fence);
+            self.journal.end(fence);
         }
         Some(running)
     }
 
-    /// Removes everything from the files about trials that is about ended ones.
+    /// Drops ended trials from the parameter files, the records and the journal.
     pub(super) fn clean(&mut self, is_idle: bool) -> io::Result<()> {
         let is_idle = is_idle && self.running.is_empty() && self.ended.is_empty();
         self.environments.clean(is_idle, &mut self.waiting)?;
         self.records.clean()?;
-        self.kept.clean()
+        self.journal.clean()
     }
 
-    /// Notes trials for the next daemon.
-    pub(super) fn keep(&mut self, starts: &[Start], segment: u32) -> io::Result<()> {
+    /// Records trials for the next daemon.
+    pub(super) fn journal_starts(&mut self, starts: &[Start], segment: u32) -> io::Result<()> {
         let all = starts.iter().map(|start| {
             let gpus = self.gpus.of(start.fence).to_vec();
-            KeptStart { start: start.clone(), segment, gpus }
+            JournalEntry { start: start.clone(), segment, gpus }
         });
-        self.kept.add(all.collect())
+        self.journal.add(all.collect())
     }
 }
 

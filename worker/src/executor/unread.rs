@@ -1,4 +1,4 @@
-//! Ends of tasks that an earlier daemon did not read: its supervisor left them in a file.
+//! Recovers task exits that an earlier daemon did not read, from the file its supervisor left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,8 +10,8 @@ use dagmar_common::ids::Fence;
 use dagmar_supervisor::protocol::{Cause, Event, Exited, Frames, OutputHead, Started};
 use rustix::fs::{FlockOperation, flock};
 
-use super::kept::KeptStart;
-use super::listen::Listener;
+use super::journal::JournalEntry;
+use super::listener::Listener;
 use super::process::{Config, restored};
 use super::trials::{Report, Shared};
 use crate::records::OpenTrial;
@@ -21,13 +21,13 @@ use crate::task::exports;
 /// The name of the file in a worker's directory.
 pub const FILE: &str = "unread";
 
-/// The time that the supervisor of a killed process gets to write its last ends.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(2);
+/// How long the supervisor of a killed daemon gets to write its last events.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Waits until the supervisor of an earlier process has written the file.
 pub fn wait_for_writer(root: &Path) {
     let Ok(file) = File::open(root.join(FILE)) else { return };
-    let give_up_at = Instant::now() + WRITTEN_WITHIN;
+    let give_up_at = Instant::now() + WRITER_TIMEOUT;
     while flock(&file, FlockOperation::NonBlockingLockShared).is_err()
         && Instant::now() < give_up_at
     {
@@ -35,11 +35,11 @@ pub fn wait_for_writer(root: &Path) {
     }
 }
 
-/// Makes outcomes of the ends in the file, so that these trials do not run again. A trial counts if
-/// its events are complete, from its start to its exit, and if it hands on no files.
+/// Turns the exits in the file into outcomes, so that these trials do not run again. A trial is
+/// recovered only if its events are complete from start to exit and it publishes no files.
 pub fn recover(
     config: &Config,
-    starts: &BTreeMap<Fence, KeptStart>,
+    starts: &BTreeMap<Fence, JournalEntry>,
     open: &mut BTreeMap<Fence, OpenTrial>,
     shared: &Arc<Shared>,
     listener: &mut Listener,
@@ -61,10 +61,10 @@ pub fn recover(
         };
         let mut trials = shared.trials();
         let output = trials.environments.output_of(trial.trial.run, *fence);
-        let kept = starts.get(fence);
-        // Outputs can be read only beside the types and parameters of a start message.
-        let is_readable = kept.is_some() || !output.exists() && !exports::file(&output).exists();
-        let running = restored(config, (kept, None), output, None);
+        let entry = starts.get(fence);
+        // Parsing outputs requires the types and parameters of the start message.
+        let is_readable = entry.is_some() || !output.exists() && !exports::file(&output).exists();
+        let running = restored(config, (entry, None), output, None);
         if !began.contains(fence) || !is_readable || running.publishes {
             return false;
         }

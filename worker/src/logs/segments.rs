@@ -1,7 +1,7 @@
 //! Log segments: append-only files that hold the output of many attempts.
 //!
 //! Output gathers in memory until a chunk is full or the attempt has ended, so a small task costs
-//! one chunk in a write that it shares with others. All chunks of one attempt lie in one segment.
+//! one chunk in a write that it shares with others. All chunks of one attempt are in one segment.
 //! The [`LogPlace`], from the first chunk to the end of the last, is the only index: chunks of
 //! other attempts in between are skipped by their fence. Segments are not fsynced.
 
@@ -11,11 +11,12 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::LogPlace;
 use dagmar_storage::segments::chunk::{self, ChunkBuilder};
-use dagmar_storage::segments::{LogError, segment_path, segments_in, visit_chunks};
+use dagmar_storage::segments::{LogError, redact, segment_path, segments_in, visit_chunks};
 use tracing::error;
 
 use super::LogText;
@@ -25,8 +26,7 @@ use super::tail::Tail;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The size at which waiting chunks are written at once.
 const PENDING_BYTES: usize = 1 << 20;
-/// The most that is kept in memory while writes fail, as on a full disk. Output beyond it is
-/// dropped and counted.
+/// The memory limit while writes fail, as on a full disk. Further output is dropped and counted.
 const STUCK_BYTES_MAX: usize = 16 << 20;
 /// The size beyond which a segment takes no new attempts.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -54,7 +54,7 @@ struct Inner {
 
 struct Segment {
     file: File,
-    /// The length of the file; `pending` belongs behind it.
+    /// The length of the file; `pending` follows it.
     written: u64,
     pending: Vec<u8>,
     attempts: usize,
@@ -82,7 +82,7 @@ pub struct Finished {
 
 /// The output of a running attempt from some position on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveOutput {
     pub pieces: Vec<LogText<Vec<u8>>>,
     /// The position of the next read, in bytes of both streams together.
     pub next: u64,
@@ -115,18 +115,18 @@ impl Segments {
         self.lock().attempts.insert(fence, Attempt::new(fence));
     }
 
-    /// The segment in which an attempt that begins now has its output, or one behind it.
+    /// The first segment that can hold the output of an attempt that starts now.
     pub fn current(&self) -> u32 {
         self.lock().current
     }
 
-    /// Goes on with attempts of an earlier daemon. Their chunks lie in segments from `first` on.
-    pub fn go_on(&self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
-        self.lock().go_on(fences, first)
+    /// Resumes the attempts of an earlier daemon. Their chunks are in segment `first` or later.
+    pub fn resume(&self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
+        self.lock().resume(fences, first)
     }
 
-    /// Adds output that begins at this position of the attempt, in bytes of both streams. What is
-    /// here already is left out: after the death of a daemon its last output comes again.
+    /// Appends output at `position`, counted in bytes of both streams. Duplicates are skipped:
+    /// after a daemon dies, the supervisor resends the most recent output.
     pub fn append_at(&self, fence: Fence, position: u64, mut text: LogText<&[u8]>) {
         let known = self.lock().attempts.get(&fence).map_or(0, Attempt::position);
         text.omitted += position.saturating_sub(known);
@@ -142,7 +142,7 @@ impl Segments {
         let (mut inner, mut omitted) = (self.lock(), text.omitted);
         inner.unwritten += text.bytes.len();
         if inner.unwritten >= PENDING_BYTES {
-            // A supervisor repeats only so much to the next daemon.
+            // The supervisor resends only a bounded amount to the next daemon.
             inner.checkpoint();
         }
         for bytes in text.bytes.chunks(CHUNK_BYTES) {
@@ -167,7 +167,7 @@ impl Segments {
         Finished { place: attempt.place(dropped), last_lines: tail.lines() }
     }
 
-    /// Bytes written so far: whoever uploads segments notices new ones by it.
+    /// The total bytes written, which the uploader polls to detect new output.
     pub fn written(&self) -> u64 {
         self.lock().written
     }
@@ -177,7 +177,7 @@ impl Segments {
         self.lock().write_all();
     }
 
-    /// Writes all output in memory, also of running attempts. Called now and then, so that the
+    /// Writes all output in memory, also of running attempts. Called periodically, so that the
     /// output survives the death of the worker.
     pub fn checkpoint(&self) {
         self.lock().checkpoint();
@@ -190,15 +190,15 @@ impl Segments {
         inner.lost.clone().or_else(|| inner.fault.clone())
     }
 
-    /// Reads about `most` bytes of a running attempt's output, from position `from` on. None if the
+    /// Reads about `max_bytes` bytes of a running attempt's output, from position `from` on. None if the
     /// attempt does not run; its outcome then names the place of its output.
     pub fn read_live(
         &self,
         fence: Fence,
         from: u64,
-        most: usize,
-    ) -> Result<Option<Live>, LogError> {
-        self.lock().read_live(fence, from, most)
+        max_bytes: usize,
+    ) -> Result<Option<LiveOutput>, LogError> {
+        self.lock().read_live(fence, from, max_bytes)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -244,7 +244,7 @@ impl Inner {
         self.write_all();
     }
 
-    fn go_on(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
+    fn resume(&mut self, fences: &BTreeSet<Fence>, first: u32) -> io::Result<()> {
         self.attempts.extend(fences.iter().map(|fence| (*fence, Attempt::new(*fence))));
         for number in segments_in(&self.directory)?.into_iter().filter(|number| *number >= first) {
             let mut end = 0;
@@ -281,7 +281,7 @@ impl Inner {
             None => match open_for_attempt(&self.directory, &mut self.current, &mut self.open) {
                 Ok(number) => number,
                 Err(error) => {
-                    self.complain(&error);
+                    self.record_error(&error);
                     self.drop_body(fence);
                     return;
                 }
@@ -328,7 +328,7 @@ impl Inner {
             }
         }
         match failed {
-            Some(error) => self.complain(&error),
+            Some(error) => self.record_error(&error),
             None => self.fault = None,
         }
         let current = self.current;
@@ -337,7 +337,7 @@ impl Inner {
         });
     }
 
-    fn complain(&mut self, error: &io::Error) {
+    fn record_error(&mut self, error: &io::Error) {
         let fault = format!("cannot write to {}: {error}", self.directory.display());
         if self.fault.is_none() {
             error!("output of steps: {fault}; kept in memory while there is room");
@@ -359,9 +359,14 @@ impl Inner {
         tail
     }
 
-    fn read_live(&self, fence: Fence, from: u64, most: usize) -> Result<Option<Live>, LogError> {
+    fn read_live(
+        &self,
+        fence: Fence,
+        from: u64,
+        max_bytes: usize,
+    ) -> Result<Option<LiveOutput>, LogError> {
         let Some(attempt) = self.attempts.get(&fence) else { return Ok(None) };
-        let mut live = Live { pieces: Vec::new(), next: from };
+        let mut live = LiveOutput { pieces: Vec::new(), next: from };
         let mut place = 0;
         if from < attempt.stored {
             let segment = attempt.segment.unwrap_or(0);
@@ -370,7 +375,7 @@ impl Inner {
                 let (_, pieces, _) =
                     chunk::open_first(&bytes).map_err(|error| LogError::Damaged(segment, error))?;
                 pieces.for_each(|text| live.take(text, &mut place));
-                if live.next - from >= most as u64 {
+                if live.next - from >= max_bytes as u64 {
                     return Ok(Some(live));
                 }
             }
@@ -393,7 +398,7 @@ impl Inner {
     }
 }
 
-impl Live {
+impl LiveOutput {
     /// Takes the part of a piece that was not read before; `place` is the position of the piece.
     fn take(&mut self, text: LogText<&[u8]>, place: &mut u64) {
         let skipped = usize::try_from(self.next.saturating_sub(*place)).unwrap_or(usize::MAX);
@@ -424,6 +429,36 @@ fn open_for_attempt(
     Ok(*current)
 }
 
-mod removal;
+impl Segments {
+    /// Redacts the output of finished attempts. Segments older than `since` contain none of it.
+    pub fn blank(&self, attempts: &BTreeSet<Fence>, since: SystemTime) -> Result<(), LogError> {
+        if attempts.is_empty() {
+            return Ok(());
+        }
+        // Chunks that wait in memory come behind those that are read here.
+        self.write();
+        let directory = self.directory();
+        let numbers = segments_in(&directory).map_err(LogError::Read)?;
+        numbers.into_iter().try_for_each(|number| redact(&directory, number, attempts, since))
+    }
+
+    /// Removes segments that were last written before this time.
+    pub fn remove_before(&self, time: SystemTime) -> io::Result<()> {
+        let mut inner = self.lock();
+        for number in segments_in(&inner.directory)? {
+            let path = segment_path(&inner.directory, number);
+            let is_old = fs::metadata(&path)?.modified()? < time;
+            let is_in_use = |it: &Segment| it.attempts > 0 || !it.pending.is_empty();
+            if is_old && !inner.open.get(&number).is_some_and(is_in_use) {
+                inner.open.remove(&number);
+                // New output never goes into a segment that a coordinator knows as longer.
+                inner.current = inner.current.max(number + 1);
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests;

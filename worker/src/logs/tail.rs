@@ -1,4 +1,4 @@
-//! The last lines of an attempt, as they stand in the run log of a failure.
+//! The last lines of an attempt's output, as recorded in the run log on failure.
 
 use anstream::adapter::strip_str;
 
@@ -6,8 +6,8 @@ use dagmar_common::limits::{LAST_LINES_BYTES_MAX, LAST_LINES_MAX};
 
 use super::Stream;
 
-/// Twice of what is shown, so that a line cut at its front can be told from a whole one.
-const KEPT_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
+/// Twice the amount shown, so that a truncated first line can be detected.
+const RETAINED_BYTES: usize = 2 * LAST_LINES_BYTES_MAX;
 
 /// The end of an attempt's output, both streams in the order in which they were read.
 #[derive(Clone, Debug, Default)]
@@ -18,15 +18,15 @@ pub struct Tail {
 
 impl Tail {
     pub fn push(&mut self, stream: Stream, bytes: &[u8]) {
-        // When the stream changes in the middle of a line, a new line begins.
+        // When the stream changes in the middle of a line, a new line starts.
         let other = self.last.is_some_and(|last| last != stream);
         if other && !matches!(self.bytes.last(), None | Some(b'\n')) {
             self.bytes.push(b'\n');
         }
         self.last = Some(stream);
-        self.bytes.extend_from_slice(&bytes[bytes.len().saturating_sub(KEPT_BYTES)..]);
-        if self.bytes.len() > 2 * KEPT_BYTES {
-            self.bytes.drain(..self.bytes.len() - KEPT_BYTES);
+        self.bytes.extend_from_slice(&bytes[bytes.len().saturating_sub(RETAINED_BYTES)..]);
+        if self.bytes.len() > 2 * RETAINED_BYTES {
+            self.bytes.drain(..self.bytes.len() - RETAINED_BYTES);
         }
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::area::Area;
 use super::lineage::Lineage;
+use super::path_set::PathSet;
 
 /// The paths that one step holds or waits for.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -14,7 +14,7 @@ pub struct Claim {
     /// `RUN/STEP`.
     pub step: String,
     pub lineage: Lineage,
-    pub areas: Vec<Area>,
+    pub areas: Vec<PathSet>,
     /// The mutex that the step has yet to take.
     pub mutex: Option<String>,
     pub is_granted: bool,
@@ -40,13 +40,13 @@ pub enum Decision {
 }
 
 /// The claims of all runs of a directory.
-pub struct Table<'a> {
+pub struct ClaimTable<'a> {
     pub claims: &'a [Claim],
     /// Names the step that holds a mutex.
     pub mutex_holder: &'a dyn Fn(&str) -> Option<String>,
 }
 
-impl Table<'_> {
+impl ClaimTable<'_> {
     pub fn decide(&self, claim: &Claim) -> Decision {
         if let Some(holder) = self.deadlock(claim) {
             return Decision::Deadlock(holder);
@@ -61,7 +61,7 @@ impl Table<'_> {
     fn blockers(&self, claim: &Claim) -> impl Iterator<Item = Blocker> {
         let held = self.claims.iter().filter(|held| held.is_granted && !self.shares(claim, held));
         held.filter_map(|held| {
-            let overlaps = |area: &&Area| claim.areas.iter().any(|own| own.overlaps(area));
+            let overlaps = |area: &&PathSet| claim.areas.iter().any(|own| own.overlaps(area));
             let area = held.areas.iter().find(overlaps)?;
             Some(Blocker { step: held.step.clone(), pattern: area.pattern.clone() })
         })
@@ -120,7 +120,7 @@ mod tests {
         let run = step.split('/').next().unwrap().to_owned();
         let steps = around.iter().map(|step| step.to_string()).collect();
         let lineage = Lineage { process: run.clone(), ancestors: Vec::new(), steps };
-        let areas = Area::of(Path::new("/project"), pattern);
+        let areas = PathSet::of(Path::new("/project"), pattern);
         Claim { run, step: step.to_owned(), lineage, areas, mutex: None, is_granted: false }
     }
 
@@ -130,7 +130,7 @@ mod tests {
 
     /// The step `m/s` holds every mutex.
     fn decide(claims: &[Claim], claim: &Claim) -> Decision {
-        Table { claims, mutex_holder: &|_| Some("m/s".to_owned()) }.decide(claim)
+        ClaimTable { claims, mutex_holder: &|_| Some("m/s".to_owned()) }.decide(claim)
     }
 
     #[test]

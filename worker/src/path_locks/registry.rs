@@ -46,7 +46,7 @@ impl<'a> Registry<'a> {
         Ok(Registry { directory, _guard: guard })
     }
 
-    /// Reads the claims of living processes, and removes the others.
+    /// Reads the claims of live processes, and removes stale ones.
     pub fn claims(&self) -> io::Result<Vec<Claim>> {
         let mut claims = Vec::new();
         for entry in fs::read_dir(self.directory)? {
@@ -77,8 +77,8 @@ impl<'a> Registry<'a> {
 }
 
 impl PathLock {
-    /// Notes that the step no longer waits for its mutex.
-    pub fn note_started(&self) {
+    /// Records that the step no longer waits for its mutex.
+    pub fn mark_started(&self) {
         // Only the search for deadlocks reads this.
         let _ = (&self.file).write_all(b"\n");
     }

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::envelope::{self, EnvelopeError, Kind};
 use dagmar_common::ids::Fence;
-use dagmar_supervisor::family::{self, Shown};
+use dagmar_supervisor::procfs::{self, ProcessStat};
 
-use super::form::{Record, VERSION};
-use super::synced;
+use super::format::{Record, VERSION};
+use super::watermark;
 use super::{OpenTrial, RecordedProcess, boot_id};
+use crate::run_as;
 use crate::supervisor::{Mark, kill_marked};
-use crate::tenant;
 
 /// The time limit for the end of killed processes.
-const SWEEP_WITHIN: Duration = Duration::from_secs(5);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The unit of start times in /proc (USER_HZ), the same on all architectures in use.
 const TICKS_PER_SECOND: u128 = 100;
 /// The tolerance for start times: they are coarse, and our clock is read a moment before.
@@ -32,7 +32,7 @@ pub struct Leftovers {
     pub open: BTreeMap<Fence, OpenTrial>,
     /// Whether there are records at all. They may have been deleted, or lost with the power of the
     /// host before a trial was started that must not run twice.
-    pub is_noted: bool,
+    pub has_records: bool,
 }
 
 impl Leftovers {
@@ -41,7 +41,9 @@ impl Leftovers {
         match fs::read(path) {
             Ok(bytes) => {
                 let (left, noted) = Leftovers::replay_all(&bytes, &boot_id()?)?;
-                noted.map_or(Ok(()), |(life, length)| synced::check(path, &life, length))?;
+                noted.map_or(Ok(()), |(file_mark, length)| {
+                    watermark::check(path, &file_mark, length)
+                })?;
                 Ok(left)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Leftovers::default()),
@@ -56,7 +58,7 @@ impl Leftovers {
 
     /// Also returns the mark of the supervisor and the length of the intact records.
     fn replay_all(bytes: &[u8], boot_now: &str) -> io::Result<(Self, Option<(Mark, u64)>)> {
-        let (mut left, mut life, mut rest) = (Leftovers::default(), None, bytes);
+        let (mut left, mut file_mark, mut rest) = (Leftovers::default(), None, bytes);
         while !rest.is_empty() {
             let (body, behind) = match envelope::open_first(Kind::WorkerRecord, VERSION, rest) {
                 Ok((_, body, behind)) => (body, behind),
@@ -68,7 +70,7 @@ impl Leftovers {
             let Some(record) = Record::read(body) else {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "an unknown record"));
             };
-            if !left.is_noted && !matches!(record, Record::Opened { .. }) {
+            if !left.has_records && !matches!(record, Record::Opened { .. }) {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "their first record is missing",
@@ -76,9 +78,9 @@ impl Leftovers {
             }
             match record {
                 Record::Opened { boot, mark } => {
-                    left.is_noted = true;
+                    left.has_records = true;
                     left.mark = (boot == boot_now).then(|| Mark(mark.clone()));
-                    life = Some(Mark(mark));
+                    file_mark = Some(Mark(mark));
                 }
                 Record::Asked { fence, trial } => {
                     left.open.insert(fence, OpenTrial { trial, ..OpenTrial::default() });
@@ -101,7 +103,7 @@ impl Leftovers {
             left.open.values_mut().for_each(|trial| trial.outcome = None);
         }
         let whole = (bytes.len() - rest.len()) as u64;
-        Ok((left, life.map(|life| (life, whole))))
+        Ok((left, file_mark.map(|file_mark| (file_mark, whole))))
     }
 
     /// The mark of the earlier supervisor, if its processes may still run.
@@ -122,17 +124,17 @@ impl Leftovers {
     pub fn sweep(&self) -> usize {
         let Some(mark) = &self.mark else { return 0 };
         // By identity first, since a process may have cleared its environment with the mark.
-        kill_groups(self.processes()) + kill_marked(mark, SWEEP_WITHIN)
+        kill_groups(self.processes()) + kill_marked(mark, SWEEP_TIMEOUT)
     }
 }
 
 /// Kills the groups of these processes, waits until they are gone, and returns their number.
 pub(super) fn kill_groups<'a>(all: impl Iterator<Item = &'a RecordedProcess>) -> usize {
-    let give_up_at = Instant::now() + SWEEP_WITHIN;
-    let killed: Vec<Shown> = all.flat_map(group_of).collect();
-    killed.iter().for_each(|shown| family::kill(shown.pid));
-    let lives = |was: &Shown| {
-        let now = family::show(was.pid);
+    let give_up_at = Instant::now() + SWEEP_TIMEOUT;
+    let killed: Vec<ProcessStat> = all.flat_map(group_of).collect();
+    killed.iter().for_each(|info| procfs::kill(info.pid));
+    let lives = |was: &ProcessStat| {
+        let now = procfs::stat(was.pid);
         now.is_some_and(|now| now.start_ticks == was.start_ticks && !now.zombie)
     };
     while killed.iter().any(lives) && Instant::now() < give_up_at {
@@ -143,8 +145,8 @@ pub(super) fn kill_groups<'a>(all: impl Iterator<Item = &'a RecordedProcess>) ->
 
 /// The members of a recorded process's group. Empty if the process is gone or its pid was reused,
 /// which its start time shows.
-fn group_of(began: &RecordedProcess) -> Vec<Shown> {
-    let Some(leader) = family::show(began.pid) else { return Vec::new() };
+fn group_of(began: &RecordedProcess) -> Vec<ProcessStat> {
+    let Some(leader) = procfs::stat(began.pid) else { return Vec::new() };
     let ticks = u128::from(began.boot_us) * TICKS_PER_SECOND;
     let expected = u64::try_from(ticks / 1_000_000).unwrap_or(u64::MAX);
     if leader.start_ticks.abs_diff(expected) > START_SLACK_TICKS || leader.group != began.pid {
@@ -152,11 +154,11 @@ fn group_of(began: &RecordedProcess) -> Vec<Shown> {
     }
     // The supervisor has reported this pid, and steps can take over a process of their own user.
     let owner = fs::metadata(format!("/proc/{}", began.pid)).map(|found| found.uid());
-    if tenant::current().is_some_and(|user| owner.ok() != Some(user.uid)) {
+    if run_as::current().is_some_and(|user| owner.ok() != Some(user.uid)) {
         return Vec::new();
     }
-    let everyone = family::everyone().filter_map(family::show);
-    everyone.filter(|shown| shown.group == began.pid && !shown.zombie).collect()
+    let all_pids = procfs::all_pids().filter_map(procfs::stat);
+    all_pids.filter(|info| info.group == began.pid && !info.zombie).collect()
 }
 
 #[cfg(test)]
@@ -182,7 +184,7 @@ mod tests {
 
         /// Whether the process has ended, reaped or not.
         fn is_gone(&self) -> bool {
-            family::show(self.0.id()).is_none_or(|shown| shown.zombie)
+            procfs::stat(self.0.id()).is_none_or(|info| info.zombie)
         }
 
         fn named(&self, boot_us: u64) -> Option<RecordedProcess> {
@@ -199,7 +201,7 @@ mod tests {
 
     fn left(mark: &Mark, process: Option<RecordedProcess>) -> Leftovers {
         let open = [(Fence(1), OpenTrial { process, ..OpenTrial::default() })].into();
-        Leftovers { mark: Some(mark.clone()), open, is_noted: true }
+        Leftovers { mark: Some(mark.clone()), open, has_records: true }
     }
 
     #[test]

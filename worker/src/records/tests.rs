@@ -80,16 +80,16 @@ fn open_trials_are_found_in_records_cut_at_any_byte() {
     records.write().unwrap();
     assert_eq!(written.found(), "2 began, 3, 4 Succeeded");
     let left = Leftovers::read(&written.path()).unwrap();
-    assert!(left.is_noted && left.mark.is_some());
+    assert!(left.has_records && left.mark.is_some());
     let bytes = fs::read(written.path()).unwrap();
-    // A daemon that dies before its first hello passes on the trials that it found.
+    // A daemon that dies before its first hello forwards the trials that it found.
     written.records = Records::create(&written.path(), &mark(), left.open).unwrap();
     assert_eq!(written.found(), "2, 3, 4 Succeeded");
     for length in 0..bytes.len() {
         Leftovers::replay(&bytes[..length], "boot").unwrap();
     }
     let head = written.records.head.len();
-    assert!(!Leftovers::replay(&bytes[..head - 1], "boot").unwrap().is_noted);
+    assert!(!Leftovers::replay(&bytes[..head - 1], "boot").unwrap().has_records);
     assert!(Leftovers::replay(&bytes[head..], "boot").is_err(), "no head");
     for bit in 0..bytes.len() * 8 {
         let mut damaged = bytes.clone();
@@ -148,7 +148,7 @@ fn a_cut_in_durable_records_is_detected() {
     let noted = fs::read(&note).unwrap();
     for length in 0..bytes.len() {
         fs::write(&path, &bytes[..length]).unwrap();
-        let is_whole = Leftovers::read(&path).is_ok_and(|left| left.is_noted);
+        let is_whole = Leftovers::read(&path).is_ok_and(|left| left.has_records);
         assert_eq!(is_whole, length >= durable, "cut to {length} of {durable}");
     }
     fs::write(&path, &bytes[..durable - 1]).unwrap();
@@ -161,7 +161,7 @@ fn a_cut_in_durable_records_is_detected() {
     // The note belongs to another file than the shorter one of the next daemon.
     fs::write(&note, noted).unwrap();
     fs::write(&path, &bytes).unwrap();
-    note_anew(&path, &[Fence(2)]).unwrap();
+    recreate(&path, &[Fence(2)]).unwrap();
     assert_eq!(written.found(), "2");
 }
 
@@ -186,10 +186,10 @@ fn records_of_a_living_supervisor_may_shrink_twice() {
     records.write().unwrap();
     records.sync(true).unwrap();
     for _ in 0..2 {
-        // Each daemon goes on with the open trials of the one before, of which there are fewer.
+        // Each daemon continues with the open trials of the one before, of which there are fewer.
         let mut left = Leftovers::read(&path).unwrap().open;
         left.pop_last();
-        Records::go_on(&path, &mark, left).unwrap();
+        Records::resume(&path, &mark, left).unwrap();
     }
     assert_eq!(Leftovers::read(&path).unwrap().open.len(), 18);
 }

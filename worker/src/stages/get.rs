@@ -1,4 +1,4 @@
-//! The files that a task gets: chosen among those of earlier steps, and copied to their place.
+//! Catalog `get`: selects artifacts of earlier steps and copies them into the task's directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
@@ -17,27 +17,27 @@ use dagmar_storage::{BlobStore, hash, stays_inside};
 use crate::regular;
 use crate::removal::remove_all;
 
-/// Names in a message about a file that nobody put.
+/// How many names to list in the error for a missing artifact.
 const NAMED_MAX: usize = 10;
 /// Permissions of files that can be executed.
 const PROGRAM_MODE: u32 = 0o755;
-/// The beginning of a text that stands for an object. The text ends with the path of the file.
+/// The prefix of a value that refers to an object. The value ends with the object's path.
 const OBJECT_MARK: &str = "object of type ";
 
-/// The files that the patterns choose. `is_here` says whether the step finds some without them.
+/// The artifacts that match `get`. `is_here` says whether a pattern already matches local files.
 pub fn choose(
     catalog: &Catalog,
-    there: &BTreeMap<Arc<str>, DataFile>,
+    available: &BTreeMap<Arc<str>, DataFile>,
     is_here: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<DataFile>, Error> {
     let mut chosen = BTreeMap::new();
     for text in &catalog.get {
         let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
         let before = chosen.len();
-        let found = there.iter().filter(|(path, _)| pattern.matches(path));
+        let found = available.iter().filter(|(path, _)| pattern.matches(path));
         let mut found = found.peekable();
         if found.peek().is_none() && !catalog.is_optional && !is_object(text) && !is_here(text) {
-            return Err(not_there(text, there));
+            return Err(not_found(text, available));
         }
         chosen.extend(found);
         debug_assert!(chosen.len() >= before);
@@ -45,10 +45,10 @@ pub fn choose(
     Ok(chosen.into_values().cloned().collect())
 }
 
-/// Leaves out the objects for which no value stands any more. Each object has a file of its own, so
-/// the last step of a chain or a loop would get those of all steps before.
+/// Drops objects that no value refers to any more. Each object has its own file, so the last step
+/// of a chain or loop would otherwise get those of all earlier steps.
 pub fn drop_replaced_objects(
-    there: &mut BTreeMap<Arc<str>, DataFile>,
+    available: &mut BTreeMap<Arc<str>, DataFile>,
     scope: &Scope,
     store: &BlobStore,
 ) -> Result<(), Error> {
@@ -62,28 +62,28 @@ pub fn drop_replaced_objects(
     for text in large::texts_for(scope) {
         note(&store.text(text)?);
     }
-    there.retain(|path, _| !is_object(path) || named.contains(&file_name(path)));
+    available.retain(|path, _| !is_object(path) || named.contains(&file_name(path)));
     Ok(())
 }
 
-/// The files for which the code of the task may ask.
-pub fn asked(catalog: &Catalog, there: &BTreeMap<Arc<str>, DataFile>) -> Vec<DataFile> {
+/// The files that the task's code may request at run time.
+pub fn asked(catalog: &Catalog, available: &BTreeMap<Arc<str>, DataFile>) -> Vec<DataFile> {
     let patterns = catalog.asked.iter().filter_map(|text| Pattern::new(text).ok());
     let patterns: Vec<_> = patterns.collect();
     let is_asked = |path: &str| patterns.iter().any(|pattern| pattern.matches(path));
-    let files = there.values().filter(|file| file.is_stored && !is_object(&file.path));
+    let files = available.values().filter(|file| file.is_stored && !is_object(&file.path));
     files.filter(|file| is_asked(&file.path)).cloned().collect()
 }
 
-fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Error {
+fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, DataFile>) -> Error {
     let error = Error::new(Code::NotFound, format!("no earlier step has put `{pattern}`"));
-    if there.is_empty() {
+    if available.is_empty() {
         return error
             .with_detail("no earlier step has put any file")
             .with_help("`catalog: {put: [NAME]}` in the step that writes the file");
     }
-    let names: Vec<&str> = there.keys().take(NAMED_MAX).map(|path| &**path).collect();
-    let more = match there.len() - names.len() {
+    let names: Vec<&str> = available.keys().take(NAMED_MAX).map(|path| &**path).collect();
+    let more = match available.len() - names.len() {
         0 => String::new(),
         more => format!(" and {more} more"),
     };
@@ -93,7 +93,7 @@ fn not_there(pattern: &str, there: &BTreeMap<Arc<str>, DataFile>) -> Error {
 /// Copies a file to its place in `directory`, unless it is there already.
 pub fn place(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(), Error> {
     let path = directory.join(&*file.path);
-    if is_there(file, &path) {
+    if is_up_to_date(file, &path) {
         return Ok(());
     }
     if !file.is_stored {
@@ -135,7 +135,7 @@ pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Error> {
     free.and_then(|()| symlink(target, &path)).map_err(|e| Error::storage("write", &path, &e))
 }
 
-/// Makes the folder of a file, which must lie in `directory`.
+/// Makes the directory of a file, which must are in `directory`.
 fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     let path = directory.join(name);
     let parent = path.parent().unwrap_or(directory);
@@ -148,14 +148,13 @@ fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     Ok(parent.to_owned())
 }
 
-/// Makes room for a file in a workspace, where a folder may have its name, or a file that of its
-/// folder.
-pub fn clear(directory: &Path, path: &str) -> Result<(), Error> {
+/// Removes a file or directory that blocks `path` in a workspace.
+pub fn remove_obstacle(directory: &Path, path: &str) -> Result<(), Error> {
     let Some(place) = obstacle(directory, path) else { return Ok(()) };
     remove_all(&place).map_err(|error| Error::storage("remove", &place, &error))
 }
 
-/// The folder in place of a file, or the file in place of a folder on the way to it.
+/// A directory at `path`, or a file where `path` needs a directory.
 fn obstacle(directory: &Path, path: &str) -> Option<PathBuf> {
     let (mut here, mut names) = (directory.to_owned(), Path::new(path).iter().peekable());
     while let Some(name) = names.next() {
@@ -170,7 +169,7 @@ fn obstacle(directory: &Path, path: &str) -> Option<PathBuf> {
     None
 }
 
-fn is_there(file: &DataFile, path: &Path) -> bool {
+fn is_up_to_date(file: &DataFile, path: &Path) -> bool {
     let is_as_large =
         fs::symlink_metadata(path).is_ok_and(|found| found.is_file() && found.len() == file.size);
     is_as_large && regular::open(path).and_then(hash).is_ok_and(|found| found == file.blob)

@@ -17,14 +17,14 @@ use dagmar_common::lease::Start;
 use dagmar_storage::{BlobStore, hash};
 use serde::{Deserialize, Serialize};
 
+use super::cache_key::fingerprint;
 use super::put;
-use super::recipe::fingerprint;
 use crate::regular;
 
 /// Fingerprints by the name of the file.
 pub type Inputs = BTreeMap<String, String>;
 
-/// The part that each file had in one result.
+/// The role of each file in one cached result.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct FileRoles {
     pub inputs: Inputs,
@@ -77,7 +77,7 @@ impl Snapshot {
     }
 
     /// Adds the files of earlier steps that a planned run would have restored by now.
-    pub fn with_coming_files(mut self, start: &Start) -> Self {
+    pub fn with_upstream_files(mut self, start: &Start) -> Self {
         let patterns: Vec<_> = declared(start).filter_map(|it| Pattern::new(it).ok()).collect();
         for (name, file) in start.scope.files() {
             if file.is_stored && !is_object(&name) && patterns.iter().any(|it| it.matches(&name)) {

@@ -12,8 +12,8 @@ use dagmar_common::lease::{Ending, Outcome, Start};
 use tracing::warn;
 
 use super::Ended;
-use super::copy::ProjectCopy;
-use super::site::{Made, Workspaces, objects_of, trial_of};
+use super::project_copy::ProjectCopy;
+use super::workspaces::{PreparedWorkspace, Workspaces, objects_of, trial_of};
 use crate::path_locks::PathLock;
 
 /// A job owns the path lock of its trial, which so outlasts the job even if the trial is given up.
@@ -22,7 +22,7 @@ pub(super) enum Job {
     Publish {
         outcome: Outcome,
         ended: Ended,
-        is_wanted: Arc<AtomicBool>,
+        is_awaited: Arc<AtomicBool>,
         lock: Option<PathLock>,
     },
     /// Removes a workspace, unless it is a copy that can serve another trial.
@@ -30,9 +30,9 @@ pub(super) enum Job {
 }
 
 pub(super) enum Done {
-    Prepared(Start, Result<Option<Made>, Error>, Option<PathLock>),
+    Prepared(Start, Result<Option<PreparedWorkspace>, Error>, Option<PathLock>),
     Published(Outcome, Ended),
-    Known(Outcome),
+    CacheHit(Outcome),
 }
 
 impl Done {
@@ -40,7 +40,7 @@ impl Done {
     fn code(&self) -> Option<Digest> {
         match self {
             Done::Prepared(start, Ok(_), _) => start.code,
-            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::Known(_) => None,
+            Done::Prepared(_, Err(_), _) | Done::Published(..) | Done::CacheHit(_) => None,
         }
     }
 }
@@ -50,21 +50,21 @@ pub(super) fn thread(name: &str) -> std::thread::Builder {
     std::thread::Builder::new().name(name.to_owned()).stack_size(16 << 20)
 }
 
-/// The life of one thread.
+/// The loop of a stage thread.
 pub(super) fn serve(
-    site: &Workspaces,
-    orders: &Receiver<Job>,
+    workspaces: &Workspaces,
+    job_queue: &Receiver<Job>,
     done: &Sender<Done>,
     wake: &dyn Fn(),
 ) {
     loop {
-        site.remove_surplus(Instant::now());
-        let job = match site.spares.due() {
-            Some(due) => orders.recv_deadline(due),
-            None => orders.recv().map_err(RecvTimeoutError::from),
+        workspaces.remove_surplus(Instant::now());
+        let job = match workspaces.spares.due() {
+            Some(due) => job_queue.recv_deadline(due),
+            None => job_queue.recv().map_err(RecvTimeoutError::from),
         };
         let one = match job {
-            Ok(job) => perform(site, job),
+            Ok(job) => perform(workspaces, job),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return,
         };
@@ -73,50 +73,51 @@ pub(super) fn serve(
         // Sending fails only after the end of the worker.
         let _ = done.send(one);
         wake();
-        if let Some(code) = code.filter(|_| orders.is_empty()) {
-            site.prepare_ahead(code);
+        if let Some(code) = code.filter(|_| job_queue.is_empty()) {
+            workspaces.prepare_ahead(code);
         }
     }
 }
 
-pub(super) fn perform(site: &Workspaces, job: Job) -> Option<Done> {
-    site.jobs_started.fetch_add(1, Ordering::Relaxed);
+pub(super) fn perform(workspaces: &Workspaces, job: Job) -> Option<Done> {
+    workspaces.jobs_started.fetch_add(1, Ordering::Relaxed);
     match job {
         Job::Remove(path, copy) => {
             match copy {
-                Some(copy) => site.take_back(*copy),
-                None => site.remove(&path),
+                Some(copy) => workspaces.take_back(*copy),
+                None => workspaces.remove(&path),
             }
             if let Some(fence) = trial_of(&path) {
-                site.remove(&objects_of(&site.workspaces, fence));
-                site.remove(&site.notes_of(fence));
+                workspaces.remove(&objects_of(&workspaces.directory, fence));
+                workspaces.remove(&workspaces.checkpoint_dir(fence));
             }
             None
         }
         Job::Prepare(start, Err(error)) => Some(Done::Prepared(start, Err(error), None)),
         Job::Prepare(start, Ok(lock)) => {
-            let made = site.prepare(&start);
+            let made = workspaces.prepare(&start);
             if let Ok(workspace) = &made
-                && let Some(outcome) = site.known(&start, workspace.as_ref().map(|one| &*one.path))
+                && let Some(outcome) =
+                    workspaces.cached_outcome(&start, workspace.as_ref().map(|one| &*one.path))
             {
-                workspace.iter().for_each(|made| site.remove(&made.path));
-                return Some(Done::Known(outcome));
+                workspace.iter().for_each(|made| workspaces.remove(&made.path));
+                return Some(Done::CacheHit(outcome));
             }
             Some(Done::Prepared(start, made, lock))
         }
-        Job::Publish { outcome, mut ended, is_wanted, lock } => {
+        Job::Publish { outcome, mut ended, is_awaited, lock } => {
             let has_succeeded = outcome.ending == Ending::Succeeded;
-            if let Err(error) = site.keep_progress(outcome.fence, has_succeeded) {
+            if let Err(error) = workspaces.store_checkpoint(outcome.fence, has_succeeded) {
                 warn!("the folders of trial {} are not kept: {error}", outcome.fence);
             }
-            let mut outcome = site.publish(outcome, &ended, &is_wanted);
+            let mut outcome = workspaces.publish(outcome, &ended, &is_awaited);
             let run = ended.workspace.as_ref().and_then(|workspace| workspace.run.as_ref());
             if let Some(run) = run.filter(|_| !has_succeeded)
-                && let Err(error) = site.note_failed(run, &outcome)
+                && let Err(error) = workspaces.register_failed_files(run, &outcome)
             {
                 warn!("the files of trial {} may outlive {run}: {error}", outcome.fence);
             }
-            site.keep(&mut outcome, &ended);
+            workspaces.cache_result(&mut outcome, &ended);
             drop(lock);
             let is_free = has_succeeded && crate::executor::of(&ended.task).is_direct();
             ended.workspace.iter_mut().for_each(|workspace| workspace.is_free &= is_free);

@@ -1,20 +1,21 @@
-//! The stages around a trial: *preparing* brings its files, *publishing* stores what it hands on.
+//! The stages around a trial: *preparing* fetches its inputs, *publishing* stores its artifacts.
 //!
-//! Threads of this module touch disk and network, so that the worker's loop never waits for them.
+//! All disk and network I/O happens on this module's threads, so that the worker's loop never
+//! blocks.
 
-mod copy;
+mod cache_key;
+mod checkpoints;
 mod get;
 mod inputs;
 mod jobs;
-mod left;
+mod large_values;
 mod overflow;
-mod progress;
+mod project_copy;
 mod put;
-mod recipe;
-mod results;
-mod site;
+mod result_cache;
 mod spares;
-mod values;
+mod unstored;
+mod workspaces;
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
@@ -37,32 +38,32 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_worker_core::AgentInput;
 
 use crate::path_locks::PathLocks;
-use crate::task::vault::Vaults;
-use crate::tenant::RunAs;
-use crate::virtual_environment::Inspected;
-use copy::ProjectCopy;
+use crate::run_as::RunAs;
+use crate::task::secret_cache::SecretCaches;
+use crate::virtual_environment::ResolvedEnvironment;
+pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
 pub use get::{choose, place};
 use jobs::{Done, Job, serve, thread};
 use overflow::Overflow;
-pub use progress::{key_of_sent, store_kept};
-pub use results::Foreseen;
-use site::{Made, Workspaces, trial_of};
-pub use site::{is_staging_failure, lines_of, objects_of};
+use project_copy::ProjectCopy;
+pub use result_cache::CachePrediction;
+use workspaces::{PreparedWorkspace, Workspaces, trial_of};
+pub use workspaces::{error_text, is_staging_failure, objects_of};
 
-/// The time after which people are told that a trial is publishing.
-const TOLD_AFTER: Duration = Duration::from_secs(3);
+/// Publishing that takes longer than this is reported to users.
+const SLOW_PUBLISH_AFTER: Duration = Duration::from_secs(3);
 /// Threads that prepare and publish.
 const THREADS: usize = 2;
 
-/// The store of the cluster, from which workers get blobs and to which they bring them.
+/// The cluster's store, from which workers fetch blobs and to which they upload them.
 pub trait Remote: Send + Sync {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
     /// Returns when the blobs are durable there.
     fn send(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error>;
 
-    /// Notes the list of files that a trial of a run has kept so far; None: it needs them no more.
-    fn keep(
+    /// Points `key` at the file list of a trial's checkpoint; None clears it.
+    fn set_checkpoint(
         &self,
         _key: Digest,
         _trial: (&str, Fence),
@@ -71,24 +72,23 @@ pub trait Remote: Send + Sync {
         Ok(())
     }
 
-    /// The list that was noted last under this key.
-    fn kept(&self, _key: Digest) -> Result<Option<Digest>, Error> {
+    /// The file list of the latest checkpoint under this key.
+    fn checkpoint(&self, _key: Digest) -> Result<Option<Digest>, Error> {
         Ok(None)
     }
 
-    /// Keeps a note on the result of a step.
-    fn keep_note(&self, _name: &str, _note: Vec<u8>) -> Result<(), Error> {
+    fn put_cache_entry(&self, _name: &str, _note: Vec<u8>) -> Result<(), Error> {
         Ok(())
     }
 
-    fn find_note(&self, _name: &str) -> Result<Option<Vec<u8>>, Error> {
+    fn get_cache_entry(&self, _name: &str) -> Result<Option<Vec<u8>>, Error> {
         Ok(None)
     }
 }
 
 /// The stages around the trials of one worker.
 pub struct Stages {
-    site: Arc<Workspaces>,
+    workspaces: Arc<Workspaces>,
     jobs: Sender<Job>,
     done: Receiver<Done>,
     /// The ends of both channels for threads that have not started yet.
@@ -97,8 +97,8 @@ pub struct Stages {
     wake: Arc<dyn Fn() + Send + Sync>,
     preparing: HashSet<Fence>,
     publishing: HashMap<Fence, Publishing>,
-    /// Whether the thread that stores folders of running trials has begun.
-    keeps_progress: AtomicBool,
+    /// Whether the checkpoint thread has started.
+    has_checkpoint_thread: AtomicBool,
     /// Set if other runs use the same directory.
     pub locks: Option<PathLocks>,
 }
@@ -107,7 +107,7 @@ pub struct Stages {
 struct Publishing {
     outcome: Outcome,
     /// False once nobody waits for the files.
-    is_wanted: Arc<AtomicBool>,
+    is_awaited: Arc<AtomicBool>,
     since: Instant,
 }
 
@@ -117,7 +117,7 @@ pub struct Workspace {
     path: PathBuf,
     /// The project that was copied there, as far as this daemon knows.
     copy: Option<Box<ProjectCopy>>,
-    python: Box<Inspected>,
+    python: Box<ResolvedEnvironment>,
     /// No process of the trial is left, so the copy can serve another one.
     pub(crate) is_free: bool,
     run: Option<RunId>,
@@ -141,8 +141,8 @@ pub enum Staged {
     /// The trial can start: in its workspace, or in place.
     Prepared(Start, Result<Option<Workspace>, Error>),
     Published(Outcome, Ended),
-    /// The trial took the result of an earlier run.
-    Known(Outcome),
+    /// The trial reused the result of an earlier run.
+    CacheHit(Outcome),
 }
 
 impl Stages {
@@ -159,35 +159,40 @@ impl Stages {
 
     /// Trials with a project or with files run in workspaces in `data`. `wake` is called when a
     /// trial has passed a stage.
-    pub fn apart(
+    pub fn isolated(
         data: &Path,
         remote: Box<dyn Remote>,
-        tenant: Option<RunAs>,
+        run_as: Option<RunAs>,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<Stages, Error> {
         let root = data.join("workspaces");
         fs::create_dir_all(&root).map_err(|error| Error::storage("make", &root, &error))?;
-        Ok(Stages::new(Workspaces::apart(&root, &data.join("blobs"), (remote, tenant))?, wake))
+        Ok(Stages::new(Workspaces::isolated(&root, &data.join("blobs"), (remote, run_as))?, wake))
     }
 
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
     pub fn take_over(&self, fence: Fence, run: Option<RunId>) -> Option<Workspace> {
-        let path = self.site.workspace_of(fence);
-        if self.site.notes_of(fence).exists() {
-            // Without the thread, what the trial has kept until now still counts.
-            let _ = progress::watch(&self.site, &self.keeps_progress);
+        let path = self.workspaces.workspace_of(fence);
+        if self.workspaces.checkpoint_dir(fence).exists() {
+            // If the thread cannot start, the existing checkpoint is still valid.
+            let _ = checkpoints::watch(&self.workspaces, &self.has_checkpoint_thread);
         }
-        path.exists()
-            .then(|| self.workspace(Made { path, copy: None, python: Box::new(Ok(None)) }, run))
+        path.exists().then(|| {
+            self.workspace(PreparedWorkspace { path, copy: None, python: Box::new(Ok(None)) }, run)
+        })
     }
 
-    fn workspace(&self, Made { path, copy, python }: Made, run: Option<RunId>) -> Workspace {
+    fn workspace(
+        &self,
+        PreparedWorkspace { path, copy, python }: PreparedWorkspace,
+        run: Option<RunId>,
+    ) -> Workspace {
         Workspace { path, copy, python, is_free: false, run, jobs: self.jobs.clone() }
     }
 
     /// Removes the workspaces that an earlier daemon left, except for those of running trials.
     pub fn remove_others(&self, is_running: impl Fn(Fence) -> bool) {
-        for path in self.site.workspaces() {
+        for path in self.workspaces.list() {
             if !trial_of(&path).is_some_and(&is_running) {
                 // Done by the threads, which start with the first trial that needs them.
                 let _ = self.jobs.send(Job::Remove(path, None));
@@ -197,28 +202,28 @@ impl Stages {
 
     /// Leaves everything to the next daemon.
     pub fn leave(&self) {
-        self.site.leave();
+        self.workspaces.leave();
     }
 
-    fn new(site: Workspaces, wake: impl Fn() + Send + Sync + 'static) -> Stages {
-        let ((jobs, orders), (sender, done)) = (unbounded(), unbounded());
+    fn new(workspaces: Workspaces, wake: impl Fn() + Send + Sync + 'static) -> Stages {
+        let ((jobs, job_queue), (sender, done)) = (unbounded(), unbounded());
         Stages {
-            site: Arc::new(site),
+            workspaces: Arc::new(workspaces),
             jobs,
             done,
-            idle: Some((orders, sender)),
+            idle: Some((job_queue, sender)),
             overflow: None,
             wake: Arc::new(wake),
             preparing: HashSet::new(),
             publishing: HashMap::new(),
-            keeps_progress: AtomicBool::new(false),
+            has_checkpoint_thread: AtomicBool::new(false),
             locks: None,
         }
     }
 
     /// Whether something has to happen before the process starts.
-    pub fn has_to_prepare(&self, start: &Start) -> bool {
-        let has_files = match self.site.is_in_place(start) {
+    pub fn needs_preparation(&self, start: &Start) -> bool {
+        let has_files = match self.workspaces.is_in_place(start) {
             true => {
                 let get = &start.task.catalog.get;
                 // Every function may get objects, and most runs have none.
@@ -235,56 +240,56 @@ impl Stages {
         start.task.cache
             || has_files
             || self.locks.is_some() && PathLocks::is_needed(start)
-            || self.site.vaults.of(start).has_to_ask(&start.task)
-            || self.site.lacks_texts(start)
+            || self.workspaces.secret_caches.of(start).needs_fetch(&start.task)
+            || self.workspaces.lacks_texts(start)
     }
 
     /// Removes copies of files that removed runs have left. Without `is_idle` those that a trial
     /// may need right now stay. Returns whether all are gone.
     pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
-        self.site.forget(blobs, is_idle)
+        self.workspaces.forget(blobs, is_idle)
     }
 
     /// Frees up to `bytes`. Without `is_idle` the files that a trial may need right now stay.
     pub fn evict_caches(&mut self, bytes: u64, is_idle: bool) -> Result<(), Error> {
         // The threads remove the workspaces of an earlier daemon, and no trial will start them.
         let started = self.start_threads();
-        started.map_err(|error| Error::storage("clean up", &self.site.workspaces, &error))?;
-        self.site.evict_caches(bytes, is_idle)
+        started.map_err(|error| Error::storage("clean up", &self.workspaces.directory, &error))?;
+        self.workspaces.evict_caches(bytes, is_idle)
     }
 
     /// Why files of ended trials are not stored yet, if this takes long.
     pub fn stuck(&self) -> Option<String> {
-        let is_long = self.publishing.values().any(|one| one.since.elapsed() > TOLD_AFTER);
+        let is_long = self.publishing.values().any(|one| one.since.elapsed() > SLOW_PUBLISH_AFTER);
         let stores = || "stores files of steps that have ended".to_owned();
-        is_long.then(|| self.site.stuck().unwrap_or_else(stores))
+        is_long.then(|| self.workspaces.stuck().unwrap_or_else(stores))
     }
 
-    /// Reads the texts of large values.
+    /// A reader of large values.
     pub fn texts(&self) -> large::Read {
-        let site = self.site.clone();
-        Arc::new(move |text| site.text(text))
+        let workspaces = self.workspaces.clone();
+        Arc::new(move |text| workspaces.text(text))
     }
 
-    /// The directory in which trials have their own.
+    /// The parent directory of all workspaces.
     pub fn workspaces(&self) -> &Path {
-        &self.site.workspaces
+        &self.workspaces.directory
     }
 
-    /// Takes the variables that trials inherit, and those with secrets. Once is enough.
+    /// Sets the variables that trials inherit, including secrets. Only the first call has an
+    /// effect.
     pub fn inherit(&self, environment: Vec<(OsString, OsString)>) {
-        self.site.environment.get_or_init(|| environment);
+        self.workspaces.environment.get_or_init(|| environment);
     }
 
-    /// The secrets that were asked for.
-    pub fn vaults(&self) -> Arc<Vaults> {
-        self.site.vaults.clone()
+    pub fn secret_caches(&self) -> Arc<SecretCaches> {
+        self.workspaces.secret_caches.clone()
     }
 
     pub fn prepare(&mut self, start: Start) -> io::Result<()> {
         self.preparing.insert(start.fence);
-        if !start.task.keep.is_empty() && !self.site.is_in_place(&start) {
-            progress::watch(&self.site, &self.keeps_progress)?;
+        if !start.task.keep.is_empty() && !self.workspaces.is_in_place(&start) {
+            checkpoints::watch(&self.workspaces, &self.has_checkpoint_thread)?;
         }
         self.start_threads()?;
         let jobs = self.jobs.clone();
@@ -297,52 +302,52 @@ impl Stages {
         Ok(())
     }
 
-    /// Stores the files that a trial hands on, and adds them to its outcome.
+    /// Stores the files that a trial publishes, and adds them to its outcome.
     pub fn publish(&mut self, outcome: Outcome, ended: Ended) -> io::Result<()> {
-        let is_wanted = Arc::new(AtomicBool::new(true));
-        let (since, wanted) = (Instant::now(), is_wanted.clone());
-        let publishing = Publishing { outcome: outcome.clone(), is_wanted: wanted, since };
+        let is_awaited = Arc::new(AtomicBool::new(true));
+        let (since, awaited) = (Instant::now(), is_awaited.clone());
+        let publishing = Publishing { outcome: outcome.clone(), is_awaited: awaited, since };
         self.publishing.insert(outcome.fence, publishing);
         let lock = self.locks.as_mut().and_then(|locks| locks.take(outcome.fence));
         self.start_threads()?;
-        let _ = self.jobs.send(Job::Publish { outcome, ended, is_wanted, lock });
+        let _ = self.jobs.send(Job::Publish { outcome, ended, is_awaited, lock });
         Ok(())
     }
 
     fn start_threads(&mut self) -> io::Result<()> {
-        if let Some((orders, done)) = self.idle.take() {
+        if let Some((job_queue, done)) = self.idle.take() {
             for _ in 0..THREADS {
-                let (site, wake) = (self.site.clone(), self.wake.clone());
-                let (orders, done) = (orders.clone(), done.clone());
-                let work = move || serve(&site, &orders, &done, &*wake);
+                let (workspaces, wake) = (self.workspaces.clone(), self.wake.clone());
+                let (job_queue, done) = (job_queue.clone(), done.clone());
+                let work = move || serve(&workspaces, &job_queue, &done, &*wake);
                 thread("stages").spawn(work)?;
             }
-            self.overflow = Some(Overflow::new(orders, done));
+            self.overflow = Some(Overflow::new(job_queue, done));
         }
         Ok(())
     }
 
-    /// Gives up a trial that is being prepared, and returns the input for the agent.
+    /// Abandons a trial that is being prepared, and returns the input for the agent.
     pub fn take_back(&mut self, fence: Fence) -> Option<AgentInput> {
         self.locks.iter().for_each(|locks| locks.withdraw(fence));
         self.preparing.remove(&fence).then_some(AgentInput::ProcessNotStarted { fence })
     }
 
-    /// Gives up a trial that is in one of the stages, and returns what the agent is told; None if
-    /// it is in none.
+    /// Abandons a trial in either stage, and returns the input for the agent; None if it is in
+    /// neither.
     pub fn give_up(&mut self, fence: Fence) -> Option<AgentInput> {
         if let Some(input) = self.take_back(fence) {
             return Some(input);
         }
-        let Publishing { outcome, is_wanted, .. } = self.publishing.remove(&fence)?;
-        is_wanted.store(false, Ordering::Relaxed);
+        let Publishing { outcome, is_awaited, .. } = self.publishing.remove(&fence)?;
+        is_awaited.store(false, Ordering::Relaxed);
         Some(AgentInput::ProcessEnded(outcome))
     }
 
     /// The next trial that has passed a stage.
     pub fn take(&mut self) -> Option<Staged> {
         if let Some(overflow) = &mut self.overflow {
-            overflow.check(&self.site, &self.wake);
+            overflow.check(&self.workspaces, &self.wake);
         }
         loop {
             match self.done.try_recv().ok()? {
@@ -357,9 +362,9 @@ impl Stages {
                         return Some(Staged::Prepared(start, made));
                     }
                 }
-                Done::Known(outcome) => {
+                Done::CacheHit(outcome) => {
                     if self.preparing.remove(&outcome.fence) {
-                        return Some(Staged::Known(outcome));
+                        return Some(Staged::CacheHit(outcome));
                     }
                 }
                 Done::Published(outcome, ended) => {
@@ -378,7 +383,7 @@ impl Workspace {
     }
 
     /// The virtual environment that the trial's task describes.
-    pub fn python(&self) -> Inspected {
+    pub fn python(&self) -> ResolvedEnvironment {
         (*self.python).clone()
     }
 }
@@ -391,11 +396,15 @@ impl Drop for Workspace {
     }
 }
 
-/// Tells whether a trial that this process started in `directory` would take an earlier result.
-pub fn foresee(start: &Start, directory: &Path, blobs: &Path) -> Result<Foreseen, Error> {
-    let site = Workspaces::in_place(directory, directory, blobs);
-    site.environment.get_or_init(|| std::env::vars_os().collect());
-    site.foresee(start)
+/// Predicts whether a trial started in `directory` by this process would be a cache hit.
+pub fn predict_cache(
+    start: &Start,
+    directory: &Path,
+    blobs: &Path,
+) -> Result<CachePrediction, Error> {
+    let workspaces = Workspaces::in_place(directory, directory, blobs);
+    workspaces.environment.get_or_init(|| std::env::vars_os().collect());
+    workspaces.predict_cache(start)
 }
 
 fn workspace_in(root: &Path, fence: Fence) -> PathBuf {

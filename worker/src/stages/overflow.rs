@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 
 use super::jobs::{Done, Job, perform, thread};
-use super::site::Workspaces;
+use super::workspaces::Workspaces;
 
 /// A thread is added when jobs wait and none has started for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -32,21 +32,21 @@ impl Overflow {
     }
 
     /// Adds a thread if the queue has stalled. Call it regularly.
-    pub fn check(&mut self, site: &Arc<Workspaces>, wake: &Arc<dyn Fn() + Send + Sync>) {
-        let started = site.jobs_started.load(Ordering::Relaxed);
+    pub fn check(&mut self, workspaces: &Arc<Workspaces>, wake: &Arc<dyn Fn() + Send + Sync>) {
+        let started = workspaces.jobs_started.load(Ordering::Relaxed);
         match self.waiting {
             _ if self.jobs.is_empty() => self.waiting = None,
             Some((since, before)) if before == started => {
                 if since.elapsed() >= STALLED_AFTER {
                     self.waiting = None;
-                    self.add_thread(site.clone(), wake.clone());
+                    self.add_thread(workspaces.clone(), wake.clone());
                 }
             }
             _ => self.waiting = Some((Instant::now(), started)),
         }
     }
 
-    fn add_thread(&mut self, site: Arc<Workspaces>, wake: Arc<dyn Fn() + Send + Sync>) {
+    fn add_thread(&mut self, workspaces: Arc<Workspaces>, wake: Arc<dyn Fn() + Send + Sync>) {
         self.threads.retain(|handle| !handle.is_finished());
         if self.threads.len() >= THREADS_MAX {
             return;
@@ -54,7 +54,7 @@ impl Overflow {
         let (jobs, done) = (self.jobs.clone(), self.done.clone());
         let work = move || {
             while let Ok(job) = jobs.recv_timeout(IDLE_FOR) {
-                if perform(&site, job).is_some_and(|one| done.send(one).is_ok()) {
+                if perform(&workspaces, job).is_some_and(|one| done.send(one).is_ok()) {
                     wake();
                 }
             }

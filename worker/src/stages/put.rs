@@ -1,4 +1,4 @@
-//! The files that a task hands on: found by its patterns, and copied into the store.
+//! Catalog `put`: finds the files that match a task's patterns and copies them into the store.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,16 +16,16 @@ use walkdir::WalkDir;
 
 use super::Ended;
 use super::get::leads_out;
-use crate::{regular, tenant};
+use crate::{regular, run_as};
 
-/// Directories of ours and of git, which no pattern with wildcards means.
-const NEVER: [&str; 2] = [".dagmar", ".git"];
-/// More names fit into no outcome, so the search ends there.
+/// Directories of Dagmar and git, which wildcards never match.
+const EXCLUDED: [&str; 2] = [".dagmar", ".git"];
+/// An outcome cannot hold more names, so the search stops here.
 const FILES_MAX: usize = 10_000;
 /// A larger notebook cannot be masked in memory, and fails its step.
 const NOTEBOOK_BYTES_MAX: u64 = 512 << 20;
 
-/// A step whose files are looked at.
+/// The step whose files are collected.
 pub struct Step<'a> {
     pub directory: &'a Path,
     pub objects: &'a Path,
@@ -35,24 +35,28 @@ pub struct Step<'a> {
 }
 
 /// Copies the files into the store.
-pub fn keep(store: &BlobStore, catalog: &Catalog, step: &Step<'_>) -> Result<Vec<DataFile>, Error> {
+pub fn store_files(
+    store: &BlobStore,
+    catalog: &Catalog,
+    step: &Step<'_>,
+) -> Result<Vec<DataFile>, Error> {
     let mut writer = store.writer()?;
     let files = take(&mut writer, catalog, step)?;
     writer.commit_durably().map(|()| files)
 }
 
-/// Copies the files into an intake. A task that failed hands on what it has written: there, a
-/// missing file is no second error.
+/// Adds the files to `writer`. A failed task stores whatever it wrote, so a missing file is not a
+/// second error.
 pub fn take(
     writer: &mut BlobWriter<'_>,
     catalog: &Catalog,
     step: &Step<'_>,
 ) -> Result<Vec<DataFile>, Error> {
     let Step { directory, objects, has_succeeded, project } = *step;
-    let is_needed = has_succeeded && !catalog.is_optional;
+    let is_required = has_succeeded && !catalog.is_optional;
     let mut found = BTreeMap::new();
     for text in &catalog.put {
-        let mut is_needed = is_needed;
+        let mut is_required = is_required;
         let directory = match is_object(text) {
             false => directory,
             true => {
@@ -62,33 +66,35 @@ pub fn take(
             }
         };
         let links = objects.join(LINKS);
-        if tenant::act(|| links.exists()) {
-            let mut removed = tenant::act(|| find(text, &links, false))?;
-            tenant::act(|| removed.retain(|path, _| !directory.join(path).exists()));
-            is_needed &= removed.is_empty();
+        if run_as::impersonate(|| links.exists()) {
+            let mut removed = run_as::impersonate(|| find(text, &links, false))?;
+            run_as::impersonate(|| removed.retain(|path, _| !directory.join(path).exists()));
+            is_required &= removed.is_empty();
             found.extend(removed);
         }
-        let mut chosen = tenant::act(|| find(text, directory, is_needed))?;
+        let mut chosen = run_as::impersonate(|| find(text, directory, is_required))?;
         if let Some((root, manifest)) = project {
-            // In a folder, a file that this step has only found may be older than what others
+            // Skip unchanged project files in a directory: they may be older than what others
             // write.
-            let is_found = |place: &PathBuf| {
-                place.strip_prefix(root).is_ok_and(|path| manifest.has(path, place))
+            let is_found = |location: &PathBuf| {
+                location.strip_prefix(root).is_ok_and(|path| manifest.has(path, location))
             };
             let is_named = |path: &String| path == text.trim_start_matches("./");
-            tenant::act(|| chosen.retain(|path, place| is_named(path) || !is_found(place)));
+            run_as::impersonate(|| {
+                chosen.retain(|path, location| is_named(path) || !is_found(location))
+            });
         }
         found.extend(chosen);
     }
     let mut files = Vec::with_capacity(found.len());
-    for (path, place) in found {
-        let fault = |error| Error::storage("read", &place, &error);
-        let source = regular::open(&place).map_err(fault)?;
+    for (path, location) in found {
+        let fault = |error| Error::storage("read", &location, &error);
+        let source = regular::open(&location).map_err(fault)?;
         let metadata = source.metadata().map_err(fault)?;
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
         let (blob, size) = match is_hash_only {
             true => (hash(source).map_err(fault)?, metadata.len()),
-            false => writer.add_open_file(source, &place)?,
+            false => writer.add_open_file(source, &location)?,
         };
         let is_program = metadata.permissions().mode() & 0o100 != 0;
         let is_stored = !is_hash_only;
@@ -97,13 +103,13 @@ pub fn take(
     Ok(files)
 }
 
-/// A text that changes with every file that the patterns choose; empty if there is none.
+/// A fingerprint of the files that match the patterns; empty if there are none.
 pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Error> {
     let mut state = String::new();
     for text in patterns {
-        for (name, place) in find(text, directory, false)? {
-            // A file that is gone by now is no part of it.
-            let Ok(metadata) = fs::metadata(&place) else { continue };
+        for (name, location) in find(text, directory, false)? {
+            // The file may have been deleted in the meantime.
+            let Ok(metadata) = fs::metadata(&location) else { continue };
             let (at, part) = (metadata.mtime(), metadata.mtime_nsec());
             state += &format!("{name} {} {at}.{part}\n", metadata.len());
         }
@@ -111,7 +117,7 @@ pub fn state_of(patterns: &[String], directory: &Path) -> Result<String, Error> 
     Ok(state)
 }
 
-/// Masks the secrets that cells have printed into an executed notebook, as the output of all steps.
+/// Masks secrets in the cell outputs of an executed notebook, as in the logs of any step.
 pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
     let (Function::Process(TaskCommand::Notebook(notebook)), Some(masks)) =
         (&ended.task.function, &ended.masks)
@@ -124,7 +130,7 @@ pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
         Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
             return Err(Error::storage("mask the secrets in", &path, &error));
         }
-        // A notebook that never began has written none.
+        // A notebook that never started has no output file.
         Err(_) => return Ok(()),
     };
     let masked = masks.whole(&text);
@@ -134,20 +140,20 @@ pub fn mask_notebook(ended: &Ended) -> Result<(), Error> {
     regular::overwrite(&path, &masked).map_err(|error| Error::storage("write", &path, &error))
 }
 
-/// All files that a pattern chooses, by their names.
+/// All files that match a pattern, by name.
 pub fn find(
     text: &str,
     directory: &Path,
-    is_needed: bool,
+    is_required: bool,
 ) -> Result<BTreeMap<String, PathBuf>, Error> {
     let found = search(text, directory)?.found;
-    if found.is_empty() && is_needed {
+    if found.is_empty() && is_required {
         return Err(nothing(text, directory));
     }
     Ok(found)
 }
 
-/// The links to folders of the step that the patterns choose, with their targets.
+/// The links to directories of the step that the patterns choose, with their targets.
 pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, String)>, Error> {
     let mut all = BTreeMap::new();
     for text in patterns {
@@ -166,7 +172,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
     let base = pattern.base();
     let start = directory.join(base);
     // A name that is not UTF-8 cannot be written into a pipeline either.
-    let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !NEVER.contains(&name));
+    let is_searched = |name: &OsStr| name.to_str().is_some_and(|name| !EXCLUDED.contains(&name));
     let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     let entries = WalkDir::new(&start).into_iter();
     let mut search = Search::default();
@@ -175,13 +181,13 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
             Err(error) if error.io_error().is_some_and(is_gone) => continue,
             entry => entry.map_err(|error| walk_error(directory, error))?,
         };
-        let place = entry.path();
-        let fault = |error| Error::storage("read", place, &error);
-        let path = match place.strip_prefix(&start) {
+        let location = entry.path();
+        let fault = |error| Error::storage("read", location, &error);
+        let path = match location.strip_prefix(&start) {
             Ok(inner) if entry.depth() > 0 => Path::new(base).join(inner).display().to_string(),
             _ => base.to_owned(),
         };
-        let metadata = match fs::metadata(place) {
+        let metadata = match fs::metadata(location) {
             Err(error) if is_gone(&error) => continue,
             metadata => metadata.map_err(fault)?,
         };
@@ -195,7 +201,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
                 let why = "its name holds a control character";
                 return Err(Error::new(Code::BadProject, message).with_detail(why));
             }
-            if !place.canonicalize().map_err(fault)?.starts_with(&root) {
+            if !location.canonicalize().map_err(fault)?.starts_with(&root) {
                 return Err(leads_out(&path));
             }
             if search.found.len() == FILES_MAX {

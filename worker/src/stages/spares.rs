@@ -1,4 +1,4 @@
-//! The copies of projects that no trial has: made ahead, or given back by trials that have ended.
+//! A pool of unused project copies: prepared ahead of time, or returned by finished trials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 
-use super::copy::ProjectCopy;
-use super::site::{Workspaces, lock};
+use super::project_copy::ProjectCopy;
+use super::workspaces::{Workspaces, lock};
 use crate::removal::remove_all;
 
-/// Copies that stay while no trial comes. Each takes as much space as its project.
-const SPARES_KEPT: usize = 2;
-/// The time after which any further copy is removed.
-const SURPLUS_FOR: Duration = Duration::from_secs(1);
+/// How many copies are retained while idle. Each takes as much space as its project.
+const SPARES_MAX: usize = 2;
+/// How long copies beyond that number are retained.
+const SURPLUS_TTL: Duration = Duration::from_secs(1);
 
 pub struct Spares {
-    /// Each copy with the time at which it came, the latest last.
+    /// Each copy with the time at which it was added, oldest first.
     all: Mutex<Vec<(ProjectCopy, Instant)>>,
     /// The number in the name of the next copy.
     next: AtomicU64,
@@ -45,20 +45,20 @@ impl Spares {
         lock(&self.all).iter().any(|(copy, _)| copy.code == code)
     }
 
-    /// Takes the oldest copy, if it is needless at this time.
+    /// Takes the oldest copy if it has expired.
     fn take_surplus(&self, now: Instant) -> Option<ProjectCopy> {
         let mut all = lock(&self.all);
         (due(&all)? <= now).then(|| all.remove(0).0)
     }
 
-    /// The time at which the next copy becomes needless.
+    /// When the next copy expires.
     pub fn due(&self) -> Option<Instant> {
         due(&lock(&self.all))
     }
 }
 
 fn due(all: &[(ProjectCopy, Instant)]) -> Option<Instant> {
-    (all.len() > SPARES_KEPT).then(|| all[0].1 + SURPLUS_FOR)
+    (all.len() > SPARES_MAX).then(|| all[0].1 + SURPLUS_TTL)
 }
 
 impl Workspaces {
@@ -75,8 +75,8 @@ impl Workspaces {
     /// Copies a project for the next trial that needs it, which then starts without a wait.
     pub fn prepare_ahead(&self, code: Digest) {
         // The directory of a local run is removed at its end, which waits for no copy.
-        let is_wanted = self.remote.is_some() && !self.is_left() && !self.spares.has(code);
-        if is_wanted && let Ok(copy) = self.new_copy(code) {
+        let is_needed = self.remote.is_some() && !self.is_left() && !self.spares.has(code);
+        if is_needed && let Ok(copy) = self.new_copy(code) {
             self.spares.add(copy);
         }
     }
@@ -84,7 +84,7 @@ impl Workspaces {
     /// Keeps the copy of an ended trial for the next one, or removes it.
     pub fn take_back(&self, mut copy: ProjectCopy) {
         // Root must not write where steps of another user can put links in its way.
-        let is_kept = self.tenant.is_none()
+        let is_kept = self.run_as.is_none()
             && !self.is_left()
             && copy.restore()
             // The removal of a local run's directory would miss a new name.
@@ -93,7 +93,7 @@ impl Workspaces {
         if is_kept { self.spares.add(copy) } else { self.remove(&copy.path) }
     }
 
-    /// Removes one copy that no trial has asked for.
+    /// Removes one expired copy.
     pub fn remove_surplus(&self, now: Instant) {
         self.spares.take_surplus(now).iter().for_each(|copy| self.remove(&copy.path));
     }
@@ -105,7 +105,7 @@ impl Workspaces {
 
     fn name_for_spare(&self) -> PathBuf {
         let number = self.spares.next.fetch_add(1, Ordering::Relaxed);
-        self.workspaces.join(format!(".spare-{number:x}"))
+        self.directory.join(format!(".spare-{number:x}"))
     }
 
     fn new_copy(&self, code: Digest) -> Result<ProjectCopy, Error> {
@@ -120,7 +120,7 @@ impl Workspaces {
         let path = self.name_for_spare();
         let made = unpack(&path).or_else(|_| {
             // A file may be missing in the store, or damaged: all of them are checked again.
-            self.doubt(code);
+            self.invalidate(code);
             if path.exists() {
                 let removed = remove_all(&path);
                 removed.map_err(|error| Error::storage("remove", &path, &error))?;

@@ -34,9 +34,9 @@ impl Memory {
 
 impl Remote for Memory {
     fn fetch(&self, store: &BlobStore, blobs: &[Digest]) -> Result<(), Error> {
-        let (there, mut writer) = (self.0.lock().unwrap(), store.writer()?);
+        let (available, mut writer) = (self.0.lock().unwrap(), store.writer()?);
         for blob in blobs {
-            let found = there.get(blob).ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
+            let found = available.get(blob).ok_or_else(|| Error::new(Code::NotFound, "no blob"))?;
             writer.append(*blob, found, true)?;
         }
         writer.commit()
@@ -58,11 +58,12 @@ struct World {
 }
 
 impl World {
-    fn apart(memory: &Memory) -> World {
+    fn isolated(memory: &Memory) -> World {
         let directory = TempDir::new().unwrap();
         let (wake, woken) = unbounded();
         let wake = move || wake.send(()).unwrap_or_default();
-        let stages = Stages::apart(directory.path(), Box::new(memory.clone()), None, wake).unwrap();
+        let stages =
+            Stages::isolated(directory.path(), Box::new(memory.clone()), None, wake).unwrap();
         World { directory, stages, woken, fences: HashSet::new() }
     }
 
@@ -157,13 +158,13 @@ fn project(memory: &Memory) -> Digest {
 fn each_trial_has_a_copy_of_its_own_until_it_ends() {
     let memory = Memory::default();
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let made = [1, 2].map(|fence| {
         let start = Start { code, ..testing::start(fence, "true") };
         world.prepared(start).unwrap().unwrap()
     });
     fs::write(made[0].path().join("a/b.csv"), "changed").unwrap();
-    fs::create_dir(objects_of(&world.stages.site.workspaces, Fence(1))).unwrap();
+    fs::create_dir(objects_of(&world.stages.workspaces.directory, Fence(1))).unwrap();
     assert_eq!(fs::read(made[1].path().join("a/b.csv")).unwrap(), TEXT);
     drop(made);
     world.until_left(0);
@@ -177,7 +178,7 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
         fs::create_dir_all(workspaces.join(fence)).unwrap();
     }
     let mut stages =
-        Stages::apart(directory.path(), Box::new(Memory::default()), None, || {}).unwrap();
+        Stages::isolated(directory.path(), Box::new(Memory::default()), None, || {}).unwrap();
     stages.remove_others(|fence| fence == Fence(2));
     let kept = stages.take_over(Fence(2), None).unwrap();
     assert_eq!(kept.path(), workspaces.join("2"));
@@ -197,10 +198,13 @@ fn workspaces_of_an_earlier_daemon_are_kept_only_for_running_trials() {
 fn a_trial_that_is_given_up_leaves_nothing() {
     let memory = Memory::default();
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     world.stages.prepare(Start { code, ..testing::start(1, "true") }).unwrap();
-    let told = world.stages.give_up(Fence(1));
-    assert!(matches!(told, Some(AgentInput::ProcessNotStarted { fence: Fence(1) })), "{told:?}");
+    let status = world.stages.give_up(Fence(1));
+    assert!(
+        matches!(status, Some(AgentInput::ProcessNotStarted { fence: Fence(1) })),
+        "{status:?}"
+    );
     assert!(world.stages.give_up(Fence(1)).is_none());
     assert!(world.next().is_none());
     world.until_left(0);
@@ -211,7 +215,7 @@ fn a_project_without_one_of_its_files_makes_no_workspace() {
     let memory = Memory::default();
     let code = Some(project(&memory));
     memory.0.lock().unwrap().remove(&Digest::of(TEXT));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let made = world.prepared(Start { code, ..testing::start(1, "true") });
     assert_eq!(made.err().map(|error| error.code), Some(Code::NotFound));
     world.until_left(0);
@@ -220,7 +224,7 @@ fn a_project_without_one_of_its_files_makes_no_workspace() {
 #[test]
 fn files_go_from_one_worker_to_another() {
     let memory = Memory::default();
-    let mut one = World::apart(&memory);
+    let mut one = World::isolated(&memory);
     let first = start(1, &[], &["out/*.csv", "tool"], &[]);
     let workspace = one.prepared(first.clone()).unwrap().unwrap();
     let root = workspace.path().to_owned();
@@ -235,7 +239,7 @@ fn files_go_from_one_worker_to_another() {
     assert_eq!(names, ["file out/a.csv", "file tool", "left behind"]);
     assert_eq!(put.outputs[2].value.bare(), "out/a.log (10 bytes)");
     one.until_left(0);
-    let mut other = World::apart(&memory);
+    let mut other = World::isolated(&memory);
     let workspace = other.prepared(start(2, &["out", "t*"], &[], &put.outputs)).unwrap().unwrap();
     assert_eq!(fs::read(workspace.path().join("out/a.csv")).unwrap(), TEXT);
     let mode = fs::metadata(workspace.path().join("tool")).unwrap().permissions().mode();
@@ -246,7 +250,7 @@ fn files_go_from_one_worker_to_another() {
 fn what_a_step_leaves_behind_is_named_and_what_it_found_is_not() {
     let memory = Memory::default();
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let got = DataFile {
         path: "got".into(),
         blob: memory.add(TEXT),
@@ -300,7 +304,7 @@ fn a_step_that_did_not_write_its_files_fails() {
     assert_eq!(ended.ending, Ending::Failed(ExitReason::BadOutput));
     assert!(ended.last_lines.contains("the step has not written `a.csv`"), "{ended:?}");
     assert!(ended.last_lines.contains("b.csv"), "{ended:?}");
-    // A step that failed hands on what it wrote, and a missing file is no second error.
+    // A step that failed publishes what it wrote, and a missing file is no second error.
     let failed = Ending::Failed(ExitReason::Code(3));
     let ended = world.published(&writer, None, failed);
     assert_eq!((ended.ending, ended.outputs.len()), (failed, 1));
@@ -339,14 +343,14 @@ fn a_trial_that_is_given_up_while_it_publishes_has_ended_all_the_same() {
     let ended =
         Ended { task: writer.task.clone(), directory, output, workspace: None, masks: None };
     world.stages.publish(outcome(Fence(1), Ending::Succeeded), ended).unwrap();
-    let told = world.stages.give_up(Fence(1));
-    assert!(matches!(told, Some(AgentInput::ProcessEnded(_))), "{told:?}");
+    let status = world.stages.give_up(Fence(1));
+    assert!(matches!(status, Some(AgentInput::ProcessEnded(_))), "{status:?}");
     assert!(world.next().is_none());
 }
 
 #[test]
 fn a_working_directory_lies_in_the_workspace() {
-    let mut world = World::apart(&Memory::default());
+    let mut world = World::isolated(&Memory::default());
     let cases = [("a/b", true), ("../1", false), ("/tmp", false), ("a/../..", false)];
     for (fence, (own, is_inside)) in (1..).zip(cases) {
         let mut start = start(fence, &[], &["x"], &[]);
@@ -357,10 +361,10 @@ fn a_working_directory_lies_in_the_workspace() {
 }
 
 #[test]
-fn a_folder_is_handed_on_without_files_that_the_step_has_only_found() {
+fn a_directory_is_stored_without_unchanged_project_files() {
     let memory = Memory::default();
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let mut put = |fence, pattern: &str, write: &dyn Fn(&Path)| {
         let start = Start { code, ..start(fence, &[], &[pattern], &[]) };
         let workspace = world.prepared(start.clone()).unwrap().unwrap();
@@ -402,7 +406,7 @@ fn a_file_and_a_folder_of_one_name_are_no_reason_to_wait() {
     let memory = Memory::default();
     memory.add(TEXT);
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     for (fence, path) in (1..).zip(["a", "a/b.csv/c"]) {
         let start = start(fence, &[path], &[], &[file(path).to_output()]);
         let workspace = world.prepared(Start { code, ..start }).unwrap().unwrap();
@@ -424,10 +428,10 @@ fn a_file_and_a_folder_of_one_name_are_no_reason_to_wait() {
 fn files_of_a_copied_project_are_there_though_no_step_has_put_them() {
     let memory = Memory::default();
     let code = Some(project(&memory));
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let cases = [("a/b.csv", true), ("a", true), ("a/*.csv", true), ("b", false)];
-    for (fence, (pattern, is_there)) in (1..).zip(cases) {
+    for (fence, (pattern, is_up_to_date)) in (1..).zip(cases) {
         let made = world.prepared(Start { code, ..start(fence, &[pattern], &[], &[]) });
-        assert_eq!(made.is_ok(), is_there, "{pattern}");
+        assert_eq!(made.is_ok(), is_up_to_date, "{pattern}");
     }
 }

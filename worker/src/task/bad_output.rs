@@ -7,12 +7,12 @@ use dagmar_common::error::shown;
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadOutput {
-    pub place: Place,
+    pub place: OutputLocation,
     pub reason: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum OutputLocation {
     /// A line of `$DAGMAR_OUTPUT`, from 1.
     Line(usize),
     File,
@@ -24,11 +24,11 @@ pub enum Place {
 impl fmt::Display for BadOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.place {
-            Place::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
-            Place::File => write!(f, "$DAGMAR_OUTPUT: "),
-            Place::Variable(name) => write!(f, "variable {}: ", shown(name)),
-            Place::Exports => write!(f, "what this script exports: "),
-            Place::All => write!(f, "the outputs of this step: "),
+            OutputLocation::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
+            OutputLocation::File => write!(f, "$DAGMAR_OUTPUT: "),
+            OutputLocation::Variable(name) => write!(f, "variable {}: ", shown(name)),
+            OutputLocation::Exports => write!(f, "what this script exports: "),
+            OutputLocation::All => write!(f, "the outputs of this step: "),
         }?;
         f.write_str(&self.reason)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The letters that stand for other characters behind a backslash, between double quotes.
+/// The escape sequences that are recognised between double quotes.
 const ESCAPES: [(char, char); 7] = [
     ('a', '\x07'),
     ('b', '\x08'),
@@ -13,10 +13,10 @@ const ESCAPES: [(char, char); 7] = [
     ('v', '\x0b'),
 ];
 
-/// The bytes that all `${…}` of a file may stand for: each line can double the one before it.
+/// The size limit for all `${…}` expansions of a file: each line can double the previous one.
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
 
-/// By name, each value or its mistake. A mistake shows no part of the value.
+/// Each value or its error, by name. An error never reveals any part of the value.
 pub type Values = BTreeMap<String, Result<String, &'static str>>;
 
 /// Reads all values; the last one of a name counts. `outside` looks up environment variables.

@@ -3,15 +3,13 @@
 //! The variables that trials of one scope share are built once and sent to the supervisor once,
 //! under a number. A spawn request then holds only the variables of its own trial.
 
-mod written;
-
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;
 use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::lchown;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -29,19 +27,18 @@ use dagmar_common::view::{Scope, View};
 use dagmar_supervisor::packed::Packed;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 
-use self::written::{Written, write_once};
 use super::parameters::Parameters;
-use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_ours};
+use super::variables::{ON_CLUSTER, PYTHON_UNBUFFERED, is_reserved};
 use super::{exports, parameters};
 use crate::removal::remove_all;
+use crate::run_as;
 use crate::stages::objects_of;
-use crate::tenant;
 
 /// The number of shared environments above which unused ones are dropped, all at once. The next
 /// trial of such a scope builds its environment again.
 const IDLE_MAX: usize = 64;
 
-/// Folders in which Python looks for modules.
+/// Directories in which Python looks for modules.
 pub(super) const PYTHON_PATH: &str = "PYTHONPATH";
 
 /// The number of the environment that all others extend.
@@ -65,7 +62,7 @@ pub struct ScopeKey {
 pub struct Environments {
     /// The parent of each run's directory, which is named by the run's number.
     root: PathBuf,
-    /// The folder of the package `dagmar`, which every Python in a step can import.
+    /// The directory of the package `dagmar`, which every Python in a step can import.
     library: PathBuf,
     next: u32,
     known: HashMap<ScopeKey, Shared>,
@@ -73,7 +70,7 @@ pub struct Environments {
     latest: Option<ScopeKey>,
     texts: large::Read,
     workspaces: PathBuf,
-    /// Whether programs here send traces: steps then learn the span that they belong to.
+    /// Whether tracing is configured, in which case steps are given their parent span.
     is_traced: bool,
     is_on_cluster: bool,
 }
@@ -86,14 +83,14 @@ struct Shared {
     map: Option<ScopeKey>,
     /// The file of `$DAGMAR_PARAMETERS`, or for a map that of `$DAGMAR_LISTS`.
     file: PathBuf,
-    written: Written,
+    written: FileStamp,
     /// For a map, the parameters that all of its items see. Else those of the latest environment,
     /// until the next one takes them.
     values: BTreeMap<Arc<str>, Value>,
-    /// Bytes that are left for variables of parameters.
-    room: usize,
+    /// The bytes still available for parameter variables.
+    budget: usize,
     /// Kept alive because the key holds the addresses of scope and task.
-    _kept: (Scope, Option<Arc<Task>>),
+    _keep_alive: (Scope, Option<Arc<Task>>),
     /// For a handler or a closing step: the steps before it, whose failures lie beside `file`.
     before: Option<Arc<Before>>,
 }
@@ -127,7 +124,7 @@ impl Environments {
                 continue;
             }
             // Names that are not UTF-8 are never ours and are passed on unchanged.
-            if !name.to_str().is_some_and(is_ours) {
+            if !name.to_str().is_some_and(is_reserved) {
                 entries.push(&[name.as_bytes(), b"=", value.as_bytes()].concat());
             }
         }
@@ -161,13 +158,13 @@ impl Environments {
         Environments { texts, workspaces, ..self }
     }
 
-    /// Prepares the environment of a trial with the variables that were `found` for it, such as
-    /// secrets, and its file of exports if it `tells_exports`. Adds to `batch` what the supervisor
-    /// does not have yet. Call [`release`](Self::release) once for each success.
+    /// Prepares the environment of a trial with the variables `found` for it, such as secrets, and
+    /// creates its exports file if `collects_exports` is set. Adds to `batch` what the supervisor does
+    /// not have yet. Call [`release`](Self::release) once for each success.
     pub fn prepare(
         &mut self,
         start: &Start,
-        tells_exports: bool,
+        collects_exports: bool,
         found: &[(String, Vec<u8>)],
         batch: &mut RequestBatch,
     ) -> io::Result<Prepared> {
@@ -176,8 +173,8 @@ impl Environments {
         let before = start.before.as_ref().map_or(0, |before| Arc::as_ptr(before) as usize);
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(found);
         let key = ScopeKey { before, found: hash, ..key_of(start.name.run, &start.scope, task) };
-        if !self.is_whole(&key) {
-            // Trials of an environment whose file is gone still leave it.
+        if !self.is_intact(&key) {
+            // Keep the count: running trials will still release the damaged environment.
             let users = self.known.remove(&key).map_or(0, |damaged| damaged.users);
             let map = parameters::map_scope(&start.scope, &start.name.maps);
             let map = map.map(|scope| self.for_items(start, scope, batch)).transpose()?;
@@ -189,10 +186,10 @@ impl Environments {
             self.known.insert(key, shared);
         }
         let output = self.output_of(start.name.run, start.fence);
-        if let (Some(user), Some(folder)) = (tenant::current(), output.parent()) {
+        if let (Some(user), Some(folder)) = (run_as::current(), output.parent()) {
             lchown(folder, Some(user.uid), Some(user.gid))?;
         }
-        if tells_exports {
+        if collects_exports {
             exports::create_file(&output)?;
         }
         let number = self.known.get_mut(&key).map_or(BASE, |shared| {
@@ -212,7 +209,7 @@ impl Environments {
         Ok(Prepared { key, number, additions, output })
     }
 
-    /// Notes the end of a trial that was prepared with `key`.
+    /// Records the end of a trial that was prepared with `key`.
     pub fn release(&mut self, key: ScopeKey, batch: &mut RequestBatch) {
         self.leave(key);
         // Unused environments are kept for a while, since the next step often has the same scope.
@@ -223,10 +220,10 @@ impl Environments {
 
     /// Whether the environment is known, and its files are as they were written: a step can replace
     /// them.
-    fn is_whole(&self, key: &ScopeKey) -> bool {
+    fn is_intact(&self, key: &ScopeKey) -> bool {
         self.known.get(key).is_some_and(|shared| {
-            Written::of(&shared.file).is_ok_and(|now| now == shared.written)
-                && shared.map.is_none_or(|map| self.is_whole(&map))
+            FileStamp::of(&shared.file).is_ok_and(|now| now == shared.written)
+                && shared.map.is_none_or(|map| self.is_intact(&map))
         })
     }
 
@@ -250,28 +247,28 @@ impl Environments {
         let around = map.and_then(|key| self.known.get(&key));
         let (over, mut values, mut own) = match (around, beyond) {
             (Some(map), _) => {
-                let over = Some((map.number, map.room));
+                let over = Some((map.number, map.budget));
                 (over, map.values.clone(), parameters::of_item(&start.scope))
             }
             (None, Some((over, values, own))) => (Some(over), values, own),
             (None, None) => (None, BTreeMap::new(), start.scope.flatten()),
         };
-        self.make_whole(&start.name.run_id, &mut own)?;
+        self.resolve_large_values(&start.name.run_id, &mut own)?;
         // A variable cannot be removed again, so a step that sees another value of a parameter does
         // not extend the environment with the first one.
         let over = over.filter(|_| !own.keys().any(|name| values.contains_key(name)));
         let (mut entries, all) = (Packed::new(), (BASE, ENVIRONMENT_BYTES_MAX));
-        let (mut has_all, (mut over, mut room)) = (over.is_some(), over.unwrap_or(all));
+        let (mut has_all, (mut over, mut budget)) = (over.is_some(), over.unwrap_or(all));
         if has_all {
-            // Which variables find no room must not depend on the steps before, except for items.
-            let fit = parameters::add_variables(&own, &mut room, &mut entries);
+            // Which variables are dropped must not depend on earlier steps, except for items.
+            let fit = parameters::add_variables(&own, &mut budget, &mut entries);
             has_all = fit || !is_plain;
         }
         values.extend(own);
         let mut fit = true;
         if !has_all {
-            (entries, (over, room)) = (Packed::new(), all);
-            fit = parameters::add_variables(&values, &mut room, &mut entries);
+            (entries, (over, budget)) = (Packed::new(), all);
+            fit = parameters::add_variables(&values, &mut budget, &mut entries);
         }
         for (name, value) in &start.task.surroundings.env {
             if name == PYTHON_PATH {
@@ -300,25 +297,25 @@ impl Environments {
         if let Some(around) = map.and_then(|key| self.known.get_mut(&key)) {
             around.users += 1;
         }
-        let _kept = (start.scope.clone(), Some(start.task.clone()));
+        let _keep_alive = (start.scope.clone(), Some(start.task.clone()));
         let before = start.before.clone();
         let values = if is_plain && fit { values } else { BTreeMap::new() };
-        Ok(Shared { number, users: 0, map, file, written, values, room, _kept, before })
+        Ok(Shared { number, users: 0, map, file, written, values, budget, _keep_alive, before })
     }
 
-    /// The number of the latest environment with the room in it, its parameters, and those that
-    /// this step sees beyond them; None if it does not see all of them.
+    /// The number and remaining budget of the latest environment, its parameters, and the
+    /// additional ones of this step; None if the step does not see all of its parameters.
     fn beyond_latest(&mut self, start: &Start) -> Option<((u32, usize), Parameters, Parameters)> {
         let key = self.latest.take()?;
         let latest = self.known.get_mut(&key)?;
-        let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._kept);
+        let (values, (scope, _)) = (std::mem::take(&mut latest.values), &latest._keep_alive);
         let base = |scope: &Scope| scope.base.as_ref().map(Arc::as_ptr);
         if key.run != start.name.run || base(scope) != base(&start.scope) {
             return None;
         }
         let mut added = start.scope.overlay.added_to(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
-        Some(((latest.number, latest.room), values, added.into_iter().collect()))
+        Some(((latest.number, latest.budget), values, added.into_iter().collect()))
     }
 
     /// The environment that all items of a map extend: the parameters that the map sees. Its lists
@@ -331,29 +328,34 @@ impl Environments {
     ) -> io::Result<ScopeKey> {
         let whole = Scope { overlay: View::default(), base: Some(scope.clone()) };
         let key = key_of(start.name.run, &whole, None);
-        if self.is_whole(&key) {
+        if self.is_intact(&key) {
             return Ok(key);
         }
         let users = self.known.remove(&key).map_or(0, |damaged| damaged.users);
         let mut lists = parameters::lists(scope, &start.name.maps);
         let mut values = scope.flatten();
         values.retain(|name, value| !lists.get(name).is_some_and(|list| list.is_same(value)));
-        self.make_whole(&start.name.run_id, &mut lists)?;
-        self.make_whole(&start.name.run_id, &mut values)?;
+        self.resolve_large_values(&start.name.run_id, &mut lists)?;
+        self.resolve_large_values(&start.name.run_id, &mut values)?;
         let (file, written) = self.write(start, "lists.json", &lists)?;
-        let (mut entries, mut room) = (Packed::new(), ENVIRONMENT_BYTES_MAX);
-        parameters::add_variables(&values, &mut room, &mut entries);
+        let (mut entries, mut budget) = (Packed::new(), ENVIRONMENT_BYTES_MAX);
+        parameters::add_variables(&values, &mut budget, &mut entries);
         let number = self.define(BASE, &entries, batch);
-        let _kept = (whole, None);
+        let _keep_alive = (whole, None);
         let (map, before) = (None, None);
-        let shared = Shared { number, users, map, file, written, values, room, _kept, before };
+        let shared =
+            Shared { number, users, map, file, written, values, budget, _keep_alive, before };
         self.known.insert(key, shared);
         Ok(key)
     }
 
-    /// Replaces references by the values that they stand for. Fails with `InvalidData` if a text is
-    /// gone for good.
-    fn make_whole(&self, run: &RunId, values: &mut BTreeMap<Arc<str>, Value>) -> io::Result<()> {
+    /// Replaces references with the large values that they refer to. Fails with `InvalidData` if
+    /// one is permanently lost.
+    fn resolve_large_values(
+        &self,
+        run: &RunId,
+        values: &mut BTreeMap<Arc<str>, Value>,
+    ) -> io::Result<()> {
         for (name, value) in values {
             let whole = large::whole(value, &mut |text| (self.texts)(text));
             *value = whole.map_err(|error| match error.code {
@@ -384,7 +386,7 @@ impl Environments {
         start: &Start,
         extension: &str,
         values: &BTreeMap<Arc<str>, Value>,
-    ) -> io::Result<(PathBuf, Written)> {
+    ) -> io::Result<(PathBuf, FileStamp)> {
         let directory = self.directory(start.name.run);
         let path = directory.join("parameters").join(format!("{}.{extension}", start.fence));
         let text = parameters::file_text(values);
@@ -394,7 +396,7 @@ impl Environments {
             fs::create_dir_all(directory.join("parameters"))?;
             write_once(&path, &text)?;
         }
-        let written = Written::of(&path)?;
+        let written = FileStamp::of(&path)?;
         Ok((path, written))
     }
 
@@ -436,7 +438,7 @@ impl Environments {
     }
 }
 
-/// The search path with our folder behind those of the user.
+/// Appends the SDK's directory to the user's search path.
 pub(super) fn with_library(path: &[u8], library: &Path) -> Vec<u8> {
     let folders = [path, library.as_os_str().as_bytes()];
     folders.into_iter().filter(|folder| !folder.is_empty()).collect::<Vec<_>>().join(&b':')
@@ -491,6 +493,33 @@ fn additions(start: &Start, output: &Path) -> Packed {
         entries.push_entry("DAGMAR_ITEM", indices.join(".").as_bytes());
     }
     entries
+}
+
+/// Identifies a version of a file, to detect its replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    changed: (i64, i64),
+}
+
+impl FileStamp {
+    pub fn of(file: &Path) -> io::Result<FileStamp> {
+        let found = fs::symlink_metadata(file)?;
+        Ok(FileStamp { inode: found.ino(), changed: (found.ctime(), found.ctime_nsec()) })
+    }
+}
+
+/// Writes a file that steps share, and that none of them may change.
+fn write_once(path: &Path, text: &str) -> io::Result<()> {
+    let create = || fs::OpenOptions::new().write(true).create_new(true).mode(0o444).open(path);
+    let mut file = match create() {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            fs::remove_file(path)?;
+            create()
+        }
+        created => created,
+    }?;
+    file.write_all(text.as_bytes())
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
 use dagmar_common::view::Scope;
 
-use super::bad_output::{BadOutput, Place};
-use super::quoted::Commands;
-use crate::tenant;
+use super::bad_output::{BadOutput, OutputLocation};
+use super::shell_words::Commands;
+use crate::run_as;
 
 /// An EXIT trap that writes the exports, and an alias for `trap` that keeps it.
 ///
@@ -53,10 +53,10 @@ const PREAMBLE: &str = concat!(
 const UNTOUCHED: &str = "# not written\n";
 
 /// Words that a script needs to export anything; without them it gets no preamble.
-const SIGNS: [&str; 7] = ["_PRM_", "eval", "export", "read", "source", "declare", "typeset"];
+const EXPORT_HINTS: [&str; 7] = ["_PRM_", "eval", "export", "read", "source", "declare", "typeset"];
 
-/// The script with the preamble, if it needs that, and whether it has it. The variables that it
-/// `returns` count with or without an `export`.
+/// Adds the preamble to a script that needs it, and returns whether it did. Variables in `returns`
+/// are collected with or without an `export`.
 pub fn prepared<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, bool) {
     if returns.is_empty() && !may_export(script) {
         return (Cow::Borrowed(script), false);
@@ -94,7 +94,7 @@ pub fn is_variable_name(name: &str) -> bool {
 
 fn may_export(script: &str) -> bool {
     let ends_word = |symbol: char| symbol.is_whitespace() || ";&|(){}`".contains(symbol);
-    SIGNS.iter().any(|sign| script.contains(sign))
+    EXPORT_HINTS.iter().any(|sign| script.contains(sign))
         || script.split(ends_word).any(|word| word == ".")
 }
 
@@ -112,7 +112,7 @@ pub fn create_anew(path: &Path) -> io::Result<fs::File> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => fs::File::create_new(path),
     }?;
-    if let Some(user) = tenant::current() {
+    if let Some(user) = run_as::current() {
         // By now the path may name another file.
         fchown(&file, Some(user.uid), Some(user.gid))?;
     }
@@ -143,7 +143,7 @@ pub fn outputs(
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
     if exports.is_empty() {
         let reason = "could not be written; is the disk full?".to_owned();
-        return Err(BadOutput { place: Place::Exports, reason });
+        return Err(BadOutput { place: OutputLocation::Exports, reason });
     }
     let mut changed = BTreeMap::new();
     let all = variables(exports, returns)?;
@@ -156,7 +156,7 @@ pub fn outputs(
                 continue;
             }
             let bad = |reason: &str| BadOutput {
-                place: Place::Variable(variable.clone()),
+                place: OutputLocation::Variable(variable.clone()),
                 reason: reason.to_owned(),
             };
             if !parameter::is_name(&name) {
@@ -181,7 +181,7 @@ pub fn outputs(
         let Some(text) = all.get(name) else { continue };
         let Ok(text) = std::str::from_utf8(text) else {
             let reason = "is not UTF-8; a parameter is text or JSON".to_owned();
-            return Err(BadOutput { place: Place::Variable(name.clone()), reason });
+            return Err(BadOutput { place: OutputLocation::Variable(name.clone()), reason });
         };
         let value = kinds.read(name, text);
         let output =
@@ -216,7 +216,7 @@ fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<
     for command in Commands::new(exports) {
         let Ok(words) = command else {
             let reason = "cannot be read; write its outputs to $DAGMAR_OUTPUT".to_owned();
-            return Err(BadOutput { place: Place::Exports, reason });
+            return Err(BadOutput { place: OutputLocation::Exports, reason });
         };
         // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
         // is a list of bash, and `-Ax` a table.
@@ -228,12 +228,12 @@ fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<
         };
         let Some(equals) = word.iter().position(|byte| *byte == b'=') else { continue };
         let Ok(name) = std::str::from_utf8(&word[..equals]) else { continue };
-        let is_ours = parameter::is_variable(name) || metrics::is_variable(name);
-        if is_ours || returns.iter().any(|one| one.name == name) {
+        let is_reserved = parameter::is_variable(name) || metrics::is_variable(name);
+        if is_reserved || returns.iter().any(|one| one.name == name) {
             if is_list {
                 let reason = "is an array of the shell; write JSON to $DAGMAR_OUTPUT, such as \
                               `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
-                let place = Place::Variable(name.to_owned());
+                let place = OutputLocation::Variable(name.to_owned());
                 return Err(BadOutput { place, reason: reason.to_owned() });
             }
             all.insert(name.to_owned(), word[equals + 1..].to_vec());

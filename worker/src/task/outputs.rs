@@ -23,16 +23,16 @@ use dagmar_common::view::Scope;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::bad_output::{BadOutput, Place};
+use super::bad_output::{BadOutput, OutputLocation};
 use super::exports;
 use crate::removal::remove_all;
-use crate::tenant;
+use crate::run_as;
 
 /// The character in front of typed lines, which no name of a parameter can have.
 const MARK: char = '\u{1e}';
-/// The beginning of a line with a code identity.
+/// The prefix of a line with a code identity.
 const CODE: &str = "\u{1e}code ";
-/// The beginning of a line with a file to hand on.
+/// The prefix of a line that names a file to store.
 const PUT_FILE: &str = "\u{1e}put file=";
 
 /// Reads all outputs of a task, sorted by name. `given` holds the parameters of a script whose
@@ -43,23 +43,24 @@ pub fn collect(
     returns: &[Return],
     kinds: &ParameterKinds,
 ) -> Result<Vec<OutputValue>, BadOutput> {
-    let lines = read(path, Place::File, VALUES_BYTES_MAX);
+    let lines = read(path, OutputLocation::File, VALUES_BYTES_MAX);
     let exports = given.map(|given| (exports::file(path), given));
-    let told = exports.as_ref().map(|(path, _)| read(path, Place::Exports, EXPORTS_BYTES_MAX));
+    let exported =
+        exports.as_ref().map(|(path, _)| read(path, OutputLocation::Exports, EXPORTS_BYTES_MAX));
     let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
-    let (Some(told), Some(given)) = (told.transpose()?, given) else { return Ok(lines) };
+    let (Some(exported), Some(given)) = (exported.transpose()?, given) else { return Ok(lines) };
     let gone = || BadOutput {
-        place: Place::Exports,
+        place: OutputLocation::Exports,
         reason: "was deleted before the script ended; keep the directory of $DAGMAR_OUTPUT".into(),
     };
-    let told = told.ok_or_else(gone)?;
-    let mut all = exports::outputs(&told, given, returns, kinds)?;
+    let exported = exported.ok_or_else(gone)?;
+    let mut all = exports::outputs(&exported, given, returns, kinds)?;
     // A line of the file wins over a variable.
     all.extend(lines.into_iter().map(|output| (output.name.to_string(), output)));
     let all: Vec<OutputValue> = all.into_values().collect();
     let size: usize = all.iter().map(|one| one.name.len() + one.value.spelled().len()).sum();
     match size > VALUES_BYTES_MAX {
-        true => Err(too_large(Place::All, "hold more", VALUES_BYTES_MAX)),
+        true => Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX)),
         false => Ok(all),
     }
 }
@@ -73,11 +74,15 @@ pub fn need_catalog(outputs: &[OutputValue]) -> bool {
 }
 
 /// None if there is no such file.
-fn read(path: &Path, place: Place, most: usize) -> Result<Option<Vec<u8>>, BadOutput> {
+fn read(
+    path: &Path,
+    place: OutputLocation,
+    max_bytes: usize,
+) -> Result<Option<Vec<u8>>, BadOutput> {
     let whole = |reason: String| BadOutput { place: place.clone(), reason };
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    let file = match tenant::act(|| rustix::fs::open(path, flags, Mode::empty())) {
+    let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
         Err(Errno::LOOP) => return Err(whole("is a symbolic link; write a plain file".into())),
@@ -89,11 +94,11 @@ fn read(path: &Path, place: Place, most: usize) -> Result<Option<Vec<u8>>, BadOu
         Err(error) => return Err(whole(format!("cannot be read: {error}"))),
     }
     let mut bytes = Vec::new();
-    if let Err(error) = file.take(most as u64 + 1).read_to_end(&mut bytes) {
+    if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
         return Err(whole(format!("cannot be read: {error}")));
     }
-    match bytes.len() > most {
-        true => Err(too_large(place, "holds more", most)),
+    match bytes.len() > max_bytes {
+        true => Err(too_large(place, "holds more", max_bytes)),
         false => Ok(Some(bytes)),
     }
 }
@@ -111,18 +116,19 @@ pub fn add(path: &Path, identity: &OutputValue) -> io::Result<()> {
 
 /// Reads the code identities of a failed task, of which nothing else counts.
 pub fn identities(path: &Path) -> Vec<OutputValue> {
-    let mut all = read(path, Place::File, VALUES_BYTES_MAX).ok().flatten().unwrap_or_default();
-    let is_ours = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
-    let lines = all.rsplit(|byte| *byte == b'\n').take_while(|line| is_ours(line));
+    let mut all =
+        read(path, OutputLocation::File, VALUES_BYTES_MAX).ok().flatten().unwrap_or_default();
+    let is_reserved = |line: &[u8]| line.is_empty() || line.starts_with(CODE.as_bytes());
+    let lines = all.rsplit(|byte| *byte == b'\n').take_while(|line| is_reserved(line));
     let bytes = lines.map(|line| line.len() + 1).sum::<usize>().min(all.len());
     let own = all.split_off(all.len() - bytes);
     parse(&own, &ParameterKinds::default()).unwrap_or_default()
 }
 
 /// Removes a task's files for outputs, even if they are directories.
-pub fn remove(path: &Path, tells_exports: bool) {
+pub fn remove(path: &Path, collects_exports: bool) {
     remove_one(path);
-    if tells_exports {
+    if collects_exports {
         remove_one(&exports::file(path));
     }
 }
@@ -139,11 +145,11 @@ fn remove_one(path: &Path) {
     }
 }
 
-/// A value with the strength of the way that it came. Of equal ones, the last wins.
-type Ranked = (Strength, Value);
+/// A value with the precedence of the way it was set. On a tie, the last one wins.
+type Ranked = (Precedence, Value);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Strength {
+enum Precedence {
     /// Variables, and what the API has set: of the items of a map, the last one counts.
     Set,
     Line,
@@ -155,10 +161,10 @@ enum Strength {
 pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, BadOutput> {
     let mut values: BTreeMap<&str, Ranked> = BTreeMap::new();
     let mut others = Vec::new();
-    let mut add = |name, strength, value| match values.get(name) {
-        Some((stronger, _)) if *stronger > strength => {}
+    let mut add = |name, precedence, value| match values.get(name) {
+        Some((stronger, _)) if *stronger > precedence => {}
         _ => {
-            values.insert(name, (strength, value));
+            values.insert(name, (precedence, value));
         }
     };
     let mut lines = Lines { rest: bytes, number: 0 };
@@ -167,8 +173,10 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             continue;
         }
         let number = lines.number;
-        let bad =
-            |reason: &str| BadOutput { place: Place::Line(number), reason: reason.to_owned() };
+        let bad = |reason: &str| BadOutput {
+            place: OutputLocation::Line(number),
+            reason: reason.to_owned(),
+        };
         if let Some(other) = parse_other(line) {
             others.push(other.ok_or_else(|| bad("names no file"))?);
             continue;
@@ -178,7 +186,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
                 return Err(bad("is no typed value; write `name=value`"));
             };
             match way {
-                Some(strength) => add(name, strength, value),
+                Some(precedence) => add(name, precedence, value),
                 None => others.push(metrics::output(name, value)),
             }
             continue;
@@ -206,22 +214,26 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         } else {
             kinds.read(name, &line[place + 1..])
         };
-        add(name, Strength::Line, value);
+        add(name, Precedence::Line, value);
     }
     let size: usize =
         values.iter().map(|(name, (_, value))| name.len() + value.spelled().len()).sum();
     if size > VALUES_BYTES_MAX {
-        return Err(too_large(Place::File, "spelled as JSON holds more", VALUES_BYTES_MAX));
+        return Err(too_large(
+            OutputLocation::File,
+            "spelled as JSON holds more",
+            VALUES_BYTES_MAX,
+        ));
     }
     Ok(by_name(others, values))
 }
 
 /// All outputs, sorted by name.
 fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<OutputValue> {
-    let output = |(name, (strength, value))| OutputValue {
+    let output = |(name, (precedence, value))| OutputValue {
         name: OutputKind::Parameter.key(name),
         value,
-        way: if strength == Strength::Set { OutputWay::Variable } else { OutputWay::File },
+        way: if precedence == Precedence::Set { OutputWay::Variable } else { OutputWay::File },
     };
     let all = others.into_iter().chain(values.into_iter().map(output));
     let sorted: BTreeMap<Arc<str>, OutputValue> =
@@ -229,7 +241,7 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
     sorted.into_values().collect()
 }
 
-/// Parses a line that is no value: a file to hand on, or a code identity. None if it is a value.
+/// Parses a line that names a file to store or a code identity. None if the line is a value.
 fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
     if let Some(path) = line.strip_prefix(PUT_FILE) {
@@ -239,28 +251,28 @@ fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     Some(text(identifier).map(|identifier| code::output(kind, &identifier)))
 }
 
-/// Parses a typed line behind its mark. A metric has no strength, since it is no parameter.
+/// Parses a typed line after its mark. A metric has no precedence, since it is not a parameter.
 fn parse_typed<'a>(
     line: &'a str,
     kinds: &ParameterKinds,
-) -> Option<(&'a str, Option<Strength>, Value)> {
+) -> Option<(&'a str, Option<Precedence>, Value)> {
     let (way, rest) = line.split_once(' ')?;
     let (name, json) = rest.split_once('=')?;
     let value = Value::parse(json).ok().filter(|_| parameter::is_name(name))?;
     match way {
-        "return" => Some((name, Some(Strength::Returned), value)),
-        "set" => Some((name, Some(Strength::Set), value)),
+        "return" => Some((name, Some(Precedence::Returned), value)),
+        "set" => Some((name, Some(Precedence::Set), value)),
         "variable" => {
-            Some((name, Some(Strength::Set), kinds.read_variable(name, &value.as_text()?)))
+            Some((name, Some(Precedence::Set), kinds.read_variable(name, &value.as_text()?)))
         }
         "metric" => Some((name, None, value)),
         _ => None,
     }
 }
 
-fn too_large(place: Place, what: &str, most: usize) -> BadOutput {
-    let most = most >> 20;
-    let reason = format!("{what} than {most} MiB; hand on a file of the catalog instead");
+fn too_large(place: OutputLocation, what: &str, max_bytes: usize) -> BadOutput {
+    let max_bytes = max_bytes >> 20;
+    let reason = format!("{what} than {max_bytes} MiB; hand on a file of the catalog instead");
     BadOutput { place, reason }
 }
 
@@ -285,7 +297,7 @@ impl<'a> Lines<'a> {
         match std::str::from_utf8(line) {
             Ok(line) => Ok(Some(line)),
             Err(_) => Err(BadOutput {
-                place: Place::Line(self.number),
+                place: OutputLocation::Line(self.number),
                 reason: "is not UTF-8; outputs are text, such as `name=value`".to_owned(),
             }),
         }
@@ -293,7 +305,7 @@ impl<'a> Lines<'a> {
 
     /// The lines before `end`, which stands alone in a line.
     fn until(&mut self, end: &str, opened: usize) -> Result<String, BadOutput> {
-        let bad = |reason| BadOutput { place: Place::Line(opened), reason };
+        let bad = |reason| BadOutput { place: OutputLocation::Line(opened), reason };
         if end.is_empty() {
             return Err(bad("names no end after `<<`; write `name<<END`".to_owned()));
         }
@@ -325,7 +337,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(file: &[u8], place: Place, reason: &str) {
+    fn refused(file: &[u8], place: OutputLocation, reason: &str) {
         let bad = parse(file, &ParameterKinds::default()).unwrap_err();
         assert_eq!(bad.place, place, "{bad}");
         assert!(bad.reason.contains(reason), "{bad}");
@@ -377,25 +389,29 @@ mod tests {
         check(b"a<<EOF\r\n{\r\n\"x\": 1}\r\nEOF", &[("a", "{\"x\": 1}")]);
         check(b"a<<E\nE\n", &[("a", "\"\"")]);
         check(b"a=1<<2\n", &[("a", "\"1<<2\"")]);
-        refused(b"x=1\na<<EOF\none\nEOF2\n", Place::Line(2), "no line `EOF`");
-        refused(b"a<<\none\n", Place::Line(1), "names no end");
+        refused(b"x=1\na<<EOF\none\nEOF2\n", OutputLocation::Line(2), "no line `EOF`");
+        refused(b"a<<\none\n", OutputLocation::Line(1), "names no end");
     }
 
     #[test]
     fn a_bad_line_is_named() {
-        refused(b"a=1\nno value\n", Place::Line(2), "no `=`");
-        refused(b"\n\n=1\n", Place::Line(3), "no name");
-        refused(b"  =1\n", Place::Line(1), "no name");
-        refused(b"a=1\nb=\xff\n", Place::Line(2), "not UTF-8");
+        refused(b"a=1\nno value\n", OutputLocation::Line(2), "no `=`");
+        refused(b"\n\n=1\n", OutputLocation::Line(3), "no name");
+        refused(b"  =1\n", OutputLocation::Line(1), "no name");
+        refused(b"a=1\nb=\xff\n", OutputLocation::Line(2), "not UTF-8");
         let rule = "cannot be the name of a parameter: a name has no spaces";
-        refused(b"a\x07b=1\n", Place::Line(1), &format!("`a\\u{{7}}b` {rule}"));
-        refused(b"a b=1\n", Place::Line(1), &format!("`a b` {rule}"));
-        refused(b"ok=1\r\na\0=1\r\n", Place::Line(2), &format!("`a\\u{{0}}` {rule}"));
-        refused(b"x y<<END\nEND\n", Place::Line(1), &format!("`x y` {rule}"));
+        refused(b"a\x07b=1\n", OutputLocation::Line(1), &format!("`a\\u{{7}}b` {rule}"));
+        refused(b"a b=1\n", OutputLocation::Line(1), &format!("`a b` {rule}"));
+        refused(b"ok=1\r\na\0=1\r\n", OutputLocation::Line(2), &format!("`a\\u{{0}}` {rule}"));
+        refused(b"x y<<END\nEND\n", OutputLocation::Line(1), &format!("`x y` {rule}"));
         let long = "n".repeat(300);
         let short = "n".repeat(60);
-        refused(format!("{long}=1").as_bytes(), Place::Line(1), &format!("`{short}…` {rule}"));
-        refused(b"\x7fELF\x02\x01\x00=\xd0", Place::Line(1), "not UTF-8");
+        refused(
+            format!("{long}=1").as_bytes(),
+            OutputLocation::Line(1),
+            &format!("`{short}…` {rule}"),
+        );
+        refused(b"\x7fELF\x02\x01\x00=\xd0", OutputLocation::Line(1), "not UTF-8");
     }
 
     #[test]
@@ -403,7 +419,7 @@ mod tests {
         let text = "x".repeat(100_000);
         check(format!("a={text}\n").as_bytes(), &[("a", &format!("\"{text}\""))]);
         let many = "é".repeat(VALUES_BYTES_MAX / 5);
-        refused(format!("a={many}\n").as_bytes(), Place::File, "64 MiB");
+        refused(format!("a={many}\n").as_bytes(), OutputLocation::File, "64 MiB");
     }
 
     #[test]
@@ -426,7 +442,7 @@ mod tests {
         ];
         assert_eq!(found, expected);
         for bad in ["", "return", "return a", "return a b=1", "return a=x", "give a=1"] {
-            refused(format!("\u{1e}{bad}\n").as_bytes(), Place::Line(1), "no typed value");
+            refused(format!("\u{1e}{bad}\n").as_bytes(), OutputLocation::Line(1), "no typed value");
         }
     }
 

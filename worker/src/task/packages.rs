@@ -1,4 +1,4 @@
-//! Packages of Python: those in a virtual environment, and those of an interpreter in PATH.
+//! Fingerprints of installed Python packages, in a virtual environment or an interpreter in PATH.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -13,29 +13,29 @@ use dagmar_common::ids::Digest;
 use dagmar_daemon::program;
 use dagmar_storage::hash;
 
-use crate::{regular, tenant};
+use crate::{regular, run_as};
 
 /// Hashes by package. Another version of a package has another one.
 pub type Packages = BTreeMap<String, Digest>;
 
-/// The first line of the answer is the version; a folder of packages stands on each other one.
-const QUESTION: &str = "import sys
+/// Prints the Python version, then one package directory per line.
+const PROBE_SCRIPT: &str = "import sys
 print(sys.version.split()[0])
 print('\\n'.join(path for path in sys.path if path.endswith('-packages')))";
-/// A shim in PATH may stand for another interpreter after this time.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(10);
+/// How long a probe is valid: a shim in PATH may switch to another interpreter.
+const PROBE_TTL: Duration = Duration::from_secs(10);
 /// The file in which an installer notes the hash of each file of a package.
 const RECORD: &str = "RECORD";
 /// Only this much of such a file is hashed. Real ones have a few megabytes at most.
 const RECORD_BYTES_MAX: u64 = 64 << 20;
 
-/// The version of an interpreter, and the folders of its packages.
-type Answer = (String, Vec<PathBuf>);
+/// The version of an interpreter, and the directories of its packages.
+type Probe = (String, Vec<PathBuf>);
 
-/// The time at which something was last installed in a folder, and all packages there.
+/// The time at which something was last installed in a directory, and all packages there.
 type Installed = ((i64, i64), Packages);
 
-static ANSWERS: Mutex<BTreeMap<PathBuf, (Instant, Option<Answer>)>> = Mutex::new(BTreeMap::new());
+static PROBES: Mutex<BTreeMap<PathBuf, (Instant, Option<Probe>)>> = Mutex::new(BTreeMap::new());
 static FOLDERS: Mutex<BTreeMap<PathBuf, Installed>> = Mutex::new(BTreeMap::new());
 
 /// The version and the packages of the interpreter that `name` is in this environment.
@@ -43,7 +43,7 @@ pub fn of_interpreter(
     name: &str,
     environment: &[(OsString, OsString)],
 ) -> Option<(String, Packages)> {
-    // Only an interpreter may be asked, and none that lies in the project of somebody else.
+    // Run only Python interpreters, and never one from a submitter's project.
     if name.contains('/') || !name.starts_with("python") {
         return None;
     }
@@ -53,41 +53,47 @@ pub fn of_interpreter(
     let active = variable("VIRTUAL_ENV").map(|folder| Path::new(folder).join("bin"));
     let others = variable("PATH").into_iter().flat_map(std::env::split_paths);
     let program = active.into_iter().chain(others).map(|folder| folder.join(name));
-    let program = tenant::act(|| program.into_iter().find(|program| program.is_file()))?;
-    let (version, folders) = ask(&program, environment)?;
+    let program = run_as::impersonate(|| program.into_iter().find(|program| program.is_file()))?;
+    let (version, folders) = probe(&program, environment)?;
     let mut packages = Packages::new();
-    // The first folder wins, as for an import.
-    folders.iter().rev().for_each(|folder| packages.extend(tenant::act(|| installed(folder))));
+    // The first directory wins, as for an import.
+    folders
+        .iter()
+        .rev()
+        .for_each(|folder| packages.extend(run_as::impersonate(|| installed(folder))));
     Some((version, packages))
 }
 
-fn ask(program: &Path, environment: &[(OsString, OsString)]) -> Option<Answer> {
+fn probe(program: &Path, environment: &[(OsString, OsString)]) -> Option<Probe> {
     // The lock is not held while the interpreter runs: a slow one must not delay other steps.
-    if let Some((at, answer)) = lock(&ANSWERS).get(program)
-        && at.elapsed() < ASKED_AGAIN_AFTER
+    if let Some((at, answer)) = lock(&PROBES).get(program)
+        && at.elapsed() < PROBE_TTL
     {
         return answer.clone();
     }
     // The interpreter runs whatever steps have left in their home directory.
-    let mut question = tenant::helper(program);
-    let directory = match tenant::current() {
+    let mut question = run_as::helper(program);
+    let directory = match run_as::current() {
         Some(_) => Path::new("/"),
         None => {
             question.env_clear().envs(environment.iter().cloned());
             Path::new(".")
         }
     };
-    let said =
-        program::run(question.args(["-c", QUESTION]).current_dir(directory), b"", program::TIMEOUT)
-            .ok();
-    let said = said.and_then(|said| String::from_utf8(said).ok()).unwrap_or_default();
-    let mut lines = said.lines().filter(|line| !line.is_empty());
+    let stdout = program::run(
+        question.args(["-c", PROBE_SCRIPT]).current_dir(directory),
+        b"",
+        program::TIMEOUT,
+    )
+    .ok();
+    let stdout = stdout.and_then(|stdout| String::from_utf8(stdout).ok()).unwrap_or_default();
+    let mut lines = stdout.lines().filter(|line| !line.is_empty());
     let answer = lines.next().map(|version| (version.to_owned(), lines.map(Into::into).collect()));
-    lock(&ANSWERS).insert(program.to_owned(), (Instant::now(), answer.clone()));
+    lock(&PROBES).insert(program.to_owned(), (Instant::now(), answer.clone()));
     answer
 }
 
-/// The packages in a folder, read again when something was installed there.
+/// The packages in a directory, read again when something was installed there.
 fn installed(folder: &Path) -> Packages {
     let Ok(found) = fs::metadata(folder) else { return Packages::new() };
     let changed = (found.mtime(), found.mtime_nsec());
@@ -99,15 +105,15 @@ fn installed(folder: &Path) -> Packages {
     packages
 }
 
-/// The folders of packages in a virtual environment.
+/// The directories of packages in a virtual environment.
 pub fn folders_of(environment: &Path) -> Vec<PathBuf> {
     let libraries = entries(&environment.join("lib")).into_iter();
     let named = ["site-packages", "dist-packages"];
     libraries.flat_map(|python| named.map(|name| python.join(name))).collect()
 }
 
-/// Tells packages by the names, sizes and times of their files, which notices every change on one
-/// machine.
+/// Fingerprints packages by the names, sizes and times of their files. This detects every change,
+/// but is specific to one machine.
 pub fn by_time(folders: &[PathBuf]) -> Packages {
     packages(folders, &|path, found| {
         let changed = (found.mtime(), found.mtime_nsec());
@@ -115,13 +121,13 @@ pub fn by_time(folders: &[PathBuf]) -> Packages {
     })
 }
 
-/// Tells packages by the names and sizes of their files, and by what their installer has noted. So
-/// the same packages are the same on each machine.
+/// Fingerprints packages by the names and sizes of their files and by the installer's record, so
+/// that identical packages match across machines.
 pub fn by_content(folders: &[PathBuf]) -> Packages {
     packages(folders, &|path, found| {
         let inside = folders.iter().find_map(|folder| path.strip_prefix(folder).ok())?;
         if found.is_dir() {
-            // The name of a folder for notes has the version.
+            // The name of a metadata directory contains the version.
             return (inside.components().count() == 1).then(|| format!("{}\n", inside.display()));
         }
         let record = path.ends_with(RECORD).then(|| regular::open(path).ok()).flatten();
@@ -158,7 +164,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is whole before anything can panic.
+    // A panic cannot leave the state partially updated.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -171,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interpreter_in_path_tells_its_version_and_its_packages() {
+    fn an_interpreter_in_path_reports_its_version_and_packages() {
         let directory = TempDir::new().unwrap();
         let root = fs::canonicalize(directory.path()).unwrap();
         let folder = root.join("lib/site-packages");

@@ -32,7 +32,7 @@ pub fn file_text(values: &Parameters) -> String {
 }
 
 /// The scope that all items of the innermost map around a trial share. The trial's own scope and
-/// that of its item lie above it.
+/// that of its item are above it.
 pub fn map_scope<'a>(scope: &'a Scope, maps: &[MapNames]) -> Option<&'a Arc<Scope>> {
     if maps.is_empty() { None } else { scope.base.as_ref()?.base.as_ref() }
 }
@@ -90,10 +90,10 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
     (!items.is_empty() && text.len() <= ENVIRONMENT_VALUE_BYTES_MAX).then_some(text)
 }
 
-/// Adds the variables of parameters, with each prefix and plain, sorted by name, and takes their
-/// bytes from `room`. A parameter that is too large has no variable at all, only its entry in the
-/// file, so that its forms never disagree. Returns false if there was too little room.
-pub fn add_variables(values: &Parameters, room: &mut usize, entries: &mut Packed) -> bool {
+/// Adds the prefixed and plain variables of parameters, sorted by name, and deducts their size from
+/// `budget`. An oversized parameter gets no variable at all, only its entry in the file, so that its
+/// forms never disagree. Returns false if the budget ran out.
+pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Packed) -> bool {
     let mut fit = true;
     for (name, value) in values {
         let bare = is_plain_name(name).then(|| value.bare());
@@ -101,11 +101,11 @@ pub fn add_variables(values: &Parameters, room: &mut usize, entries: &mut Packed
         if value.spelled().len() > ENVIRONMENT_VALUE_BYTES_MAX || !can_be_name(name) {
             continue;
         }
-        if size > *room {
+        if size > *budget {
             fit = false;
             continue;
         }
-        *room -= size;
+        *budget -= size;
         for prefix in PREFIXES {
             entries.push_entry(&format!("{prefix}{name}"), value.spelled().as_bytes());
         }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_string_stands_bare_under_its_plain_name_only() {
+    fn a_string_is_unquoted_only_under_its_plain_name() {
         let given = variables(&[
             ("text", Value::text("a \"b\"\nc")),
             ("list", Value::from_loose("[1,true,null]")),

@@ -13,8 +13,8 @@ use dagmar_common::graph::{Notebook, PythonFunction, Task};
 use dagmar_common::ids::Digest;
 use dagmar_supervisor::packed::Packed;
 
-use crate::tenant;
-use crate::virtual_environment::{self, Inspected, VIRTUAL_ENV, VirtualEnvironment};
+use crate::run_as;
+use crate::virtual_environment::{self, ResolvedEnvironment, VIRTUAL_ENV, VirtualEnvironment};
 
 /// Embeds files of `sdk/python/src/dagmar` as pairs of path and content.
 macro_rules! package {
@@ -65,13 +65,13 @@ const PACKAGE: [(&str, &str); 35] = package![
 const ALIAS_SHIM: &str = include_str!("../../../sdk/python/src/dagmar/_alias_shim.py");
 const ALIASES: [&str; 2] = ["magnus.py", "runnable.py"];
 
-/// The Python side of a worker.
+/// The worker's installation of the Python SDK.
 pub struct Python {
     /// The directory that holds the package `dagmar`.
     library: PathBuf,
     /// The virtual environment in which the worker was started.
     virtual_env: Option<PathBuf>,
-    /// The folder of the environments that are built for steps; all workers of a user share it.
+    /// The directory of the environments that are built for steps; all workers of a user share it.
     environments: PathBuf,
     /// The project of the trials that have no copy.
     in_place: PathBuf,
@@ -99,7 +99,7 @@ impl Python {
         }
         let is_it = |(name, _): &&(OsString, OsString)| name == VIRTUAL_ENV;
         let virtual_env = inherited.iter().find(is_it).map(|(_, path)| PathBuf::from(path));
-        let environments = virtual_environment::place(inherited, root);
+        let environments = virtual_environment::cache_dir(inherited, root);
         let (library, in_place) = (fs::canonicalize(library)?, PathBuf::new());
         Ok(Python { library, virtual_env, environments, in_place })
     }
@@ -116,7 +116,7 @@ impl Python {
 
     /// The virtual environment of a task that runs in place. That of any other comes with its
     /// workspace.
-    pub fn environment(&self, task: &Task) -> Inspected {
+    pub fn environment(&self, task: &Task) -> ResolvedEnvironment {
         VirtualEnvironment::of(task, (&self.in_place, false), &self.environments)
     }
 
@@ -159,14 +159,14 @@ impl Python {
     ) -> Option<(Packed, String)> {
         let mut words = Packed::new();
         let program = self.library.join("dagmar/_main.py");
-        let mut is_whole = words.push(interpreter.as_os_str().as_bytes())
+        let mut is_valid = words.push(interpreter.as_os_str().as_bytes())
             && words.push(program.as_os_str().as_bytes())
             && words.push(mode.as_bytes())
             && own.iter().all(|word| words.push(word.as_bytes()));
         for one in &task.returns {
-            is_whole &= words.push(format!("{}={}", one.name, one.kind.word()).as_bytes());
+            is_valid &= words.push(format!("{}={}", one.name, one.kind.word()).as_bytes());
         }
-        is_whole.then(|| (words, interpreter.display().to_string()))
+        is_valid.then(|| (words, interpreter.display().to_string()))
     }
 
     /// The interpreter of a task; the step, the file or the worker has `chosen` it.
@@ -200,7 +200,7 @@ impl Python {
 
 fn in_virtual_env(path: &Path) -> Option<PathBuf> {
     let names = ["bin/python3", "bin/python"];
-    names.iter().map(|name| path.join(name)).find(|python| tenant::act(|| python.exists()))
+    names.iter().map(|name| path.join(name)).find(|python| run_as::impersonate(|| python.exists()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The secrets of a task: looked up where the task runs, and written nowhere.
+//! The secrets of a task: looked up where the task runs, and never persisted.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -17,14 +17,14 @@ use dagmar_supervisor::packed::Packed;
 use serde_json::Value as Json;
 
 use super::dotenv;
-use super::vault::SecretCache;
-use crate::{regular, tenant};
+use super::secret_cache::SecretCache;
+use crate::{regular, run_as};
 
-/// The folder of secrets that systemd gives to a service.
+/// The directory of secrets that systemd gives to a service.
 pub const SYSTEMD_FOLDER: &str = "CREDENTIALS_DIRECTORY";
-/// The folder of secrets in containers.
+/// The directory of secrets in containers.
 const USUAL_FOLDER: &str = "/run/secrets";
-/// The number of files in such a folder of which a worker tells.
+/// How many files of such a directory a worker advertises.
 const FILES_MAX: usize = 1_000;
 
 /// Shorter texts in a secret that is a JSON object are not masked: they can be ordinary words.
@@ -32,21 +32,21 @@ const PART_MIN: usize = 8;
 /// The same for texts of letters alone, such as `production`.
 const WORD_MAX: usize = 16;
 
-/// The secrets that a task was given, or would recognise.
+/// The secrets that a task receives, and those that are masked in its output.
 #[derive(Default)]
-pub struct Known {
+pub struct TaskSecrets {
     /// Variables for the environment of the task.
     pub variables: Vec<(String, Vec<u8>)>,
     /// All values, to be masked.
     pub values: Packed,
 }
 
-impl Known {
+impl TaskSecrets {
     /// Adds the values with which a process began: its secrets may have been replaced since.
     pub fn add_given(&mut self, task: &Task, pid: u32) {
         // The process may have ended meanwhile.
         let environment =
-            tenant::act(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
+            run_as::impersonate(|| fs::read(format!("/proc/{pid}/environ"))).unwrap_or_default();
         for entry in environment.split(|byte| *byte == 0) {
             let given = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
             task.secrets.given().filter_map(given).for_each(|value| {
@@ -72,7 +72,7 @@ impl Known {
 }
 
 /// The labels of a worker whose owner gave it these variables: one for each of them, and for each
-/// file in its folder of secrets.
+/// file in its directory of secrets.
 pub fn labels(variables: &[(OsString, OsString)]) -> Vec<(String, String)> {
     let files = fs::read_dir(folder_of_owner(variables)).into_iter().flatten().flatten();
     let files = files.filter(|file| file.path().is_file()).take(FILES_MAX);
@@ -82,24 +82,24 @@ pub fn labels(variables: &[(OsString, OsString)]) -> Vec<(String, String)> {
     variables.chain(files).filter_map(|(place, name)| place.label(name.to_str()?)).collect()
 }
 
-/// The folder in which the owner of this machine keeps a file for each secret.
+/// The directory in which the owner of this machine keeps a file for each secret.
 fn folder_of_owner(variables: &[(OsString, OsString)]) -> PathBuf {
     variable(variables, SYSTEMD_FOLDER).map_or(USUAL_FOLDER.into(), PathBuf::from)
 }
 
-/// Looks up the secrets of a task. Their files lie in its copy of the project, or else in the
+/// Looks up the secrets of a task. Their files are in its copy of the project, or else in the
 /// project itself: these are the `places`. The error says which secret is missing.
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
-    vault: &SecretCache,
+    secret_cache: &SecretCache,
     places: [&Path; 2],
-) -> Result<Known, String> {
-    let (secrets, mut known) = (&task.secrets, Known::default());
+) -> Result<TaskSecrets, String> {
+    let (secrets, mut known) = (&task.secrets, TaskSecrets::default());
     if secrets.is_empty() {
         return Ok(known);
     }
-    let source = Source::open(&secrets.source, environment, vault, places);
+    let source = Source::open(&secrets.source, environment, secret_cache, places);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
             return Err(format!("its secret `{name}` is missing: {}", source.where_missing(name)));
@@ -115,7 +115,7 @@ pub fn look_up(
     }
     let own = secrets.masked.iter().filter_map(|name| source.find(name));
     let others = secrets.others.iter().flat_map(|(other, names)| {
-        let source = Source::open(other, environment, vault, places);
+        let source = Source::open(other, environment, secret_cache, places);
         names.iter().filter_map(move |name| source.find(name))
     });
     own.chain(others).for_each(|value| {
@@ -138,15 +138,15 @@ fn texts_in(json: &Json) -> Vec<String> {
     }
 }
 
-/// Masks secrets in what a task hands on, since that stands in the run log. Returns a line for the
-/// output of the task about each value that later steps get changed.
+/// Masks secrets in a task's outputs, which are recorded in the run log. Returns a warning line for
+/// each value that later steps will see changed.
 pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
-    let mut told = String::new();
+    let mut warnings = String::new();
     for output in outputs {
         let before = output.clone();
         mask_value(masks, output);
         let Output { kind, name } = Output::from_key(&before.name);
-        // The path of a file that is still to be stored leads to it.
+        // The path of a file that is yet to be stored must stay intact.
         if kind != OutputKind::FileRequest {
             let mut masked = masks.text(name);
             // A secret with `=` that was written as a line is split into a name and a value.
@@ -159,10 +159,11 @@ pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
         }
         if *output != before && !kind.is_log_only() {
             let name = Output::from_key(&output.name).name;
-            told += &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
+            warnings +=
+                &format!("dagmar: `{name}` holds a secret; later steps get *** in its place\n");
         }
     }
-    told
+    warnings
 }
 
 pub fn mask_value(masks: &Masks, output: &mut OutputValue) {
@@ -189,11 +190,11 @@ enum Source<'a> {
     },
     /// A file as the pipeline names it, and its values if it could be read.
     Dotenv(&'a str, Option<dotenv::Values>),
-    /// A folder with a file for each secret. The owner of this machine has filled it.
+    /// A directory with a file for each secret. The owner of this machine has filled it.
     Files(PathBuf),
-    /// Such a folder that the pipeline names.
+    /// Such a directory that the pipeline names.
     NamedFiles(PathBuf),
-    /// A source that was asked before.
+    /// A command or service, whose secrets were fetched earlier.
     Asked(&'a SecretCache, &'a SecretSource),
 }
 
@@ -201,10 +202,10 @@ impl<'a> Source<'a> {
     fn open(
         source: &'a SecretSource,
         variables: &'a [(OsString, OsString)],
-        vault: &'a SecretCache,
+        secret_cache: &'a SecretCache,
         [copy, project]: [&Path; 2],
     ) -> Source<'a> {
-        let is_in_copy = |name: &str| tenant::act(|| copy.join(name).exists());
+        let is_in_copy = |name: &str| run_as::impersonate(|| copy.join(name).exists());
         let path = |name: &str| if is_in_copy(name) { copy } else { project }.join(name);
         match source {
             SecretSource::Environment { prefix, suffix } => {
@@ -221,13 +222,13 @@ impl<'a> Source<'a> {
             }
             SecretSource::Files { folder } => Source::NamedFiles(path(folder)),
             SecretSource::Command { .. } | SecretSource::Plugin(_) | SecretSource::Aws { .. } => {
-                Source::Asked(vault, source)
+                Source::Asked(secret_cache, source)
             }
         }
     }
 
     fn find(&self, name: &str) -> Option<Vec<u8>> {
-        // A path would lead out of the folder of secrets.
+        // A path would lead out of the directory of secrets.
         let is_path = name.contains('/') || name.starts_with('.');
         if is_path && matches!(self, Source::Files(_) | Source::NamedFiles(..)) {
             return None;
@@ -241,14 +242,14 @@ impl<'a> Source<'a> {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
             Source::Files(folder) => {
-                // The operator has chosen this folder, so it is read with the daemon's rights.
+                // The operator has chosen this directory, so it is read with the daemon's privileges.
                 let file = dagmar_storage::regular::open(&folder.join(name)).ok()?;
                 dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(without_line_end)
             }
             Source::NamedFiles(folder) => {
                 regular::read(&folder.join(name), OUTPUT_BYTES_MAX).ok().map(without_line_end)
             }
-            Source::Asked(vault, source) => vault.find(source, name)?.ok(),
+            Source::Asked(secret_cache, source) => secret_cache.find(source, name)?.ok(),
         }
     }
 
@@ -263,14 +264,14 @@ impl<'a> Source<'a> {
             }
             Source::Dotenv(path, None) => no_file(path),
             Source::Dotenv(path, Some(values)) => match values.get(name) {
-                Some(Err(mistake)) => format!("the value in `{path}` {mistake}"),
+                Some(Err(error)) => format!("the value in `{path}` {error}"),
                 _ => format!("`{path}` has no line `{name}=…`"),
             },
             Source::Files(folder) => format!("there is no file {}", folder.join(name).display()),
             Source::NamedFiles(folder) => {
                 format!("there is no file {} that steps can read", folder.join(name).display())
             }
-            Source::Asked(vault, source) => match vault.find(source, name) {
+            Source::Asked(secret_cache, source) => match secret_cache.find(source, name) {
                 Some(Err(why)) => why,
                 _ => "its source was not asked".to_owned(),
             },
@@ -370,7 +371,7 @@ mod tests {
 
     #[test]
     fn the_texts_in_a_json_object_are_secrets_too() {
-        let mut known = Known::default();
+        let mut known = TaskSecrets::default();
         let secret = r#"{"user": "production", "keys": ["hunter22", "a b"], "port": 12345678}"#;
         assert!(known.mask(secret.as_bytes()));
         let text = "production hunter22 a b 12345678";

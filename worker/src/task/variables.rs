@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json};
 pub const ON_CLUSTER: &str = "DAGMAR_ON_CLUSTER";
 
 /// Variables that we set for every task, and that are never inherited.
-pub const OURS: [&str; 23] = [
+pub const RESERVED: [&str; 23] = [
     ON_CLUSTER,
     "DAGMAR_OBJECTS",
     "DAGMAR_AHEAD",
@@ -38,17 +38,17 @@ pub const OURS: [&str; 23] = [
     "MAGNUS_MAP_VARIABLE",
 ];
 
-/// Python keeps what it prints into a pipe until 8 KiB are full; people want to see it at once.
+/// Python buffers 8 KiB of output to a pipe, which would delay live logs.
 pub const PYTHON_UNBUFFERED: &str = "PYTHONUNBUFFERED";
 
 /// Whether only we set a variable, so that no step inherits it from its worker.
-pub fn is_ours(name: &str) -> bool {
-    OURS.contains(&name) || parameter::is_variable(name) || metrics::is_variable(name)
+pub fn is_reserved(name: &str) -> bool {
+    RESERVED.contains(&name) || parameter::is_variable(name) || metrics::is_variable(name)
 }
 
 /// Whether a step needs a variable wherever it runs: in a container, too.
 pub fn is_for_steps(name: &str) -> bool {
-    is_ours(name) || name == PYTHON_UNBUFFERED
+    is_reserved(name) || name == PYTHON_UNBUFFERED
 }
 
 /// The names of a task's `env` and of its secrets.

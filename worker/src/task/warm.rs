@@ -26,12 +26,12 @@ const VERSIONS_BYTES_MAX: u64 = 1 << 20;
 
 /// Steps that are not forked any more, since a fork of theirs was killed or took too long.
 #[derive(Default)]
-pub struct Cold(BTreeSet<Step>);
+pub struct ColdSteps(BTreeSet<Step>);
 
 /// A step of a run, with all of its items and iterations.
 pub type Step = (RunNo, String);
 
-impl Cold {
+impl ColdSteps {
     /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
     /// `is_copy` tells that its `project` is a directory for this trial alone.
     pub fn ask(
@@ -69,7 +69,7 @@ impl Cold {
         function.ahead.iter().for_each(|module| {
             named.push(module.as_bytes());
         });
-        // Whatever makes a difference has its own file.
+        // Each combination of settings has its own file.
         let mut key = [words.view().bytes(), named.view().bytes(), changes.view().bytes()].concat();
         if interpreter.is_relative() {
             // Above their own directories, all copies find the same files.
@@ -92,7 +92,7 @@ impl Cold {
         Some(step)
     }
 
-    /// Notes how a fork has ended.
+    /// Records how a fork has ended.
     pub fn ended(&mut self, step: Option<Step>, ending: &Ending) {
         let failed = |reason: &_| matches!(reason, ExitReason::Signal(_) | ExitReason::TimeLimit);
         if matches!(ending, Ending::Failed(reason) if failed(reason)) {
@@ -107,7 +107,7 @@ fn step_of(name: &TrialName) -> Step {
     (name.run, parts.join("."))
 }
 
-/// The files by which a shim in PATH chooses a version of Python, up to the folder `top`.
+/// The files by which a shim in PATH chooses a version of Python, up to the directory `top`.
 fn versions(directory: &Path, top: &Path) -> Vec<u8> {
     let folders = directory.ancestors().take_while(|folder| folder.starts_with(top));
     let read = |file: &Path| regular::read(file, VERSIONS_BYTES_MAX).ok();

@@ -8,27 +8,27 @@ use dagmar_storage::{hash, is_ignored_dir};
 
 use crate::regular;
 
-/// The files that tell an installer what a folder needs.
+/// The files that tell an installer what a directory needs.
 const DESCRIPTIONS: [&str; 3] = ["pyproject.toml", "setup.py", "setup.cfg"];
-/// The endings of files that count outside of folders with an `__init__.py`. Other files there may
-/// be the data and the results of steps.
+/// The extensions of source files outside of directories with an `__init__.py`. Other files there
+/// may be the data and results of steps.
 const CODE: [&str; 11] = ["py", "pyx", "pxd", "toml", "cfg", "in", "c", "cc", "cpp", "h", "rs"];
-/// Folders that installers write beside the code.
+/// Directories that installers write beside the code.
 const BUILT: [&str; 3] = ["build", "dist", "target"];
-/// A larger file is known by its size and its end, where a wheel has the checksums of its parts.
+/// A larger file is identified by its size and its tail, where a wheel has its checksums.
 const HASHED_BYTES_MAX: u64 = 4 << 20;
 
-/// A folder or an archive with a package.
-pub struct Local {
+/// A directory or an archive with a package.
+pub struct LocalPackage {
     pub path: PathBuf,
-    /// Whether the environment points to the folder, and has no copy.
+    /// Whether the environment points to the directory, and has no copy.
     pub is_linked: bool,
 }
 
-impl Local {
+impl LocalPackage {
     /// The package of one line of requirements; None if the line names no path. No environment may
     /// point into a `project` that `is_copy`, because the copy goes with its step.
-    pub fn named_by(line: &str, project: &Path, is_copy: bool) -> Option<Local> {
+    pub fn named_by(line: &str, project: &Path, is_copy: bool) -> Option<LocalPackage> {
         let line = line.split(['#', ';']).next()?.split(" --hash").next()?.trim();
         let editable = ["--editable", "-e"].iter().find_map(|flag| line.strip_prefix(flag));
         let name = editable.unwrap_or(line);
@@ -38,7 +38,7 @@ impl Local {
         let path = project.join(name);
         let is_path = (editable.is_some() || name.contains(['.', '/'])) && path.exists();
         let is_linked = editable.is_some() && !(is_copy && path.starts_with(project));
-        is_path.then_some(Local { path, is_linked })
+        is_path.then_some(LocalPackage { path, is_linked })
     }
 
     /// A text that changes whenever the package has to be installed again.
@@ -54,7 +54,7 @@ impl Local {
     }
 }
 
-/// The names and the contents of the sources in a folder.
+/// The names and the contents of the sources in a directory.
 fn sources(folder: &Path, is_in_package: bool) -> io::Result<String> {
     let is_in_package = is_in_package || folder.join("__init__.py").exists();
     let mut entries = fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;

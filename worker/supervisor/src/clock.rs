@@ -1,4 +1,4 @@
-//! The supervisor's two clocks: time since boot, which decides, and wall time.
+//! The supervisor's two clocks: time since boot, used for all decisions, and wall time.
 
 use rustix::time::{ClockId, Timespec, clock_gettime};
 

@@ -1,16 +1,16 @@
-//! The connection to the daemon: one at a time, and the time without one.
+//! The control connection to the daemon, and what happens while there is none.
 
 use rustix::io::Errno;
 use rustix::net::SocketFlags;
 use rustix::net::sockopt::socket_peercred;
 use std::os::fd::OwnedFd;
 
-use crate::bounds::EXCLUSIVE_GRACE_US;
+use crate::event_loop::Supervisor;
+use crate::limits::EXCLUSIVE_GRACE_US;
 use crate::protocol::{Cause, Event, Exited, Frames, ListedTask, OnClose};
-use crate::serve::Supervisor;
 
 impl Supervisor {
-    /// Handles a closed control socket. Returns whether the supervisor goes on without a daemon.
+    /// Handles a closed control socket. Returns whether the supervisor continues without a daemon.
     pub(crate) fn lose_control(&mut self, now: u64) -> bool {
         let OnClose::Keep { for_us } = self.on_close else { return false };
         if self.listener.is_none() || self.closing {
@@ -26,7 +26,7 @@ impl Supervisor {
         self.tasks.is_empty() && self.unacknowledged.is_empty()
     }
 
-    /// Discards unread requests: the next daemon is told what runs, and decides anew.
+    /// Discards unread requests: the next daemon gets the list of tasks and decides again.
     fn drop_control(&mut self) {
         self.control = None;
         self.frames = Frames::default();
@@ -59,7 +59,7 @@ impl Supervisor {
     }
 
     /// Whether events may be sent: a new daemon needs the list of tasks before anything else.
-    pub(crate) fn speaks(&self) -> bool {
+    pub(crate) fn can_send(&self) -> bool {
         self.control.is_some() && self.is_listed
     }
 
@@ -90,11 +90,11 @@ impl Supervisor {
     }
 
     /// Reports the end of a task, and repeats it to every new daemon until one acknowledges it.
-    pub(crate) fn tell_end(&mut self, end: TaskEnd) {
-        self.tell_end_by(end, 0);
+    pub(crate) fn report_end(&mut self, end: TaskEnd) {
+        self.report_end_by(end, 0);
     }
 
-    pub(crate) fn tell_end_by(&mut self, end: TaskEnd, by: u64) {
+    pub(crate) fn report_end_by(&mut self, end: TaskEnd, by: u64) {
         self.outgoing.push_lazily(&end.event(), by);
         if self.on_close != OnClose::Kill {
             self.unacknowledged.insert(end.fence(), end);

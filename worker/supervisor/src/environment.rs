@@ -82,7 +82,7 @@ impl Environments {
                 packed.push(entry);
             }
         }
-        // These have unique names among themselves, and can be many times as many.
+        // Inherited names are already unique, and may be far more numerous.
         let inherited = base.iter().flat_map(|base| base.entries().iter());
         for entry in inherited.map(|entry| entry.to_bytes()) {
             if !names.contains(name_of(entry)) {
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_entries_and_those_of_the_task_stand_over_the_base() {
+    fn later_entries_and_those_of_the_task_override_the_base() {
         let mut environments = Environments::default();
         environments.set_mark(b"m");
         let mut base = Packed::new();

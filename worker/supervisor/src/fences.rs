@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::bounds::FENCE_RANGES_MAX;
+use crate::limits::FENCE_RANGES_MAX;
 
 /// First and last fence of each range; ranges neither touch nor overlap.
 #[derive(Debug, Default)]

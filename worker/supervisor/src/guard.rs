@@ -16,9 +16,9 @@ use rustix::io::Errno;
 use rustix::pipe::PipeFlags;
 use rustix::process::{Pid, Signal, WaitOptions};
 
-use crate::bounds::{END_WITHIN_US, GUARD_EVERY_US, GUARD_LOOKS_US};
+use crate::limits::{GUARD_EVERY_US, GUARD_SEARCH_US, SHUTDOWN_TIMEOUT_US};
 use crate::packed::{Packed, PackedView};
-use crate::{clock, family, sys};
+use crate::{clock, procfs, sys};
 
 /// The second argument of a supervisor that is a guard; mark and fence follow.
 pub const ARGUMENT: &str = "guard";
@@ -61,7 +61,7 @@ impl Guard {
     /// Names the process to guard. A guard that was killed does not read it; the supervisor still
     /// enforces the deadline.
     pub fn watch(&self, leader: u32) {
-        let ticks = family::show(leader).map_or(0, |shown| shown.start_ticks);
+        let ticks = procfs::stat(leader).map_or(0, |info| info.start_ticks);
         let mut name = Vec::from(leader.to_le_bytes());
         name.extend(ticks.to_le_bytes());
         let _ = rustix::io::write(&self.pipe, &name);
@@ -90,23 +90,23 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let mark = arguments.next().map(OsString::into_vec);
     let fence = arguments.next().and_then(|text| text.to_str()?.parse().ok());
     let (Some(mark), Some(fence)) = (mark, fence) else { return ExitCode::from(2) };
-    let mut said = Vec::new();
+    let mut input = Vec::new();
     // Both the end of the stream and an error mean that the supervisor is gone.
-    let _ = std::io::stdin().read_to_end(&mut said);
-    let guarded = Guarded { mark, fence, leader: leader_in(&said) };
+    let _ = std::io::stdin().read_to_end(&mut input);
+    let guarded = Guarded { mark, fence, leader: leader_in(&input) };
     let began = clock::boot_us();
     loop {
         let left = guarded.kill();
         let looked = clock::boot_us().saturating_sub(began);
-        if looked >= END_WITHIN_US || !left && looked >= GUARD_LOOKS_US {
+        if looked >= SHUTDOWN_TIMEOUT_US || !left && looked >= GUARD_SEARCH_US {
             return ExitCode::SUCCESS;
         }
         std::thread::sleep(Duration::from_micros(GUARD_EVERY_US));
     }
 }
 
-fn leader_in(said: &[u8]) -> Option<(u32, u64)> {
-    let (pid, rest) = said.split_first_chunk()?;
+fn leader_in(input: &[u8]) -> Option<(u32, u64)> {
+    let (pid, rest) = input.split_first_chunk()?;
     let (ticks, _) = rest.split_first_chunk()?;
     Some((u32::from_le_bytes(*pid), u64::from_le_bytes(*ticks)))
 }
@@ -116,19 +116,19 @@ impl Guarded {
     fn kill(&self) -> bool {
         let mut left = false;
         if let Some((pid, ticks)) = self.leader
-            && let Some(group) = family::to_pid(pid)
-            && family::show(pid).is_some_and(|shown| shown.start_ticks == ticks && !shown.zombie)
+            && let Some(group) = procfs::to_pid(pid)
+            && procfs::stat(pid).is_some_and(|info| info.start_ticks == ticks && !info.zombie)
         {
             left = true;
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
         }
-        for root in family::everyone() {
-            let marks = family::marks_of(root);
+        for root in procfs::all_pids() {
+            let marks = procfs::marks_of(root);
             if marks.fence != Some(self.fence) || marks.supervisor.as_ref() != Some(&self.mark) {
                 continue;
             }
             left = true;
-            family::tree(root).into_iter().for_each(family::kill);
+            procfs::tree(root).into_iter().for_each(procfs::kill);
         }
         left
     }

@@ -1,45 +1,45 @@
 //! The supervisor: a small process that starts and owns the processes of tasks.
 //!
-//! The supervisor is this program, executed again before it has any threads. Its stdin is one end
-//! of a socket pair, over which it speaks [`protocol`]. When the daemon's end closes, the
-//! supervisor kills every process that it started, with all descendants, and ends. If the daemon
-//! asked for it, the supervisor goes on instead and waits for another daemon on the listening
-//! socket that is its stdout. It has no async runtime and opens no files but pipes.
+//! The supervisor is this binary, re-executed before it has any threads. Its stdin is one end of a
+//! socket pair, over which it speaks [`protocol`]. When the daemon's end closes, the supervisor
+//! kills every process that it started, with all descendants, and exits. If the daemon requested
+//! it, the supervisor instead keeps running and waits for another daemon on the listening socket
+//! that is its stdout. It has no async runtime and opens no files but pipes.
 //!
 //! # Threads
 //!
-//! The main thread is one loop over epoll: requests, exits, pipes, timers. Beside it:
+//! The main thread is one loop over epoll: requests, exits, pipes, timers. The others are:
 //! * `spawners.rs`: `lock`, one for each task that waits for a lock, blocked in flock
-//! * `spawners.rs`: `spawn-n`, one for each cpu and [`bounds::SPAWN_THREADS_SPARE`] more, which
-//!   wait in posix_spawn for the exec, and then shortly for the exit
+//! * `spawners.rs`: `spawn-n`, one for each CPU and [`limits::SPAWN_THREADS_SPARE`] more, which
+//!   wait in posix_spawn for the exec, and then briefly for the exit
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod bounds;
+mod cleanup;
 pub mod clock;
 mod control;
-mod end;
+mod cpu_queue;
 pub mod environment;
-pub mod family;
+mod event_loop;
 mod fences;
-mod files;
+mod file_limit;
+mod fork_servers;
 mod guard;
+pub mod limits;
 mod locks;
 pub mod masks;
 mod outgoing;
 mod output;
 pub mod packed;
-mod parents;
-mod places;
+pub mod procfs;
 pub mod protocol;
 mod requests;
-mod serve;
-mod settle;
+mod shutdown;
 mod spawn;
 mod spawners;
 mod sys;
-mod table;
 mod task;
+mod task_table;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -55,7 +55,7 @@ pub const ARGUMENT: &str = "__supervisor";
 /// [`ARGUMENT`].
 pub fn main() -> ExitCode {
     sys::close_inherited();
-    sys::outlive_signals();
+    sys::ignore_signals();
     let mut arguments = std::env::args_os().skip(2);
     if arguments.next().is_some_and(|argument| argument == guard::ARGUMENT) {
         return guard::main(arguments);
@@ -64,7 +64,8 @@ pub fn main() -> ExitCode {
     // forbidden, everything else works all the same.
     let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
     let (listener, unread) = (take_listener(), take_unread());
-    match take_control().and_then(|control| serve::Supervisor::new(control, listener, unread)) {
+    match take_control().and_then(|control| event_loop::Supervisor::new(control, listener, unread))
+    {
         Ok(supervisor) => {
             supervisor.run();
             ExitCode::SUCCESS

@@ -47,7 +47,7 @@ impl Lock {
 
     fn take_by(&self, file: &OwnedFd, operation: FlockOperation) -> Result<(), Errno> {
         rustix::io::retry_on_intr(|| rustix::fs::flock(file, operation))?;
-        // The text only helps people who wait; without it the lock is held all the same.
+        // The holder's name is only informational; the lock is held even if this write fails.
         let _ = rustix::fs::ftruncate(file, 0);
         let _ = rustix::io::pwrite(file, self.holder.as_bytes(), 0);
         Ok(())

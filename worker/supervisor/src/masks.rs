@@ -4,10 +4,10 @@ mod forms;
 
 use crate::packed::PackedView;
 
-/// Stands in place of a secret.
+/// The replacement for a secret.
 pub const MASK: &[u8] = b"***";
 
-/// Shorter values are not masked: they stand by chance in every other line.
+/// Shorter values are not masked, because they occur by chance too often.
 pub const LENGTH_MIN: usize = 4;
 
 /// The number of pairs of bytes.
@@ -19,14 +19,14 @@ fn pair_of(first: u8, second: u8) -> usize {
 
 /// Replaces secrets in both streams of a task, also where a secret is split over several writes.
 pub struct Masks {
-    /// The longest first, so that a secret that begins with another one is masked whole.
+    /// Longest first, so that a secret is fully masked even if another one is its prefix.
     forms: Vec<Vec<u8>>,
-    /// Whether a form begins with this byte.
+    /// Whether a form starts with this byte.
     begins: [bool; 256],
-    /// A bit for each two bytes with which a form begins, so that other text costs the same however
+    /// A bit for each two bytes with which a form starts, so that other text costs the same however
     /// many forms there are.
     pairs: Vec<u64>,
-    /// For each stream, an end that may be the beginning of a secret.
+    /// For each stream, a suffix that may be the start of a secret.
     held: [Vec<u8>; 2],
 }
 
@@ -50,7 +50,7 @@ impl Masks {
         (!forms.is_empty()).then(|| Masks { forms, begins, pairs, held: Default::default() })
     }
 
-    /// Whether a form may stand at the beginning of a text that is not empty.
+    /// Whether a form may match at the start of a non-empty text.
     fn may_begin(&self, text: &[u8]) -> bool {
         let has = |pair: usize| self.pairs[pair / 64] >> (pair % 64) & 1 == 1;
         self.begins[usize::from(text[0])]
@@ -78,12 +78,12 @@ impl Masks {
         self.masked(text, true).0
     }
 
-    /// The same for a text of ours.
+    /// Like [`whole`](Self::whole), for a string.
     pub fn text(&self, text: &str) -> String {
         String::from_utf8_lossy(&self.whole(text.as_bytes())).into_owned()
     }
 
-    /// Returns the masked bytes, and how many of `all` they stand for.
+    /// Returns the masked bytes, and how many bytes of `all` were consumed.
     fn masked(&self, all: &[u8], is_end: bool) -> (Vec<u8>, usize) {
         let (mut masked, mut copied, mut at) = (Vec::with_capacity(all.len()), 0, 0);
         while at < all.len() {
@@ -92,7 +92,7 @@ impl Masks {
                 at += 1;
                 continue;
             }
-            // A longer form may still follow where a shorter one stands already.
+            // A longer form may still match, even if a shorter one already does.
             if !is_end
                 && self.forms.iter().any(|form| form.len() > rest.len() && form.starts_with(rest))
             {

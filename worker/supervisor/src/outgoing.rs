@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use rustix::io::Errno;
 use rustix::net::SendFlags;
 
-use crate::bounds::{OUTGOING_BYTES_MAX, UNREAD_BYTES_MAX, UNSTORED_BYTES_MAX};
+use crate::limits::{OUTGOING_BYTES_MAX, UNREAD_BYTES_MAX, UNSTORED_BYTES_MAX};
 use crate::protocol::{Event, EventBatch};
 
 #[derive(Default)]
@@ -110,8 +110,8 @@ impl Outgoing {
         let sent = std::mem::take(&mut self.batch);
         self.recent_bytes += sent.bytes().len();
         self.recent.push_back(sent);
-        let most = if self.outlives_daemon { UNSTORED_BYTES_MAX } else { UNREAD_BYTES_MAX };
-        while self.recent_bytes > most {
+        let max = if self.outlives_daemon { UNSTORED_BYTES_MAX } else { UNREAD_BYTES_MAX };
+        while self.recent_bytes > max {
             let Some(mut oldest) = self.recent.pop_front() else { return };
             self.recent_bytes -= oldest.bytes().len();
             oldest.clear();

@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 
-use crate::bounds::{READ_BYTES, RECENT_BYTES};
 use crate::clock;
+use crate::limits::{READ_BYTES, RECENT_BYTES};
 use crate::masks::Masks;
 use crate::protocol::{Event, OutputHead, Stream};
 
@@ -21,7 +21,7 @@ pub struct Pipe {
 
 /// Result of reading a pipe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum ReadResult {
     /// There may be more data.
     More,
     Empty,
@@ -47,9 +47,9 @@ impl Pipe {
         mut budget: usize,
         buffer: &mut Vec<u8>,
         mut take: impl FnMut(&[u8]),
-    ) -> Turn {
+    ) -> ReadResult {
         while budget > 0 {
-            let Some(file) = &self.file else { return Turn::Closed };
+            let Some(file) = &self.file else { return ReadResult::Closed };
             buffer.clear();
             buffer.reserve(READ_BYTES);
             match rustix::io::read(file, spare_capacity(buffer)) {
@@ -57,15 +57,15 @@ impl Pipe {
                     take(buffer);
                     budget = budget.saturating_sub(length);
                 }
-                Err(Errno::AGAIN) => return Turn::Empty,
+                Err(Errno::AGAIN) => return ReadResult::Empty,
                 Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => {
                     self.file = None;
-                    return Turn::Closed;
+                    return ReadResult::Closed;
                 }
             }
         }
-        Turn::More
+        ReadResult::More
     }
 }
 
@@ -131,7 +131,7 @@ impl Output {
         let mut head = OutputHead { fence, stream, at_us, omitted: 0, position: 0 };
         if self.recent.is_empty() && self.fits(stream, bytes) {
             self.sent[stream as usize] += bytes.len() as u64;
-            self.place(&mut head, bytes);
+            self.assign_position(&mut head, bytes);
             return send(&Event::Output { head, bytes });
         }
         let piece = Piece { head, bytes: bytes.to_vec() };
@@ -145,7 +145,7 @@ impl Output {
             let (stream, length) = (piece.head.stream, piece.bytes.len() as u64);
             if self.fits(stream, &piece.bytes) {
                 self.sent[stream as usize] += length;
-                self.place(&mut piece.head, &piece.bytes);
+                self.assign_position(&mut piece.head, &piece.bytes);
                 send(&piece.event());
             } else {
                 self.omitted[stream as usize] += length;
@@ -166,13 +166,13 @@ impl Output {
         let mut omitted = self.omitted;
         for mut piece in std::mem::take(&mut self.recent) {
             piece.head.omitted = std::mem::take(&mut omitted[piece.head.stream as usize]);
-            self.place(&mut piece.head, &piece.bytes);
+            self.assign_position(&mut piece.head, &piece.bytes);
             send(&piece.event());
         }
     }
 
     /// Gives a piece that is sent now its position.
-    fn place(&mut self, head: &mut OutputHead, bytes: &[u8]) {
+    fn assign_position(&mut self, head: &mut OutputHead, bytes: &[u8]) {
         head.position = self.position;
         self.position += bytes.len() as u64;
     }

@@ -5,13 +5,13 @@
 //! daemon, so each side reads its own version and the previous one.
 //! There is no checksum, because a socket pair damages nothing.
 
-mod batch;
+mod decode;
+mod encode;
 mod frames;
-mod read;
 #[cfg(test)]
 mod tests;
 
-pub use batch::{EventBatch, RequestBatch};
+pub use encode::{EventBatch, RequestBatch};
 pub use frames::Frames;
 
 use crate::packed::PackedView;
@@ -55,8 +55,8 @@ pub enum Request<'a> {
         fence: u64,
         values: PackedView<'a>,
     },
-    /// The next spawn with this fence can be a fork of a process that has imported modules.
-    /// `environment` with `changes` is all that this parent sees; `words` is its command line.
+    /// The next spawn with this fence may be forked from a fork server. `environment` with
+    /// `changes` is the server's whole environment; `words` is its command line.
     Fork {
         fence: u64,
         environment: u32,
@@ -73,7 +73,7 @@ pub enum Request<'a> {
     Kill {
         fence: u64,
     },
-    /// Takes a spawn back that has not begun; one that has goes on.
+    /// Recalls a spawn that has not started. A started one keeps running.
     Recall {
         fence: u64,
     },
@@ -105,7 +105,7 @@ pub enum OnClose {
     Keep { for_us: u64 },
 }
 
-/// A process to start as soon as its cpus are free.
+/// A process to start as soon as its CPUs are free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spawn<'a> {
     pub fence: u64,
@@ -124,7 +124,7 @@ pub struct Spawn<'a> {
     pub output_max: u64,
     /// The task needs a deadline to start, is stopped at it, and is killed if the supervisor dies.
     pub exclusive: bool,
-    /// A task that needs more cpus than there are runs alone; one that needs none is never queued.
+    /// A task that needs more CPUs than there are runs alone; one that needs none is never queued.
     pub cpu_millis: u32,
 }
 
@@ -158,7 +158,7 @@ pub enum Event<'a> {
         started: bool,
     },
     Listed(Vec<ListedTask>),
-    /// Tasks that could be forks start by themselves from now on.
+    /// Tasks that could be forked start cold from now on.
     StartsCold {
         why: &'a str,
     },
@@ -173,8 +173,8 @@ pub struct OutputHead {
     pub at_us: i64,
     /// Bytes of this stream that were left out right before this piece.
     pub omitted: u64,
-    /// Bytes of both streams that were sent before this piece. Pieces that a dead daemon may not
-    /// have stored are sent again to the next one, which knows them by it.
+    /// Bytes of both streams sent before this piece. The next daemon uses it to recognise pieces
+    /// that are resent because its predecessor may not have stored them.
     pub position: u64,
 }
 

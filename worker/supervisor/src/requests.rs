@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use crate::bounds::STAY_US;
 use crate::control::TaskEnd;
+use crate::event_loop::{Supervisor, TaskFd, token};
+use crate::fork_servers::ForkKey;
+use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;
 use crate::masks::Masks;
-use crate::parents::Kind;
 use crate::protocol::{Cause, Event, OnClose, Request, Spawn};
-use crate::serve::{Supervisor, Which, token};
 use crate::spawn::{Job, NotStarted};
-use crate::task::{Asked, Task};
+use crate::task::{StopRequest, Task};
 
 impl Supervisor {
     /// Reads and handles all requests that have arrived. An error means that the daemon is gone or
@@ -84,17 +84,17 @@ impl Supervisor {
             Request::Fork { fence, environment, changes, words } => {
                 self.kinds.extend(self.environments.get(environment).map(|environment| {
                     let (changes, words) = (changes.to_packed(), words.to_packed());
-                    (fence, Kind { environment: Arc::clone(environment), changes, words })
+                    (fence, ForkKey { environment: Arc::clone(environment), changes, words })
                 }));
             }
             Request::Spawn(spawn) => self.start(&spawn),
             Request::Stop { fence, grace_us } => {
-                self.ask_fence(fence, Asked::Stop { grace_us }, now);
+                self.request_stop_by_fence(fence, StopRequest::Stop { grace_us }, now);
             }
-            Request::Kill { fence } => self.ask_fence(fence, Asked::Kill, now),
+            Request::Kill { fence } => self.request_stop_by_fence(fence, StopRequest::Kill, now),
             Request::Recall { fence } => {
                 let slot = self.tasks.slot_of(fence);
-                if let Some(slot) = slot.filter(|slot| self.spawners.take_back(*slot)) {
+                if let Some(slot) = slot.filter(|slot| self.spawners.dequeue(*slot)) {
                     self.never_began(slot);
                 }
             }
@@ -105,9 +105,9 @@ impl Supervisor {
             Request::Deadline { at_us } => self.spawners.extend(at_us),
             Request::Shutdown { grace_us } => {
                 self.closing = true;
-                self.take_back_waiting();
+                self.drop_queued();
                 for slot in self.tasks.slots() {
-                    self.ask(slot, Asked::Shutdown { grace_us }, now);
+                    self.request_stop(slot, StopRequest::Shutdown { grace_us }, now);
                 }
             }
         }
@@ -132,9 +132,9 @@ impl Supervisor {
         let job = Job {
             slot,
             cpu_millis: spawn.cpu_millis,
-            stay_us: spawn.time_limit_us.map_or(STAY_US, |limit| limit.min(STAY_US)),
+            exit_wait_us: spawn.time_limit_us.map_or(EXIT_WAIT_US, |limit| limit.min(EXIT_WAIT_US)),
             guarded: spawn.exclusive.then(|| (self.environments.mark().to_vec(), spawn.fence)),
-            token: token(slot, Which::Process),
+            token: token(slot, TaskFd::Process),
             environment,
             additions: spawn.additions.to_packed(),
             directory: spawn.directory.to_packed(),
@@ -150,48 +150,48 @@ impl Supervisor {
     }
 
     /// A task that has ended is not found: its exit is on its way.
-    fn ask_fence(&mut self, fence: u64, asked: Asked, now: u64) {
+    fn request_stop_by_fence(&mut self, fence: u64, stop_request: StopRequest, now: u64) {
         if let Some(slot) = self.tasks.slot_of(fence) {
-            self.ask(slot, asked, now);
+            self.request_stop(slot, stop_request, now);
         }
     }
 
     /// Drops all queued jobs.
-    fn take_back_waiting(&mut self) {
-        for slot in self.spawners.take_back_all() {
+    fn drop_queued(&mut self) {
+        for slot in self.spawners.dequeue_all() {
             self.never_began(slot);
         }
     }
 
     pub(crate) fn never_began(&mut self, slot: u32) {
         if let Some(task) = self.tasks.remove(slot) {
-            self.tell_end(TaskEnd::NeverBegan { fence: task.fence });
+            self.report_end(TaskEnd::NeverBegan { fence: task.fence });
         }
     }
 
-    pub(crate) fn ask(&mut self, slot: u32, asked: Asked, now: u64) {
+    pub(crate) fn request_stop(&mut self, slot: u32, stop_request: StopRequest, now: u64) {
         let Some(task) = self.tasks.get(slot) else { return };
         let Some(process) = &mut task.process else {
-            if self.spawners.take_back(slot) {
+            if self.spawners.dequeue(slot) {
                 self.never_began(slot);
             } else {
-                task.asked = Some(asked);
+                task.stop_request = Some(stop_request);
             }
             return;
         };
-        match asked {
-            Asked::Stop { grace_us } => {
+        match stop_request {
+            StopRequest::Stop { grace_us } => {
                 process.stop(Cause::Stopped, now.saturating_add(grace_us));
             }
-            Asked::Shutdown { grace_us } => {
+            StopRequest::Shutdown { grace_us } => {
                 process.stop(Cause::Shutdown, now.saturating_add(grace_us));
             }
-            Asked::Kill => {
+            StopRequest::Kill => {
                 process.kill();
                 if process.ended().is_some() {
                     // The main process has ended; the rest of its group gets no more time.
                     process.kill_rest(now);
-                    self.settle(slot, now);
+                    self.clean_up(slot, now);
                     return;
                 }
             }

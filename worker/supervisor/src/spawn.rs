@@ -17,23 +17,23 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
 use crate::clock;
 use crate::environment::Environment;
-use crate::files::FileLimit;
+use crate::event_loop::FORK_SERVER;
+use crate::file_limit::FileLimit;
+use crate::fork_servers::{self, Fork, ForkKey, ForkServer, ForkServers};
 use crate::guard::Guard;
 use crate::packed::{Packed, PackedView};
-use crate::parents::{self, Fork, Kind, Parent, Parents};
 use crate::protocol::StartStep;
-use crate::serve::PARENT;
 use crate::sys;
 
-/// The pause before another look for a free file.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(1);
+/// The delay before retrying when no file descriptor is available.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// One process to start.
 pub struct Job {
     pub slot: u32,
     pub cpu_millis: u32,
     /// How long a spawn thread waits for its exit.
-    pub stay_us: u64,
+    pub exit_wait_us: u64,
     /// For an exclusive task: mark and fence, which its guard needs.
     pub guarded: Option<(Vec<u8>, u64)>,
     /// The epoll token that reports its exit.
@@ -42,14 +42,14 @@ pub struct Job {
     pub additions: Packed,
     pub directory: Packed,
     pub words: Packed,
-    /// For a task that can be a fork of a parent.
-    pub kind: Option<Kind>,
+    /// Set if the task can be forked from a fork server.
+    pub kind: Option<ForkKey>,
     /// The lock that the task holds.
     pub lock: Option<Arc<OwnedFd>>,
 }
 
 /// A process that has started.
-pub struct Begun {
+pub struct Spawned {
     pub pid: Pid,
     pub pidfd: OwnedFd,
     /// The reading ends of its stdout and stderr.
@@ -72,37 +72,37 @@ pub struct NotStarted {
 }
 
 /// Resources shared by all starts.
-pub struct Spawning {
+pub struct SpawnContext {
     null: OwnedFd,
     attributes: sys::Attributes,
     files: FileLimit,
-    /// Reports the end of parents.
+    /// Reports the exit of fork servers.
     epoll: Arc<OwnedFd>,
-    pub parents: Parents,
+    pub fork_servers: ForkServers,
 }
 
-impl Spawning {
+impl SpawnContext {
     pub fn new(epoll: Arc<OwnedFd>) -> io::Result<Self> {
         let null = rustix::fs::open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
         let Some(attributes) = sys::Attributes::new() else {
             return Err(io::ErrorKind::OutOfMemory.into());
         };
         let files = FileLimit::of_this_process();
-        Ok(Spawning { null, attributes, files, epoll, parents: Parents::default() })
+        Ok(SpawnContext { null, attributes, files, epoll, fork_servers: ForkServers::default() })
     }
 
-    pub fn spawn(&self, job: &Job, parent: Option<Arc<Parent>>) -> Result<Begun, NotStarted> {
+    pub fn spawn(&self, job: &Job, parent: Option<Arc<ForkServer>>) -> Result<Spawned, NotStarted> {
         let Some(directory) = job.directory.view().iter().next() else {
             return Err(NotStarted { step: StartStep::Directory, errno: libc::ENOENT });
         };
         let (stdout, stdout_end) = pipe().map_err(no_files)?;
         let (stderr, stderr_end) = pipe().map_err(no_files)?;
-        self.files.make_room(&stderr_end);
+        self.files.ensure_capacity(&stderr_end);
         let mut files = vec![self.null.as_fd(), stdout_end.as_fd(), stderr_end.as_fd()];
         files.extend(job.lock.as_ref().map(|lock| lock.as_fd()));
         let guard = self.guard(job)?;
         let (wall_us, boot_us) = (clock::wall_us(), clock::boot_us());
-        let fork = parent.and_then(|parent| self.parents.fork(job, directory, &files, parent));
+        let fork = parent.and_then(|parent| self.fork_servers.fork(job, directory, &files, parent));
         let started = match &fork {
             Some(fork) => Ok(fork.pid),
             None => self.exec(job, directory, &files),
@@ -111,7 +111,7 @@ impl Spawning {
             Ok(pid) => pid,
             Err(errno) => {
                 guard.into_iter().for_each(Guard::release);
-                return Err(could_not(directory, errno));
+                return Err(spawn_error(directory, errno));
             }
         };
         self.files.restore_for(pid);
@@ -123,7 +123,7 @@ impl Spawning {
             Ok(pidfd) => {
                 let (pipes, early) = ([stdout, stderr], Default::default());
                 let lock = job.lock.clone();
-                Ok(Begun { pid, pidfd, pipes, early, guard, fork, lock, wall_us, boot_us })
+                Ok(Spawned { pid, pidfd, pipes, early, guard, fork, lock, wall_us, boot_us })
             }
             Err(errno) => Err(give_up(pid, fork, guard, errno)),
         }
@@ -136,17 +136,22 @@ impl Spawning {
         guard.map(Some).map_err(|errno| NotStarted { step: StartStep::Guard, errno })
     }
 
-    /// The parent from which the task can be forked. Waits shortly for one that is starting.
-    pub fn parent(&self, job: &Job) -> Option<Arc<Parent>> {
+    /// The server from which the task can be forked. Waits briefly for one that is starting.
+    pub fn parent(&self, job: &Job) -> Option<Arc<ForkServer>> {
         let (kind, directory) = (job.kind.as_ref()?, job.directory.view().iter().next()?);
-        self.parents.find(kind, || self.start_parent(job, kind, directory))
+        self.fork_servers.find(kind, || self.start_fork_server(job, kind, directory))
     }
 
-    fn start_parent(&self, job: &Job, kind: &Kind, directory: &CStr) -> Result<Parent, i32> {
+    fn start_fork_server(
+        &self,
+        job: &Job,
+        kind: &ForkKey,
+        directory: &CStr,
+    ) -> Result<ForkServer, i32> {
         let Some(word) = kind.words.view().iter().next() else { return Err(libc::ENOENT) };
         let program = find(word, job.environment.path(), directory)?;
-        let (control, theirs) = parents::pair().map_err(Errno::raw_os_error)?;
-        let environment = parents::environment_of(kind);
+        let (control, theirs) = fork_servers::pair().map_err(Errno::raw_os_error)?;
+        let environment = fork_servers::environment_of(kind);
         let null = self.null.as_fd();
         let spawn = sys::Spawn {
             program: &program,
@@ -157,8 +162,8 @@ impl Spawning {
         };
         let pid = sys::spawn(&self.attributes, &spawn)?;
         self.files.restore_for(pid);
-        let parent = Parent::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
-        let (data, once) = (EventData::new_u64(PARENT), EventFlags::IN | EventFlags::ONESHOT);
+        let parent = ForkServer::new(pid, control, &environment).map_err(Errno::raw_os_error)?;
+        let (data, once) = (EventData::new_u64(FORK_SERVER), EventFlags::IN | EventFlags::ONESHOT);
         epoll::add(&*self.epoll, parent.pidfd(), data, once).map_err(Errno::raw_os_error)?;
         Ok(parent)
     }
@@ -187,7 +192,7 @@ impl Spawning {
     }
 }
 
-fn could_not(directory: &CStr, errno: i32) -> NotStarted {
+fn spawn_error(directory: &CStr, errno: i32) -> NotStarted {
     let step = match Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
         true => StartStep::Program,
         false => StartStep::Directory,
@@ -205,12 +210,12 @@ fn no_files(errno: Errno) -> NotStarted {
     NotStarted { step: StartStep::Pipes, errno: errno.raw_os_error() }
 }
 
-/// Opens the handle of a process. Its task has begun, so a lack of files must not end it: other
-/// tasks end and free theirs, and this one has just closed two.
+/// Opens a pidfd, retrying while descriptors are exhausted: the task has already started, other
+/// tasks free theirs when they exit, and this one has just closed two.
 fn handle(pid: Pid) -> Result<OwnedFd, Errno> {
     loop {
         match rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
-            Err(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => thread::sleep(LOOK_AGAIN_AFTER),
+            Err(Errno::MFILE | Errno::NFILE | Errno::NOMEM) => thread::sleep(POLL_INTERVAL),
             opened => return opened,
         }
     }

@@ -1,4 +1,4 @@
-//! The spawn threads: each takes the next job whose cpus are free, starts it, and waits shortly for
+//! The spawn threads: each takes the next job whose CPUs are free, starts it, and waits briefly for
 //! its exit, so that a short task is followed by the next one at once.
 
 use std::io;
@@ -9,22 +9,22 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::io::Errno;
 
-use crate::bounds::{EXCLUSIVE_LEFT_US, READ_BYTES, SPAWN_THREADS_SPARE};
 use crate::clock;
-use crate::family::Orphans;
+use crate::cpu_queue::CpuQueue;
+use crate::fork_servers::{ForkServers, reap};
+use crate::limits::{EXCLUSIVE_LEFT_US, READ_BYTES, SPAWN_THREADS_SPARE};
 use crate::locks::Lock;
-use crate::parents::{Parents, reap};
-use crate::places::Places;
+use crate::procfs::Orphans;
 use crate::protocol::Exit;
-use crate::spawn::{Begun, Job, NotStarted, Spawning, give_up};
+use crate::spawn::{Job, NotStarted, SpawnContext, Spawned, give_up};
 
 /// Result of a job.
 pub enum Outcome {
     /// The process runs; epoll reports its exit.
-    Running(Begun),
+    Running(Spawned),
     /// The process has ended, its streams are closed, and it left no other process.
     Exited {
-        begun: Begun,
+        spawned: Spawned,
         exit: Exit,
         at_us: u64,
     },
@@ -47,13 +47,13 @@ struct Shared {
     ready: Condvar,
     epoll: Arc<OwnedFd>,
     /// Wakes the main loop when a result may be urgent.
-    bell: Arc<OwnedFd>,
-    spawning: Spawning,
+    waker: Arc<OwnedFd>,
+    context: SpawnContext,
     orphans: Orphans,
 }
 
 struct Queue {
-    places: Places,
+    cpu_queue: CpuQueue,
     /// Idle threads.
     idle: usize,
     /// Jobs that a thread is starting, and results that the loop has not taken.
@@ -68,9 +68,9 @@ struct Queue {
 }
 
 impl Spawners {
-    pub fn start(epoll: Arc<OwnedFd>, bell: Arc<OwnedFd>) -> io::Result<Self> {
+    pub fn start(epoll: Arc<OwnedFd>, waker: Arc<OwnedFd>) -> io::Result<Self> {
         let queue = Queue {
-            places: Places::new(0),
+            cpu_queue: CpuQueue::new(0),
             idle: 0,
             taken: 0,
             finished: Vec::new(),
@@ -81,9 +81,9 @@ impl Spawners {
         let shared = Arc::new(Shared {
             queue: Mutex::new(queue),
             ready: Condvar::new(),
-            spawning: Spawning::new(epoll.clone())?,
+            context: SpawnContext::new(epoll.clone())?,
             epoll,
-            bell,
+            waker,
             orphans: Orphans::of_this_process(),
         });
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
@@ -97,16 +97,16 @@ impl Spawners {
         Ok(Spawners { shared })
     }
 
-    /// Sets the number of cpus, which may differ between daemons.
+    /// Sets the number of CPUs, which may differ between daemons.
     pub fn resize(&self, capacity_millis: u32) {
-        self.change(|queue| queue.places.resize(capacity_millis));
+        self.change(|queue| queue.cpu_queue.resize(capacity_millis));
     }
 
     pub fn push(&self, job: Job) {
-        self.change(|queue| queue.places.wait(job));
+        self.change(|queue| queue.cpu_queue.wait(job));
     }
 
-    /// Queues a job once it has its lock. It takes no cpu while it waits.
+    /// Queues a job once it has its lock. It takes no CPU while it waits.
     pub fn push_locked(&self, mut job: Job, lock: Lock) -> io::Result<()> {
         let file = lock.open()?;
         if lock.try_take(&file)? {
@@ -126,30 +126,29 @@ impl Spawners {
         Ok(())
     }
 
-    /// The parents of forked tasks.
-    pub fn parents(&self) -> &Parents {
-        &self.shared.spawning.parents
+    pub fn fork_servers(&self) -> &ForkServers {
+        &self.shared.context.fork_servers
     }
 
-    /// Returns the cpus of a task that ended under the loop's care.
+    /// Releases the CPUs of a task whose exit the event loop handled.
     pub fn release(&self, cpu_millis: u32) {
-        self.change(|queue| queue.places.release(cpu_millis));
+        self.change(|queue| queue.cpu_queue.release(cpu_millis));
     }
 
     /// Removes a queued job; false if it has started.
-    pub fn take_back(&self, slot: u32) -> bool {
+    pub fn dequeue(&self, slot: u32) -> bool {
         // The job may have blocked smaller ones, so a thread is woken.
         self.change(|queue| {
             let waiting = queue.locking.len();
             queue.locking.retain(|(_, job)| job.slot != slot);
-            queue.locking.len() < waiting || queue.places.take_back(slot)
+            queue.locking.len() < waiting || queue.cpu_queue.dequeue(slot)
         })
     }
 
     /// Removes all queued jobs and returns their slots.
-    pub fn take_back_all(&self) -> Vec<u32> {
+    pub fn dequeue_all(&self) -> Vec<u32> {
         let mut queue = lock_queue(&self.shared.queue);
-        let mut slots = queue.places.take_back_all();
+        let mut slots = queue.cpu_queue.dequeue_all();
         slots.extend(queue.locking.drain(..).map(|(_, job)| job.slot));
         slots
     }
@@ -173,12 +172,12 @@ impl Spawners {
     /// Whether a result is available or will be soon.
     pub fn is_busy(&self) -> bool {
         let queue = lock_queue(&self.shared.queue);
-        queue.taken > 0 || queue.places.has_next()
+        queue.taken > 0 || queue.cpu_queue.has_next()
     }
 
-    /// Whether exits can be delayed without leaving a cpu idle.
+    /// Whether exits can be delayed without leaving a CPU idle.
     pub fn is_saturated(&self) -> bool {
-        lock_queue(&self.shared.queue).places.is_saturated()
+        lock_queue(&self.shared.queue).cpu_queue.is_saturated()
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
@@ -191,10 +190,10 @@ impl Spawners {
 
 impl Shared {
     fn serve(&self) {
-        let mut waste = Vec::with_capacity(READ_BYTES);
+        let mut scratch = Vec::with_capacity(READ_BYTES);
         let mut queue = lock_queue(&self.queue);
         loop {
-            let Some(job) = queue.places.next() else {
+            let Some(job) = queue.cpu_queue.next() else {
                 queue.idle += 1;
                 queue = self.ready.wait(queue).unwrap_or_else(PoisonError::into_inner);
                 queue.idle -= 1;
@@ -202,10 +201,10 @@ impl Shared {
             };
             queue.taken += 1;
             // If no thread is idle, waiting here would delay the next job.
-            let stay_us = if queue.idle > 0 { job.stay_us } else { 0 };
+            let exit_wait_us = if queue.idle > 0 { job.exit_wait_us } else { 0 };
             self.wake_one(&queue);
             drop(queue);
-            let outcome = self.carry_out(&job, stay_us, &mut waste);
+            let outcome = self.execute(&job, exit_wait_us, &mut scratch);
             queue = lock_queue(&self.queue);
             self.finish(&mut queue, &job, outcome);
         }
@@ -216,14 +215,14 @@ impl Shared {
     fn wait_for_lock(&self, number: u64, lock: &Lock, file: OwnedFd) {
         let taken = lock.take(&file);
         let mut queue = lock_queue(&self.queue);
-        let Some(place) = queue.locking.iter().position(|(waiting, _)| *waiting == number) else {
+        let Some(index) = queue.locking.iter().position(|(waiting, _)| *waiting == number) else {
             return;
         };
-        let (_, mut job) = queue.locking.swap_remove(place);
+        let (_, mut job) = queue.locking.swap_remove(index);
         match taken {
             Ok(()) => {
                 job.lock = Some(Arc::new(file));
-                queue.places.wait(job);
+                queue.cpu_queue.wait(job);
                 self.wake_one(&queue);
             }
             Err(errno) => {
@@ -233,78 +232,85 @@ impl Shared {
             }
         }
         // The loop may sleep without a timeout, since it has heard of no other change.
-        self.ring();
+        self.wake_loop();
     }
 
-    fn ring(&self) {
-        let _ = rustix::io::write(&*self.bell, &1_u64.to_ne_bytes());
+    fn wake_loop(&self) {
+        let _ = rustix::io::write(&*self.waker, &1_u64.to_ne_bytes());
     }
 
     /// Wakes one thread if there is a job for it; that thread wakes the next.
     fn wake_one(&self, queue: &Queue) {
-        if queue.idle > 0 && queue.places.has_next() {
+        if queue.idle > 0 && queue.cpu_queue.has_next() {
             self.ready.notify_one();
         }
     }
 
-    fn carry_out(&self, job: &Job, stay_us: u64, waste: &mut Vec<u8>) -> Outcome {
-        let parent = self.spawning.parent(job);
+    fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> Outcome {
+        let parent = self.context.parent(job);
         if job.guarded.is_some() && !may_begin_exclusive(lock_queue(&self.queue).deadline) {
             return Outcome::TooLate;
         }
-        let begun = match self.spawning.spawn(job, parent) {
-            Ok(begun) => begun,
+        let spawned = match self.context.spawn(job, parent) {
+            Ok(spawned) => spawned,
             Err(failure) => return Outcome::NotStarted(failure),
         };
-        match stay_us {
-            0 => Outcome::Running(begun),
-            _ => self.stay(begun, stay_us, waste),
+        match exit_wait_us {
+            0 => Outcome::Running(spawned),
+            _ => self.await_exit(spawned, exit_wait_us, scratch),
         }
     }
 
-    /// Waits shortly for the exit of a process. One that leaves another process or an open stream
-    /// behind is not reaped here; the loop settles it.
-    fn stay(&self, mut begun: Begun, stay_us: u64, waste: &mut Vec<u8>) -> Outcome {
-        if !ends_within(&begun.pidfd, stay_us) {
-            return Outcome::Running(begun);
+    /// Waits briefly for a process to exit. One that leaves another process or an open stream
+    /// behind is not reaped here; the event loop cleans it up.
+    fn await_exit(
+        &self,
+        mut spawned: Spawned,
+        exit_wait_us: u64,
+        scratch: &mut Vec<u8>,
+    ) -> Outcome {
+        if !ends_within(&spawned.pidfd, exit_wait_us) {
+            return Outcome::Running(spawned);
         }
         let at_us = clock::boot_us();
         let mut closed = true;
-        for (pipe, early) in begun.pipes.iter().zip(&mut begun.early) {
-            closed &= read_to_end(pipe, early, waste);
+        for (pipe, early) in spawned.pipes.iter().zip(&mut spawned.early) {
+            closed &= read_to_end(pipe, early, scratch);
         }
         // Processes that it left behind were reparented, so they are in the list of orphans.
         let is_over = closed && self.orphans.are_none();
-        let exit = if is_over { reap(&begun.pidfd, begun.fork.as_ref()) } else { None };
+        let exit = if is_over { reap(&spawned.pidfd, spawned.fork.as_ref()) } else { None };
         match exit {
-            Some(exit) => Outcome::Exited { begun, exit, at_us },
-            None => Outcome::Running(begun),
+            Some(exit) => Outcome::Exited { spawned, exit, at_us },
+            None => Outcome::Running(spawned),
         }
     }
 
     /// Runs under the lock, so that the loop never hears of an exit before the start.
     fn finish(&self, queue: &mut Queue, job: &Job, outcome: Outcome) {
         let outcome = match outcome {
-            Outcome::Running(begun) => self.watch(begun, job.token),
+            Outcome::Running(spawned) => self.watch(spawned, job.token),
             other => other,
         };
         let is_running = matches!(outcome, Outcome::Running(_));
         if !is_running {
-            queue.places.release(job.cpu_millis);
+            queue.cpu_queue.release(job.cpu_millis);
         }
         queue.finished.push(Finished { slot: job.slot, outcome });
-        // Otherwise the loop looks by itself before a cpu is idle.
-        if !is_running && !queue.places.is_saturated() {
-            self.ring();
+        // Otherwise the loop's timer fires before a CPU becomes idle.
+        if !is_running && !queue.cpu_queue.is_saturated() {
+            self.wake_loop();
         }
     }
 
-    fn watch(&self, begun: Begun, token: u64) -> Outcome {
+    fn watch(&self, spawned: Spawned, token: u64) -> Outcome {
         let data = epoll::EventData::new_u64(token);
         let once = epoll::EventFlags::IN | epoll::EventFlags::ONESHOT;
-        match epoll::add(&*self.epoll, &begun.pidfd, data, once) {
-            Ok(()) => Outcome::Running(begun),
-            Err(errno) => Outcome::NotStarted(give_up(begun.pid, begun.fork, begun.guard, errno)),
+        match epoll::add(&*self.epoll, &spawned.pidfd, data, once) {
+            Ok(()) => Outcome::Running(spawned),
+            Err(errno) => {
+                Outcome::NotStarted(give_up(spawned.pid, spawned.fork, spawned.guard, errno))
+            }
         }
     }
 }
@@ -330,12 +336,12 @@ fn ends_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
 }
 
 /// Reads at most a pipe's capacity; true once all writers have closed it.
-fn read_to_end(pipe: &OwnedFd, early: &mut Vec<u8>, waste: &mut Vec<u8>) -> bool {
+fn read_to_end(pipe: &OwnedFd, early: &mut Vec<u8>, scratch: &mut Vec<u8>) -> bool {
     while early.len() < READ_BYTES {
-        waste.clear();
-        match rustix::io::read(pipe.as_fd(), spare_capacity(waste)) {
+        scratch.clear();
+        match rustix::io::read(pipe.as_fd(), spare_capacity(scratch)) {
             Ok(0) => return true,
-            Ok(_) => early.extend_from_slice(waste),
+            Ok(_) => early.extend_from_slice(scratch),
             Err(Errno::INTR) => {}
             Err(_) => return false,
         }

@@ -69,8 +69,8 @@ pub fn spawn(attributes: &Attributes, spawn: &Spawn<'_>) -> Result<Pid, i32> {
     let words = pointers(&[spawn.words]);
     let environment = pointers(&spawn.environment);
     let mut actions = Actions::new()?;
-    for (place, file) in spawn.files.iter().enumerate() {
-        actions.duplicate(*file, place as c_int)?;
+    for (target_fd, file) in spawn.files.iter().enumerate() {
+        actions.duplicate(*file, target_fd as c_int)?;
     }
     actions.change_directory(spawn.directory)?;
     let mut pid: pid_t = 0;
@@ -114,10 +114,10 @@ impl Actions {
         }
     }
 
-    fn duplicate(&mut self, file: BorrowedFd<'_>, place: c_int) -> Result<(), i32> {
+    fn duplicate(&mut self, file: BorrowedFd<'_>, target_fd: c_int) -> Result<(), i32> {
         // SAFETY: initialised in `new`.
         succeeded(unsafe {
-            libc::posix_spawn_file_actions_adddup2(&mut self.0, file.as_raw_fd(), place)
+            libc::posix_spawn_file_actions_adddup2(&mut self.0, file.as_raw_fd(), target_fd)
         })
     }
 
@@ -144,7 +144,7 @@ fn succeeded(errno: c_int) -> Result<(), i32> {
 /// and the supervisor must neither stop nor end before its tasks. A fault of its own still ends it.
 /// SIGCHLD gets its default back: if a parent ignored it, the exit status of children would be
 /// lost. SIGTERM is also blocked, so that it stays pending and the worker can see it.
-pub fn outlive_signals() {
+pub fn ignore_signals() {
     // SAFETY: no handler is installed, only dispositions change. The set is filled before its use.
     unsafe {
         for signal in 1..=libc::SIGRTMAX() {

@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
-use crate::bounds::LINGER_US;
+use crate::fork_servers::Fork;
 use crate::guard::Guard;
+use crate::limits::LINGER_US;
 use crate::masks::Masks;
 use crate::output::{Output, Pipe};
-use crate::parents::Fork;
 use crate::protocol::{Cause, Exit, Spawn, Started};
-use crate::spawn::Begun;
+use crate::spawn::Spawned;
 
 pub struct Task {
     pub fence: u64,
@@ -29,16 +29,16 @@ pub struct Task {
     grace_us: u64,
     pub exclusive: bool,
     /// A request that arrived while a spawn thread was starting the task.
-    pub asked: Option<Asked>,
+    pub stop_request: Option<StopRequest>,
     pub process: Option<Process>,
-    /// The secrets in its output, until the process begins.
+    /// The secrets in its output, until the process starts.
     masks: Option<Masks>,
     /// When the task's timer expires.
     pub alarm: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub enum Asked {
+pub enum StopRequest {
     Stop { grace_us: u64 },
     Shutdown { grace_us: u64 },
     Kill,
@@ -84,35 +84,35 @@ impl Task {
             time_limit_us: spawn.time_limit_us,
             grace_us: spawn.grace_us,
             exclusive: spawn.exclusive,
-            asked: None,
+            stop_request: None,
             process: None,
             masks,
             alarm: None,
         }
     }
 
-    pub fn begin(&mut self, begun: Begun) -> &mut Process {
-        let [stdout, stderr] = begun.pipes;
+    pub fn begin(&mut self, spawned: Spawned) -> &mut Process {
+        let [stdout, stderr] = spawned.pipes;
         self.process.insert(Process {
-            pid: begun.pid,
-            pidfd: begun.pidfd,
+            pid: spawned.pid,
+            pidfd: spawned.pidfd,
             pipes: [Pipe::new(stdout), Pipe::new(stderr)],
             output: Output::new(self.fence, self.output_max, self.masks.take()),
             watched: false,
-            guard: begun.guard,
-            fork: begun.fork,
-            _lock: begun.lock,
-            began_wall: begun.wall_us,
-            began: begun.boot_us,
+            guard: spawned.guard,
+            fork: spawned.fork,
+            _lock: spawned.lock,
+            began_wall: spawned.wall_us,
+            began: spawned.boot_us,
             cause: Cause::Itself,
-            limit_at: self.time_limit_us.map(|limit| begun.boot_us.saturating_add(limit)),
+            limit_at: self.time_limit_us.map(|limit| spawned.boot_us.saturating_add(limit)),
             kill_at: None,
             ended: None,
         })
     }
 
     /// Handles the expired timer: the time limit, or the end of the grace.
-    pub fn ring(&mut self, now: u64) {
+    pub fn on_timer(&mut self, now: u64) {
         let grace_us = self.grace_us;
         let Some(process) = &mut self.process else { return };
         if process.ended.is_some() {

@@ -1,4 +1,4 @@
-//! Tests of a supervisor that outlives its daemon: tasks go on and are found again, exclusive ones
+//! Tests of a supervisor that outlives its daemon: tasks keep running and are found again, exclusive ones
 //! end at their deadline.
 
 use std::io::{Read, Write};
@@ -13,7 +13,7 @@ use dagmar_common::graph::{Care, Task};
 use dagmar_common::lease::Start;
 use dagmar_common::time::BootTime;
 use dagmar_supervisor::protocol::{Event, ListedTask, OnClose, Request, RequestBatch, Spawn};
-use dagmar_supervisor::{clock, family, packed::Packed};
+use dagmar_supervisor::{clock, packed::Packed, procfs};
 use dagmar_worker::supervisor::{
     Mark, Notice, OnDisconnect, Supervisor, kill_marked, this_program,
 };
@@ -26,7 +26,7 @@ use crate::world::{PATIENCE, World, eventually, script, signal, supervisor_in};
 pub const DAEMON: &str = "__daemon";
 
 const SECOND_US: u64 = 1_000_000;
-/// Cpus of each supervisor, in thousandths; every task here needs one cpu.
+/// Cpus of each supervisor, in thousandths; every task here needs one CPU.
 const CPUS: u32 = 4_000;
 
 /// A daemon that forwards requests and records events as text.
@@ -128,7 +128,7 @@ fn word_of(said: Notice<'_>) -> Option<String> {
         Notice::Event(Event::NotStarted { fence, .. }) => format!("{fence} not started"),
         Notice::Event(Event::Welcome { .. } | Event::Listed(_)) | Notice::Pause => return None,
         Notice::Closed { .. } => "closed".into(),
-        Notice::Parted => "parted".into(),
+        Notice::Detached => "parted".into(),
     })
 }
 
@@ -172,12 +172,12 @@ impl Place {
     /// Counts the processes of a trial, including those that left their group.
     fn alive(&self, fence: u64) -> usize {
         let ours = |pid: &u32| {
-            let marks = family::marks_of(*pid);
+            let marks = procfs::marks_of(*pid);
             marks.fence == Some(fence)
                 && marks.supervisor.as_deref() == Some(self.mark.0.as_bytes())
         };
-        let lives = |pid: &u32| family::show(*pid).is_some_and(|shown| !shown.zombie);
-        family::everyone().filter(ours).filter(lives).count()
+        let lives = |pid: &u32| procfs::stat(*pid).is_some_and(|shown| !shown.zombie);
+        procfs::all_pids().filter(ours).filter(lives).count()
     }
 }
 
@@ -221,7 +221,7 @@ pub fn a_killed_daemon_is_followed_by_another() {
     first.held.retain(|held| held.fence != 2);
     assert_eq!(first.listed(), [1, 3]);
     assert!(first.held.iter().all(|held| {
-        held.began.is_some_and(|began| family::show(began.pid).is_some_and(|shown| !shown.zombie))
+        held.began.is_some_and(|began| procfs::stat(began.pid).is_some_and(|shown| !shown.zombie))
     }));
     assert_eq!(first.hears("2 Code(7) Itself"), ["2 says went"]);
     first.spawns(&place, 3, false, "touch twice");
@@ -261,7 +261,7 @@ pub fn a_second_daemon_takes_over_from_the_first() {
     second.supervisor.shut_down(Duration::from_secs(1));
 }
 
-/// The next daemon begins with a request of its own, not with the rest of that one.
+/// The next daemon starts with a request of its own, not with the rest of that one.
 pub fn half_a_request_dies_with_its_daemon() {
     let place = Place::new(PATIENCE);
     let first = Daemon::start(&place);
@@ -335,7 +335,7 @@ pub fn an_exclusive_task_lives_under_its_deadline() {
     next.supervisor.shut_down(Duration::from_secs(1));
 }
 
-/// Queued tasks are listed without a start, and check their deadline when their cpus are free.
+/// Queued tasks are listed without a start, and check their deadline when their CPUs are free.
 pub fn queued_tasks_are_listed_too() {
     let place = Place::new(PATIENCE);
     let first = Daemon::start(&place);
@@ -395,12 +395,12 @@ fn exclusive(mut start: Start) -> Start {
 pub fn an_exclusive_task_does_not_outlive_both() {
     let place = Place::new(PATIENCE);
     let daemon = place.daemon();
-    let supervisor = supervisor_in(family::tree(daemon.id()));
+    let supervisor = supervisor_in(procfs::tree(daemon.id()));
     eventually("the tree has grown", || place.alive(1) >= 3);
     // Stopped first, so that the supervisor cannot kill its tasks.
     signal(supervisor, Signal::STOP);
     end(daemon);
-    family::kill(supervisor);
+    procfs::kill(supervisor);
     eventually("no process of the exclusive task is left", || place.alive(1) == 0);
     assert_eq!(place.alive(3), 1, "the others wait to be swept");
     assert!(kill_marked(&place.mark, Duration::from_secs(5)) >= 2);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Ending;
-use dagmar_supervisor::family;
+use dagmar_supervisor::procfs;
 use dagmar_worker::executor::Report;
 use dagmar_worker::executor::process::{Processes, sweep};
 use rustix::process::Signal;
@@ -21,7 +21,7 @@ use crate::world::{
 /// First argument of a worker that will be killed: `__victim ROOT SIGN`.
 pub const VICTIM: &str = "__victim";
 
-/// Three cpus for the process trees, two for short tasks.
+/// Three CPUs for the process trees, two for short tasks.
 const CPU_MILLIS: u32 = 5_000;
 
 /// A tree of five processes that leave their group, ignore TERM and become orphans.
@@ -123,7 +123,7 @@ pub fn a_killed_supervisor_leaves_no_process() {
     (1..=4).for_each(|fence| world.begun(fence));
     eventually("the nameless ones run", || leader.runs() && daemon.runs());
     eventually("the trees have grown", || world.alive().len() >= 12);
-    family::kill(world.supervisor());
+    procfs::kill(world.supervisor());
     assert!((1..=4).all(|fence| world.returned(fence)));
     assert!(!leader.runs(), "known by its pid and start");
     assert!(!daemon.runs(), "known because this process inherited it");
@@ -167,12 +167,12 @@ pub fn a_supervisor_survives_every_signal_but_kill() {
 pub fn a_sweep_kills_what_both_left() {
     let mut victim = Victim::start("both");
     victim.wait_until_hidden();
-    let supervisor = supervisor_in(family::tree(victim.child.id()));
+    let supervisor = supervisor_in(procfs::tree(victim.child.id()));
     // Stopped first, so that the supervisor cannot kill its tasks.
     signal(supervisor, Signal::STOP);
     victim.child.kill().unwrap();
     victim.child.wait().unwrap();
-    family::kill(supervisor);
+    procfs::kill(supervisor);
     assert!(!alive(&victim.sign).is_empty());
     assert!(sweep(victim.root.path()).unwrap() >= 15);
     assert!(alive(&victim.sign).is_empty());

@@ -4,7 +4,7 @@ use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Ending, ExitReason};
 use dagmar_common::limits::LOG_BYTES_MAX;
 use dagmar_common::time::Span;
-use dagmar_supervisor::family;
+use dagmar_supervisor::procfs;
 
 use crate::world::{Nameless, World, eventually, limited, script, words};
 
@@ -62,7 +62,7 @@ pub fn no_process_outlives_its_trial() {
     eventually("the nameless one is gone", || !nameless.runs());
 }
 
-/// A killed process goes on for as long as the kernel needs to take its memory back.
+/// A killed process keeps running for as long as the kernel needs to take its memory back.
 pub fn an_exit_is_told_when_the_last_process_is_gone() {
     let mut world = World::new();
     let large = "(head -c 400000000 /dev/zero; touch full; exec sleep 1000) \
@@ -71,7 +71,7 @@ pub fn an_exit_is_told_when_the_last_process_is_gone() {
     let outcome = world.script(1, large);
     assert_eq!(outcome.ending, Ending::Succeeded);
     let pid = std::fs::read_to_string(world.file("large")).unwrap().trim().parse().unwrap();
-    assert!(family::show(pid).is_none_or(|shown| shown.zombie), "{:?}", family::show(pid));
+    assert!(procfs::stat(pid).is_none_or(|shown| shown.zombie), "{:?}", procfs::stat(pid));
 }
 
 pub fn a_held_pipe_holds_up_nothing() {

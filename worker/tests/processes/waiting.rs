@@ -1,4 +1,4 @@
-//! Tests of trials that wait for cpus at the supervisor: they start in order, or never if taken
+//! Tests of trials that wait for CPUs at the supervisor: they start in order, or never if taken
 //! back.
 
 use std::time::Duration;

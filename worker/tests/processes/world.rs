@@ -13,7 +13,7 @@ use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Scope, View};
 use dagmar_storage::segments::{LogText, read};
-use dagmar_supervisor::family;
+use dagmar_supervisor::procfs;
 use dagmar_worker::executor::Report;
 use dagmar_worker::executor::process::{Config, Processes};
 use rustix::process::Signal;
@@ -22,7 +22,7 @@ use tempfile::TempDir;
 /// Only a test that hangs takes this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Enough cpus that no trial is queued.
+/// Enough CPUs that no trial is queued.
 pub const CPU_MILLIS: u32 = 1_000_000;
 
 pub struct World {
@@ -136,7 +136,7 @@ impl World {
 
     /// The supervisor of this world: a parent of its tasks.
     pub fn supervisor(&self) -> u32 {
-        let shown = self.alive().into_iter().filter_map(family::show);
+        let shown = self.alive().into_iter().filter_map(procfs::stat);
         supervisor_in(shown.map(|shown| shown.parent).collect())
     }
 
@@ -163,8 +163,8 @@ pub fn alive(sign: &str) -> Vec<u32> {
         let environ = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         environ.split(|byte| *byte == 0).any(|found| found == entry.as_bytes())
     };
-    let all = family::everyone().filter(carries);
-    all.filter(|pid| family::show(*pid).is_some_and(|shown| !shown.zombie)).collect()
+    let all = procfs::all_pids().filter(carries);
+    all.filter(|pid| procfs::stat(*pid).is_some_and(|shown| !shown.zombie)).collect()
 }
 
 /// A sleep without marks, known by a time that no other test and no other checkout sleeps for.
@@ -177,7 +177,7 @@ impl Nameless {
 
     pub fn runs(&self) -> bool {
         let wanted = format!("sleep\0{}\0", self.0);
-        family::everyone().any(|pid| command_line(pid) == wanted.as_bytes())
+        procfs::all_pids().any(|pid| command_line(pid) == wanted.as_bytes())
     }
 }
 
@@ -197,7 +197,7 @@ pub fn supervisor_in(pids: Vec<u32>) -> u32 {
 }
 
 pub fn signal(pid: u32, signal: Signal) {
-    rustix::process::kill_process(family::to_pid(pid).unwrap(), signal).unwrap();
+    rustix::process::kill_process(procfs::to_pid(pid).unwrap(), signal).unwrap();
 }
 
 pub fn nobody_is_left(sign: &str) {

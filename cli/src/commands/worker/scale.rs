@@ -28,7 +28,7 @@ use crate::session::stdout;
 use clap::Args;
 use dagmar_common::time::Span;
 use dagmar_standalone::signals;
-use dagmar_worker::offer;
+use dagmar_worker::resources;
 
 #[derive(Clone, Debug, Args)]
 pub struct ScaleArguments {
@@ -51,23 +51,23 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "ADDRESS")]
     pub join: Option<String>,
     /// A worker ends when it had nothing to do for this time
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = resources::duration)]
     pub idle: Span,
     /// A worker takes no more steps after this time
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = resources::duration)]
     pub lifetime: Span,
     /// Give back a job that has not started after this time, and submit another one later; unless
     /// given, it may wait for ever
-    #[arg(long, value_name = "TIME", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", value_parser = resources::duration)]
     pub start_within: Option<Span>,
     /// A label of these workers, which steps can require; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = offer::label)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = resources::label)]
     pub label: Vec<(String, String)>,
     /// A secret that each of these workers has, as a variable or as a file; may be repeated
     #[arg(long, value_name = "NAME")]
     pub secret: Vec<String>,
     /// An amount that each of these workers has, besides cpus, memory and gpus; may be repeated
-    #[arg(long, value_name = "NAME=AMOUNT", value_parser = offer::resource)]
+    #[arg(long, value_name = "NAME=AMOUNT", value_parser = resources::resource)]
     pub resource: Vec<(String, u64)>,
     /// The program `dagmar` on the hosts of workers; by default at the same place as here
     #[arg(long, value_name = "FILE")]
@@ -79,7 +79,7 @@ pub struct ScaleArguments {
     #[arg(long, value_name = "WORD", default_value = "dagmar", value_parser = pool_name)]
     pub pool: String,
     /// The time between two looks at the queue
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = offer::duration)]
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = resources::duration)]
     pub every: Span,
     /// Look once, and return when the jobs are submitted
     #[arg(long)]

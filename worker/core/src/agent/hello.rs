@@ -6,7 +6,7 @@ use dagmar_common::limits::UNHEALTHY_FOR_MIN;
 use dagmar_common::time::Span;
 
 use super::Agent;
-use crate::turn::{AgentOutput, Leaving};
+use crate::io::{AgentOutput, Leaving};
 
 /// The name and the capacity of a worker, fixed for one incarnation.
 #[derive(Clone, Debug, Default)]
@@ -17,11 +17,11 @@ pub struct Identity {
     pub cpu_millis: u32,
     /// Sorted by key.
     pub labels: Vec<(String, String)>,
-    /// The version of the worker's program, for people.
+    /// The version of the worker binary, for display.
     pub program: String,
     /// The version of the lease messages that it speaks.
     pub protocol: u32,
-    /// Resources besides cpus, as `memory` in bytes; sorted by name.
+    /// Resources besides CPUs, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
     /// The time without contact after which its leases end; None: the coordinator decides.
     pub lost_after: Option<Span>,

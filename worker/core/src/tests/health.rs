@@ -25,7 +25,7 @@ fn an_unhealthy_worker_gives_back_what_has_not_started() {
     let mut desk = Desk::ready();
     let mut waiting = process(3, "c", 1_000);
     waiting.code = Some(dagmar_common::ids::Digest::of(b""));
-    desk.told(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 2_000), waiting]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 2_000), process(2, "b", 2_000), waiting]));
     desk.hears(AgentInput::ProcessStarted { fence: Fence(1), at: WallTime(1) });
     desk.check("runs 1, runs 2, begun [1]");
     checked(&mut desk, Some("disk full"));
@@ -34,7 +34,7 @@ fn an_unhealthy_worker_gives_back_what_has_not_started() {
     desk.connect(None);
     desk.answered(&[]);
     desk.check("hello 1=Running 2=Gone 3=Gone, begun [1], returned 2:false 3:false, beat");
-    desk.told(ToWorker::Start(vec![process(4, "d", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(4, "d", 1_000)]));
     desk.check("returned 4:false");
 }
 
@@ -63,7 +63,7 @@ fn a_hello_has_the_reason_until_the_worker_has_recovered() {
 #[test]
 fn a_staging_failure_is_returned_with_a_bounded_reason() {
     let mut desk = Desk::ready();
-    desk.told(ToWorker::Start(vec![process(1, "a", 1_000)]));
+    desk.reported(ToWorker::Start(vec![process(1, "a", 1_000)]));
     let failed = AgentInput::StagingFailed { fence: Fence(1), reason: "€".repeat(9_000) };
     let Some(FromWorker::Returned(returned)) = sent(&mut desk, failed).pop() else { panic!() };
     let staging_failure = Some("€".repeat(WORKER_REASON_BYTES_MAX / 3).into());

@@ -10,15 +10,14 @@ use dagmar_common::limits::GRACE;
 use dagmar_common::time::Span;
 use dagmar_supervisor::protocol::RequestBatch;
 
-use crate::executor::gpus::Offered;
+use crate::executor::gpus::GpuOffer;
 use crate::executor::unread;
-use crate::offer::{self, VISIBLE_GPUS};
+use crate::resources::{self, VISIBLE_GPUS};
 use crate::supervisor::{OnDisconnect, this_program};
 use crate::task::environment::Environments;
 use crate::task::python::Python;
-use crate::task::vault::Vaults;
+use crate::task::secret_cache::SecretCaches;
 
-/// The settings of the process executor.
 #[derive(Clone)]
 pub struct Config {
     /// The worker's own directory, for records, logs, and the files of tasks.
@@ -27,26 +26,26 @@ pub struct Config {
     pub directory: PathBuf,
     /// Variables that tasks inherit from their worker.
     pub environment: Vec<(OsString, OsString)>,
-    /// More variables of the worker, which only steps see that name them as secrets.
+    /// Further variables of the worker, visible only to steps that declare them as secrets.
     pub secrets: Vec<(OsString, OsString)>,
     /// The program started as supervisor; it must call [`dagmar_supervisor::main`] first.
     pub program: PathBuf,
     /// The time between TERM and KILL.
     pub grace: Span,
-    /// Whether tasks go on when this process ends. Tasks of a local run end with it; exclusive
+    /// Whether tasks keep running when this process ends. Tasks of a local run end with it; exclusive
     /// ones then need no deadline, because their coordinator ends too.
     pub on_disconnect: OnDisconnect,
     /// The directory of mutexes that several workers share. None: the coordinator alone decides who
     /// holds one.
     pub mutexes: Option<PathBuf>,
-    pub gpus: Offered,
+    pub gpus: GpuOffer,
     /// The directory in which trials have their own.
     pub workspaces: PathBuf,
     /// Reads the texts of large values.
     pub texts: large::Read,
-    /// Secrets that were asked for.
-    pub vaults: Arc<Vaults>,
-    /// The terminal that tasks read and write instead of pipes, for debuggers. A folder: the task
+    /// Secrets fetched from commands and services.
+    pub secret_caches: Arc<SecretCaches>,
+    /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the task
     /// writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
 }
@@ -61,14 +60,14 @@ impl Config {
             root,
             directory,
             environment: std::env::vars_os().filter(|(name, _)| name != VISIBLE_GPUS).collect(),
-            gpus: Offered { names: offer::gpus(), for_others },
+            gpus: GpuOffer { names: resources::gpus(), for_others },
             secrets: Vec::new(),
             program: this_program(),
             grace: GRACE,
             on_disconnect,
             mutexes: None,
             texts: large::no_texts(),
-            vaults: Arc::default(),
+            secret_caches: Arc::default(),
             terminal: None,
         }
     }
@@ -99,7 +98,7 @@ impl Config {
         self.environment.iter().chain(&self.secrets).cloned().collect()
     }
 
-    /// Whether tasks go on when this process ends. Their supervisor then keeps each end until it is
+    /// Whether tasks keep running when this process ends. Their supervisor then keeps each end until it is
     /// acknowledged.
     pub(super) fn outlives(&self) -> bool {
         matches!(self.on_disconnect, OnDisconnect::Keep { .. })

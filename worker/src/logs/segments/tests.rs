@@ -107,7 +107,7 @@ fn a_small_attempt_is_one_chunk_and_a_silent_one_is_nothing() {
     segments.write();
     let length = fs::metadata(segment_path(directory.path(), 1)).unwrap().len();
     assert_eq!(length, place.length);
-    // The next worker in the same directory begins a new segment.
+    // The next worker in the same directory starts a new segment.
     let next = Segments::open(directory.path()).unwrap();
     next.begin(Fence(3));
     next.append(Fence(3), text(Stream::Stderr, b"x"));
@@ -234,7 +234,7 @@ fn every_flipped_bit_and_every_cut_is_detected() {
 
 /// The next daemon finds what the dead one wrote, and gets the last output again.
 #[test]
-fn an_attempt_goes_on_where_its_daemon_died() {
+fn an_attempt_resumes_where_its_daemon_died() {
     let directory = TempDir::new().unwrap();
     let (fence, other) = (Fence(1), Fence(2));
     let segments = Segments::open(directory.path()).unwrap();
@@ -251,7 +251,7 @@ fn an_attempt_goes_on_where_its_daemon_died() {
     fs::write(&path, [&whole[..], &whole[..20]].concat()).unwrap();
 
     let segments = Segments::open(directory.path()).unwrap();
-    segments.go_on(&[fence].into(), first).unwrap();
+    segments.resume(&[fence].into(), first).unwrap();
     assert_eq!(fs::read(&path).unwrap(), whole, "the torn end is cut off");
     segments.append_at(fence, 2, text(Stream::Stdout, b"e two "));
     segments.append_at(fence, 0, text(Stream::Stdout, b"one "));

@@ -7,11 +7,11 @@ use super::*;
 fn a_project_is_copied_ahead_for_the_next_trial() {
     let memory = Memory::default();
     let code = project(&memory);
-    let mut world = World::apart(&memory);
+    let mut world = World::isolated(&memory);
     let start = Start { code: Some(code), ..testing::start(1, "true") };
     let _first = world.prepared(start).unwrap().unwrap();
     let spare = loop {
-        match world.stages.site.spares.take(code) {
+        match world.stages.workspaces.spares.take(code) {
             Some(spare) => break spare,
             None => std::thread::yield_now(),
         }
@@ -20,27 +20,27 @@ fn a_project_is_copied_ahead_for_the_next_trial() {
 }
 
 /// Ends a trial that has added a file, and returns how many copies then wait for a trial.
-fn spares_after(ending: Ending, tenant: Option<RunAs>) -> usize {
+fn spares_after(ending: Ending, run_as: Option<RunAs>) -> usize {
     let (memory, directory) = (Memory::default(), TempDir::new().unwrap());
     let start = Start { code: Some(project(&memory)), ..testing::start(1, "true") };
     // No thread is started, so no copy is made ahead.
-    let mut stages = Stages::apart(directory.path(), Box::new(memory), tenant, || ()).unwrap();
-    let ((orders, _), site) = (stages.idle.take().unwrap(), &stages.site);
-    let mut workspace = stages.workspace(site.prepare(&start).unwrap().unwrap(), None);
+    let mut stages = Stages::isolated(directory.path(), Box::new(memory), run_as, || ()).unwrap();
+    let ((job_queue, _), workspaces) = (stages.idle.take().unwrap(), &stages.workspaces);
+    let mut workspace = stages.workspace(workspaces.prepare(&start).unwrap().unwrap(), None);
     workspace.is_free = true;
     let (path, task) = (workspace.path().to_owned(), start.task.clone());
     fs::write(path.join("a/secret"), "").unwrap();
     let (directory, output) = (path.clone(), directory.path().join("output"));
     let ended = Ended { task, directory, output, workspace: Some(workspace), masks: None };
-    let (outcome, is_wanted) = (outcome(start.fence, ending), Arc::default());
-    drop(perform(site, Job::Publish { outcome, ended, is_wanted, lock: None }));
-    perform(site, orders.recv().unwrap());
+    let (outcome, is_awaited) = (outcome(start.fence, ending), Arc::default());
+    drop(perform(workspaces, Job::Publish { outcome, ended, is_awaited, lock: None }));
+    perform(workspaces, job_queue.recv().unwrap());
     assert!(!path.exists());
-    for spare in site.workspaces() {
+    for spare in workspaces.list() {
         assert_eq!(fs::read(spare.join("a/b.csv")).unwrap(), TEXT);
         assert!(!spare.join("a/secret").exists());
     }
-    site.workspaces().len()
+    workspaces.list().len()
 }
 
 #[test]
@@ -61,17 +61,18 @@ fn a_copy_that_belongs_to_another_user_serves_no_other_trial() {
 fn two_copies_stay_when_no_trial_comes() {
     let memory = Memory::default();
     let code = project(&memory);
-    let world = World::apart(&memory);
-    let site = &world.stages.site;
-    let copies = [1, 2, 3, 4].map(|fence| site.copy_to(code, &site.workspace_of(Fence(fence))));
+    let world = World::isolated(&memory);
+    let workspaces = &world.stages.workspaces;
+    let copies =
+        [1, 2, 3, 4].map(|fence| workspaces.copy_to(code, &workspaces.workspace_of(Fence(fence))));
     let before = Instant::now();
-    copies.into_iter().for_each(|copy| site.take_back(copy.unwrap()));
-    site.remove_surplus(before);
-    assert_eq!(site.workspaces().len(), 4);
-    while let Some(due) = site.spares.due() {
-        site.remove_surplus(due);
+    copies.into_iter().for_each(|copy| workspaces.take_back(copy.unwrap()));
+    workspaces.remove_surplus(before);
+    assert_eq!(workspaces.list().len(), 4);
+    while let Some(due) = workspaces.spares.due() {
+        workspaces.remove_surplus(due);
     }
-    assert_eq!(site.workspaces().len(), 2);
-    site.forget(&[], true).unwrap();
-    assert_eq!(site.workspaces().len(), 0);
+    assert_eq!(workspaces.list().len(), 2);
+    workspaces.forget(&[], true).unwrap();
+    assert_eq!(workspaces.list().len(), 0);
 }

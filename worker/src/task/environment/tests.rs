@@ -5,7 +5,7 @@ use dagmar_supervisor::protocol::Frames;
 use tempfile::TempDir;
 
 use super::*;
-use crate::task::variables::OURS;
+use crate::task::variables::RESERVED;
 use crate::testing::start;
 
 const LIBRARY: &str = "/library";
@@ -82,7 +82,7 @@ fn one_scope_is_sent_once_and_its_file_lives_as_long_as_its_trials() {
 }
 
 #[test]
-fn a_parameters_file_that_a_step_replaced_is_written_anew() {
+fn a_parameters_file_that_a_step_replaced_is_rewritten() {
     let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
@@ -207,7 +207,7 @@ fn a_map_keeps_its_environment_while_its_items_come_and_go() {
 }
 
 #[test]
-fn a_trial_is_named_and_the_outputs_of_each_stand_apart() {
+fn each_trial_has_its_own_names_and_output_file() {
     let mut batch = RequestBatch::default();
     let directory = TempDir::new().unwrap();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
@@ -237,7 +237,7 @@ fn a_trial_is_named_and_the_outputs_of_each_stand_apart() {
 fn our_variables_are_never_inherited() {
     let mut batch = RequestBatch::default();
     let directory = TempDir::new().unwrap();
-    let inherited = OURS.map(|name| (name.into(), "forged".into()));
+    let inherited = RESERVED.map(|name| (name.into(), "forged".into()));
     let mut all =
         Environments::new(directory.path().into(), inherited, LIBRARY.as_ref(), &mut batch)
             .on_cluster(true);
@@ -254,14 +254,14 @@ fn our_variables_are_never_inherited() {
         }
     });
     sent.extend(prepared.additions.view().iter().map(|one| one.to_str().unwrap().to_owned()));
-    for name in OURS {
+    for name in RESERVED {
         let beginning = format!("{name}=");
-        let said: Vec<_> = sent.iter().filter(|one| one.starts_with(&beginning)).collect();
+        let stdout: Vec<_> = sent.iter().filter(|one| one.starts_with(&beginning)).collect();
         // Only functions get the first of these, and only closing steps the others.
         let others = ["DAGMAR_AHEAD", "DAGMAR_STATE", "DAGMAR_FAILURES"];
         let count = usize::from(!others.contains(&name));
-        assert_eq!(said.len(), count, "{name}: {said:?}");
-        assert!(said.iter().all(|entry| !entry.ends_with("=forged")), "{said:?}");
+        assert_eq!(stdout.len(), count, "{name}: {stdout:?}");
+        assert!(stdout.iter().all(|entry| !entry.ends_with("=forged")), "{stdout:?}");
     }
     for entry in [
         "MAGNUS_MAP_VARIABLE={\"x\": 5}",

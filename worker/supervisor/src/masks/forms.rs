@@ -2,10 +2,10 @@
 
 use super::LENGTH_MIN;
 
-/// Shorter lines of a secret with several lines are masked only where the whole secret stands.
+/// Shorter lines of a multi-line secret are masked only as part of the whole secret.
 const LINE_MIN: usize = 8;
 
-/// Bytes, and the texts that stand for them.
+/// Bytes and their escape sequences.
 type Rules = &'static [(u8, &'static str)];
 
 /// Between quotes in a shell: in `set -x` and `set` of bash, in `set` of dash and `shlex` of
@@ -71,7 +71,7 @@ pub(super) fn forms_of(secret: &[u8]) -> Vec<Vec<u8>> {
     forms
 }
 
-/// Adds the forms with other characters for some of the text.
+/// Adds the escaped forms of a text.
 fn add_written(text: &[u8], forms: &mut Vec<Vec<u8>>) {
     forms.extend(QUOTED.iter().map(|rules| replaced(text, rules, |_| None)));
     for rules in ESCAPED {
@@ -112,13 +112,13 @@ fn replaced(text: &[u8], rules: &[(u8, &str)], encode: impl Fn(u8) -> Option<Str
     form
 }
 
-/// Letters in lines of this length; None if one line has room for all.
+/// Wraps base64 at `width`; None if it fits on one line.
 fn wrapped(letters: &[u8], width: usize) -> Option<Vec<u8>> {
     let lines: Vec<&[u8]> = letters.chunks(width).collect();
     (lines.len() > 1).then(|| lines.join(&b'\n'))
 }
 
-/// The letters of base64 for URLs.
+/// Maps a character to the URL-safe base64 alphabet.
 fn swapped(byte: u8) -> u8 {
     match byte {
         b'+' => b'-',
@@ -157,7 +157,7 @@ fn in_url(text: &[u8], kept: &[u8], space: &str, is_upper: bool) -> Vec<u8> {
     url
 }
 
-/// The letters that belong to the text alone when it is encoded behind `before` other bytes.
+/// The base64 characters that depend only on the text when it follows `before` other bytes.
 fn in_base64(text: &[u8], before: usize) -> Option<Vec<u8>> {
     const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let bits = (before + text.len()) * 8;

@@ -6,10 +6,10 @@ use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 
 use super::Malformed;
-use crate::bounds::FRAME_BYTES_MAX;
+use crate::limits::FRAME_BYTES_MAX;
 
 /// Free space offered to each read.
-const READ_ROOM: usize = 64 << 10;
+const READ_RESERVE: usize = 64 << 10;
 
 /// Received bytes that do not form a complete frame yet.
 #[derive(Debug, Default)]
@@ -21,13 +21,13 @@ pub struct Frames {
 impl Frames {
     /// Reads once. Returns the number of bytes, 0 at the end of the stream.
     pub fn read_from(&mut self, source: impl AsFd) -> Result<usize, Errno> {
-        self.make_room();
+        self.ensure_capacity();
         rustix::io::read(source, spare_capacity(&mut self.bytes))
     }
 
     #[cfg(test)]
     pub fn extend(&mut self, bytes: &[u8]) {
-        self.make_room();
+        self.ensure_capacity();
         self.bytes.extend_from_slice(bytes);
     }
 
@@ -46,15 +46,15 @@ impl Frames {
         Ok(Some(&self.bytes[start..start + length]))
     }
 
-    fn make_room(&mut self) {
+    fn ensure_capacity(&mut self) {
         if self.taken == self.bytes.len() {
             self.bytes.clear();
             // Memory that one large frame needed is returned.
-            self.bytes.shrink_to(4 * READ_ROOM);
+            self.bytes.shrink_to(4 * READ_RESERVE);
         } else if self.taken > 0 {
             self.bytes.drain(..self.taken);
         }
         self.taken = 0;
-        self.bytes.reserve(READ_ROOM);
+        self.bytes.reserve(READ_RESERVE);
     }
 }

@@ -1,0 +1,199 @@
+//! The fence table: every lease that this worker has seen and the leader has not yet answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dagmar_common::ids::{Fence, RunNo};
+use dagmar_common::lease::{HeldAs, Outcome, TrialName};
+use dagmar_common::time::WallTime;
+
+use crate::io::Stop;
+
+/// The identity of a trial across its attempts. Two fences with the same key never run at once.
+///
+/// The hash of the path is the first field so that most comparisons compare numbers only.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TrialKey {
+    path_hash: u64,
+    run: RunNo,
+    path: Arc<str>,
+}
+
+impl TrialKey {
+    pub fn new(run: RunNo, path: Arc<str>) -> Self {
+        let seed = 0xcbf2_9ce4_8422_2325 ^ run.0;
+        let mix = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        TrialKey { path_hash: path.bytes().fold(seed, mix), run, path }
+    }
+
+    pub fn of(name: &TrialName) -> Self {
+        TrialKey::new(name.run, name.path.clone())
+    }
+}
+
+/// The state of one fence: `Queued → Running → Finished | Gone`, or `Queued → Gone`. A no-op is
+/// `NoOp` from the start.
+#[derive(Debug)]
+pub(crate) enum Phase {
+    Queued,
+    /// The executor has the trial; its process runs, or waits for CPUs.
+    Running {
+        /// None until the executor reports the start of the process.
+        began: Option<WallTime>,
+        stopping: Option<Stop>,
+    },
+    /// The outcome is kept until the leader has answered it.
+    Finished(Box<Outcome>),
+    /// A finished no-op; its outcome is rebuilt from this time whenever it is sent.
+    NoOp(WallTime),
+    /// The trial ended without an outcome and will be returned to the leader.
+    Gone {
+        started: bool,
+    },
+    /// This host could not stage the trial, for this reason; it is returned like one that is gone.
+    NotStaged(Box<str>),
+}
+
+impl Phase {
+    pub const DISPATCHED: Phase = Phase::Running { began: None, stopping: None };
+
+    /// Whether only the leader's answer is missing.
+    pub fn is_over(&self) -> bool {
+        !matches!(self, Phase::Queued | Phase::Running { .. })
+    }
+
+    pub fn as_held(&self) -> HeldAs {
+        match self {
+            Phase::Queued => HeldAs::Queued,
+            Phase::Running { .. } => HeldAs::Running,
+            Phase::Finished(_) | Phase::NoOp(_) => HeldAs::Finished,
+            Phase::Gone { .. } | Phase::NotStaged(_) => HeldAs::Gone,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Lease {
+    /// None for fences that never have a process: no-ops, and cancels whose start never came.
+    pub trial: Option<TrialKey>,
+    pub cpu_millis: u32,
+    /// The trial's start has been reported on this stream, and its end has not.
+    pub start_reported: bool,
+    /// The executor was asked to run the trial, so the disk may hold records of it.
+    pub recorded: bool,
+    pub phase: Phase,
+}
+
+impl Lease {
+    pub fn new(trial: Option<TrialKey>, cpu_millis: u32, phase: Phase) -> Self {
+        Lease { trial, cpu_millis, start_reported: false, recorded: false, phase }
+    }
+
+    pub fn is_running(&self) -> bool {
+        matches!(self.phase, Phase::Running { .. })
+    }
+}
+
+/// The recorded state of one fence, read when the worker's daemon starts again.
+#[derive(Debug)]
+pub struct Remembered {
+    pub fence: Fence,
+    pub run: RunNo,
+    /// The same as [`TrialName::path`].
+    pub path: Arc<str>,
+    pub cpu_millis: u32,
+    pub state: RememberedAs,
+}
+
+#[derive(Debug)]
+pub enum RememberedAs {
+    /// The supervisor is still running the process. It also remembers why it is stopping it: the
+    /// daemon that requested the stop may be gone, and such a process yields no outcome.
+    Running {
+        stopping: Option<Stop>,
+    },
+    Finished(Outcome),
+    /// A start record without an exit record, and no process.
+    Gone {
+        started: bool,
+    },
+}
+
+/// All fences in order, with an index by trial.
+#[derive(Debug, Default)]
+pub(crate) struct FenceTable {
+    leases: BTreeMap<Fence, Lease>,
+    trials: BTreeSet<(TrialKey, Fence)>,
+}
+
+impl FenceTable {
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    pub fn get(&self, fence: Fence) -> Option<&Lease> {
+        self.leases.get(&fence)
+    }
+
+    pub fn get_mut(&mut self, fence: Fence) -> Option<&mut Lease> {
+        self.leases.get_mut(&fence)
+    }
+
+    /// Iterates in the order of fences.
+    pub fn iter(&self) -> impl Iterator<Item = (Fence, &Lease)> {
+        self.leases.iter().map(|(fence, lease)| (*fence, lease))
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (Fence, &mut Lease)> {
+        self.leases.iter_mut().map(|(fence, lease)| (*fence, lease))
+    }
+
+    /// Adds a fence. Returns false, and changes nothing, if the table has it already.
+    pub fn insert(&mut self, fence: Fence, lease: Lease) -> bool {
+        let std::collections::btree_map::Entry::Vacant(place) = self.leases.entry(fence) else {
+            return false;
+        };
+        if let Some(trial) = &lease.trial {
+            self.trials.insert((trial.clone(), fence));
+        }
+        place.insert(lease);
+        true
+    }
+
+    pub fn remove(&mut self, fence: Fence) -> Option<Lease> {
+        let mut lease = self.leases.remove(&fence)?;
+        if let Some(trial) = lease.trial.take() {
+            let entry = (trial, fence);
+            self.trials.remove(&entry);
+            lease.trial = Some(entry.0);
+        }
+        Some(lease)
+    }
+
+    /// All fences of `trial`, in order.
+    pub fn fences_of(&self, trial: &TrialKey) -> impl Iterator<Item = Fence> {
+        let all = (trial.clone(), Fence(0))..=(trial.clone(), Fence(u64::MAX));
+        self.trials.range(all).map(|(_, fence)| *fence)
+    }
+
+    /// The fence of `trial` whose process may still run on this host.
+    pub fn running_of(&self, trial: &TrialKey) -> Option<Fence> {
+        self.fences_of(trial).find(|fence| self.get(*fence).is_some_and(Lease::is_running))
+    }
+
+    pub fn check(&self) {
+        for (fence, lease) in &self.leases {
+            let listed =
+                lease.trial.as_ref().map(|trial| self.trials.contains(&(trial.clone(), *fence)));
+            assert_ne!(listed, Some(false), "fence {fence} is not under its trial");
+            let needs_trial = matches!(lease.phase, Phase::Queued | Phase::Running { .. });
+            assert!(listed.is_some() || !needs_trial, "fence {fence} has no trial");
+        }
+        let with_trial = self.leases.values().filter(|lease| lease.trial.is_some()).count();
+        assert_eq!(with_trial, self.trials.len(), "a trial lists a fence that is not held");
+        let mut running = BTreeSet::new();
+        for lease in self.leases.values().filter(|lease| lease.is_running()) {
+            assert!(running.insert(&lease.trial), "two processes of {:?}", lease.trial);
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The reaper: a process that removes a container if its client dies.
+//!
+//! The reaper reads a pipe whose other end only the client holds. It carries the trial's marks, so
+//! the supervisor waits for it before reporting the end of the trial.
+
+use std::io::{self, Read, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Stdio};
+
+use dagmar_supervisor::procfs::REAPER_NAME;
+
+use super::ARGUMENT;
+use super::engine::Engine;
+use crate::run_as;
+
+/// The second argument of a keeper; the name of the container follows.
+pub const REAPER_ARGUMENT: &str = "keep";
+
+pub struct Reaper(Child);
+
+impl Reaper {
+    pub fn start(container: &str) -> io::Result<Reaper> {
+        let child = run_as::command("/proc/self/exe")
+            .arg0(REAPER_NAME)
+            .args([ARGUMENT, REAPER_ARGUMENT, container])
+            // Its own process group shields it from signals to the client's group.
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
+        Ok(Reaper(child))
+    }
+
+    /// Dismisses the reaper after the client has removed the container.
+    pub fn release(mut self) {
+        let released = self.0.stdin.take().map(|mut pipe| pipe.write_all(b"."));
+        if matches!(released, Some(Ok(()))) {
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// Waits for the client to exit, and removes its container unless the client did.
+pub async fn reap(container: &str) {
+    let mut released = Vec::new();
+    let _ = io::stdin().read_to_end(&mut released);
+    if released.is_empty()
+        && let Ok(engine) = Engine::connect().await
+    {
+        engine.remove(container).await;
+    }
+}

@@ -1,0 +1,126 @@
+//! The specification of a trial's container, which the executor passes to the client.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::code::EARLIER_IMAGE;
+use dagmar_common::data::is_object;
+use dagmar_common::graph::{MEMORY, SecretSource, Task, amount_of};
+use serde::{Deserialize, Serialize};
+
+use super::ARGUMENT;
+use crate::executor::{Executor, TaskLaunch};
+use crate::stages::directory_of;
+use crate::task::variables;
+
+/// The name prefix of Dagmar's state directories.
+const STATE_PREFIX: &str = ".dagmar";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ContainerSpec {
+    pub image: String,
+    /// The digest of the image that the step used in the run that is being repeated.
+    pub earlier_image: Option<String>,
+    /// The directory of the trial: the only one of the host that the container can change.
+    pub project: PathBuf,
+    pub working_dir: PathBuf,
+    /// Paths in that directory that appear empty in the container.
+    pub hidden: Vec<PathBuf>,
+    /// The directory of the package `dagmar`.
+    pub library: PathBuf,
+    /// The directory of the `step` program; set only for an interactive shell.
+    pub tools: Option<PathBuf>,
+    /// The variables that the step declares. The worker's other variables are not passed in.
+    pub variables: BTreeSet<String>,
+    /// Whether the step publishes Python objects.
+    pub puts_objects: bool,
+    pub cpu_millis: u32,
+    /// In bytes; 0: no limit.
+    pub memory: u64,
+}
+
+/// Runs a task in a container of Docker or Podman.
+pub struct ContainerExecutor;
+
+impl Executor for ContainerExecutor {
+    fn launcher(&self, launch: TaskLaunch<'_>) -> Vec<String> {
+        ContainerSpec::of(launch).words().into()
+    }
+}
+
+impl ContainerSpec {
+    fn of(TaskLaunch { task, project, library }: TaskLaunch<'_>) -> ContainerSpec {
+        let earlier = task.surroundings.env.iter().find(|(name, _)| name == EARLIER_IMAGE);
+        ContainerSpec {
+            image: task.surroundings.container.clone().unwrap_or_default(),
+            earlier_image: earlier.map(|(_, digest)| digest.clone()),
+            project: project.to_owned(),
+            working_dir: directory_of(task, project),
+            hidden: hidden(task, project),
+            library: library.to_owned(),
+            tools: None,
+            variables: variables::declared_by(task),
+            puts_objects: task.catalog.put.iter().any(|pattern| is_object(pattern)),
+            cpu_millis: task.resources.cpu_millis,
+            memory: amount_of(&task.placement.amounts, MEMORY),
+        }
+    }
+
+    /// The prefix of the client's command line; the task's command follows.
+    pub fn words(&self) -> [String; 3] {
+        // The supervisor starts the client, so this resolves to the supervisor's binary.
+        let program = "/proc/self/exe".to_owned();
+        [program, ARGUMENT.to_owned(), serde_json::to_string(self).unwrap_or_default()]
+    }
+}
+
+/// The paths to hide: Dagmar's state, with all runs of the project, and secret files.
+fn hidden(task: &Task, project: &Path) -> Vec<PathBuf> {
+    let others = task.secrets.others.iter().map(|(source, _)| source);
+    let secrets = std::iter::once(&task.secrets.source).chain(others).map(|source| match source {
+        SecretSource::Dotenv { file } => file,
+        SecretSource::Files { folder } => folder,
+        _ => "",
+    });
+    let entries = fs::read_dir(project).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let state = names.filter(|name| name.starts_with(STATE_PREFIX)).map(|name| project.join(name));
+    let root = fs::canonicalize(project).unwrap_or_default();
+    let inside = |path: PathBuf| {
+        // A link may lead out of the project, where the container sees nothing.
+        let resolved = fs::canonicalize(path).ok()?;
+        let resolved =
+            resolved.strip_prefix(&root).ok().filter(|resolved| *resolved != Path::new(""))?;
+        Some(project.join(resolved))
+    };
+    let secrets = secrets.filter(|name| !name.is_empty()).map(|name| project.join(name));
+    state.chain(secrets).filter_map(inside).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn a_container_finds_neither_the_state_of_dagmar_nor_secrets() {
+        let directory = TempDir::new().unwrap();
+        let project = directory.path();
+        fs::create_dir_all(project.join(".dagmar/runs")).unwrap();
+        for name in [".env", "a.txt"] {
+            fs::write(project.join(name), "").unwrap();
+        }
+        let check = |file: &str, expected: &[&str]| {
+            let mut task = Task::default();
+            task.secrets.source = SecretSource::Dotenv { file: file.to_owned() };
+            let expected: Vec<_> = expected.iter().map(|name| project.join(name)).collect();
+            assert_eq!(hidden(&task, project), expected, "{file}");
+        };
+        check(".env", &[".dagmar", ".env"]);
+        check("none", &[".dagmar"]);
+        check("/dev/null", &[".dagmar"]);
+        check(".", &[".dagmar"]);
+    }
+}

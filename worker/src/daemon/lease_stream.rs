@@ -1,0 +1,204 @@
+//! The lease stream to the coordinator, which is reopened whenever it ends.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::Sender;
+use dagmar_client::connection::{self, Connection, Credentials, FORWARDED, Places};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{StreamNo, WorkerId};
+use dagmar_common::lease::{FromWorker, Numbered};
+use dagmar_daemon::systemd;
+use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
+use dagmar_proto::v1;
+use dagmar_proto::v1::worker_service_client::WorkerServiceClient;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Streaming;
+
+use super::members::KnownCoordinators;
+use super::{Event, logs, send_event};
+use crate::eviction::Eviction;
+use crate::logs::segments::Segments;
+
+/// The delay after a failed connection; it doubles up to the maximum.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(3);
+/// How often a connected worker checks whether its certificate needs renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The size limit of one message, with all its starts or outcomes.
+pub const MESSAGE_BYTES_MAX: usize = 256 << 20;
+
+/// Everything that the worker's connections need to join a cluster.
+#[derive(Clone)]
+pub struct JoinConfig {
+    /// The addresses of the coordinators.
+    pub places: Places,
+    pub members: KnownCoordinators,
+    pub credentials: Credentials,
+    pub worker: WorkerId,
+    pub name: String,
+    pub segments: Arc<Segments>,
+    /// Why this host cannot start steps or store their files; empty if it can.
+    pub fault: watch::Receiver<String>,
+}
+
+/// The sending end of an open lease stream. Dropping it closes the stream.
+pub struct LeaseSender {
+    messages: mpsc::UnboundedSender<v1::LeaseRequest>,
+    /// Dropping this stops the reading side.
+    _open: oneshot::Sender<()>,
+}
+
+impl LeaseSender {
+    /// Messages sent on a closed stream are lost; the next hello resynchronises.
+    pub fn send(&self, message: Numbered<FromWorker>) {
+        let _ = self.messages.send(lease_request(message));
+    }
+}
+
+/// Connects on a runtime of its own, which also turns signals into events.
+pub fn start(
+    join: JoinConfig,
+    eviction: Arc<Eviction>,
+    events: Sender<Event>,
+) -> Result<Runtime, Error> {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = runtime.map_err(|error| {
+        Error::new(Code::Internal, format!("cannot start the network threads: {error}"))
+    })?;
+    runtime.spawn(stop_on_signal(eviction, events.clone()));
+    runtime.spawn(logs::upload_to_all(join.clone(), events.clone()));
+    runtime.spawn(stay_connected(join, events));
+    Ok(runtime)
+}
+
+async fn stop_on_signal(eviction: Arc<Eviction>, events: Sender<Event>) {
+    let (Ok(mut terminate), Ok(mut interrupt)) =
+        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
+    else {
+        return;
+    };
+    loop {
+        let event = tokio::select! {
+            // When PID 1 of a container exits, all other processes are killed.
+            _ = terminate.recv() => match std::process::id() {
+                1 => Event::Stop,
+                _ => Event::Leave,
+            },
+            _ = interrupt.recv() => Event::Stop,
+        };
+        eviction.begin();
+        if send_event(&events, event).is_err() {
+            return;
+        }
+    }
+}
+
+async fn stay_connected(join: JoinConfig, events: Sender<Event>) {
+    let mut backoff = BACKOFF_MIN;
+    let mut last_message = String::new();
+    for stream in (1..).map(StreamNo) {
+        match connect(&join, stream, &events).await {
+            Ok(()) => {
+                tracing::info!(coordinator = %join.places, "disconnected");
+                (backoff, last_message) = (BACKOFF_MIN, String::new());
+            }
+            Err(error) => {
+                // Log a repeated error only once.
+                let description = in_one_line(&error);
+                if description != last_message {
+                    tracing::warn!("{description}; tries again");
+                    systemd::status(format_args!("{description}; tries again"));
+                    last_message = description;
+                }
+            }
+        }
+        if events.is_empty() && send_event(&events, Event::Closed(stream)).is_err() {
+            return;
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
+    }
+}
+
+/// Runs one stream until it ends. An error means that it could not be opened or was rejected.
+async fn connect(join: &JoinConfig, stream: StreamNo, events: &Sender<Event>) -> Result<(), Error> {
+    let connection = connection::connect_to_leader(&join.places, &join.credentials).await?;
+    let mut service = WorkerServiceClient::new(connection.clone())
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let (messages, requests) = mpsc::unbounded_channel();
+    let (open, closed) = oneshot::channel();
+    // The server answers the call with the headers of its response, before any message.
+    let responses = service.lease(UnboundedReceiverStream::new(requests)).await;
+    let responses = responses.map_err(|status| from_status(&status))?;
+    tracing::info!(coordinator = %join.places, name = join.name, "joined");
+    systemd::status(format_args!("works for {}", join.places));
+    let _ = send_event(events, Event::Opened(stream, LeaseSender { messages, _open: open }));
+    let mut background = JoinSet::new();
+    if responses.metadata().contains_key(FORWARDED) {
+        background.spawn(logs::upload_through(connection.clone(), join.clone(), events.clone()));
+    }
+    background.spawn(join.members.clone().refresh(join.credentials.clone(), connection.clone()));
+    background.spawn(renew(join.clone(), connection));
+    let ended = tokio::select! {
+        ended = read(responses.into_inner(), stream, events) => ended,
+        _ = closed => Ok(()),
+    };
+    background.abort_all();
+    let _ = send_event(events, Event::Closed(stream));
+    ended
+}
+
+fn in_one_line(error: &Error) -> String {
+    let details = error.details.iter().map(|detail| format!("; {detail}"));
+    let help = error.help.iter().map(|help| format!("; try: {help}"));
+    details.chain(help).fold(error.message.clone(), |line, part| line + &part)
+}
+
+/// Renews the certificate when due, for as long as the connection lasts.
+async fn renew(join: JoinConfig, connection: Connection) {
+    let Credentials::Certificate(path) = &join.credentials else { return };
+    loop {
+        if let Err(error) = connection::renew_if_due(&join.places, path, connection.clone()).await {
+            tracing::warn!("the certificate cannot be renewed: {error}; tries again");
+        }
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+    }
+}
+
+async fn read(
+    mut responses: Streaming<v1::LeaseResponse>,
+    stream: StreamNo,
+    events: &Sender<Event>,
+) -> Result<(), Error> {
+    let mut starts = StartDecoder::default();
+    loop {
+        let response = match responses.message().await {
+            Ok(Some(response)) => response,
+            Ok(None) => return Ok(()),
+            // Details mean that the coordinator sent the error; otherwise the connection broke.
+            Err(status) if !status.details().is_empty() => return Err(from_status(&status)),
+            Err(status) => {
+                tracing::debug!(%status, "the lease stream broke");
+                return Ok(());
+            }
+        };
+        let message = match to_worker(response, &mut starts) {
+            Ok(message) => message,
+            Err(malformed) => {
+                tracing::warn!(%malformed, "the coordinator sent what this program cannot read");
+                return Ok(());
+            }
+        };
+        if send_event(events, Event::Received(stream, message)).is_err() {
+            return Ok(());
+        }
+    }
+}

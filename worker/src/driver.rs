@@ -1,0 +1,458 @@
+//! The worker driver: feeds events to the agent and carries out its outputs.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use dagmar_common::error::Error;
+use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
+use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Numbered, Outcome, Start, ToWorker};
+use dagmar_common::time::{BootTime, Now};
+use dagmar_supervisor::protocol::Cause;
+use dagmar_worker_core::{
+    Agent, AgentInput, AgentOutput, Identity, Remembered, RememberedAs, Stop,
+};
+use rustix::io::Errno;
+
+use crate::eviction::Eviction;
+use crate::executor::process::{Config, Processes};
+use crate::executor::{Report, not_started};
+use crate::records::{OpenTrial, RecordedTrial};
+use crate::stages::{Staged, Stages, error_text, is_staging_failure};
+
+/// The delay before restarting a supervisor that exited during startup.
+const RESTART_DELAY: Duration = Duration::from_millis(250);
+const NO_SUPERVISOR: &str =
+    "the supervisor process ends at its start; may this user have more processes (`ulimit -u`)?";
+
+/// An output of the driver, for the owner of its streams.
+#[derive(Debug)]
+pub enum DriverOutput {
+    Message {
+        stream: StreamNo,
+        message: Numbered<FromWorker>,
+    },
+    /// The agent closed this stream and needs another.
+    Closed {
+        stream: StreamNo,
+    },
+    /// This host cannot start trials, for this reason; None: it can again.
+    HostFault(Option<String>),
+    /// The worker was removed, or a newer copy of its directory is in use. All of its trials have
+    /// been reported.
+    Rejected,
+    /// The supervisor died and its processes with it; their trials are returned to the leader.
+    SupervisorLost,
+}
+
+/// One worker on this machine, independent of its transport.
+pub struct WorkerDriver {
+    agent: Agent,
+    cpu_millis: u32,
+    config: Config,
+    processes: Processes,
+    /// Reports from the supervisor's listener; `wake` announces each.
+    reports: Receiver<Vec<Report>>,
+    report_sender: ReportSender,
+    inputs: Vec<AgentInput>,
+    outputs: Vec<AgentOutput>,
+    requests: ExecutorRequests,
+    host_fault: Option<String>,
+    /// Trials of an earlier process that crashed.
+    crashed: BTreeMap<Fence, HeldAs>,
+    stages: Option<Stages>,
+    eviction: Option<Arc<Eviction>>,
+}
+
+/// The channel from the listener thread to the driver.
+#[derive(Clone)]
+struct ReportSender {
+    reports: Sender<Vec<Report>>,
+    wake: std::sync::Arc<dyn Fn() + Send + Sync>,
+}
+
+/// The requests of one turn to the executor, in batches.
+#[derive(Default)]
+struct ExecutorRequests {
+    starts: Vec<Start>,
+    cancels: Vec<Fence>,
+    kills: Vec<Fence>,
+}
+
+impl WorkerDriver {
+    /// Starts a worker. `wake` is called from any thread when a turn is due.
+    pub fn start(
+        identity: Identity,
+        config: Config,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<WorkerDriver> {
+        WorkerDriver::start_with(identity, config, None, wake)
+    }
+
+    /// Like [`start`](Self::start), with stages. Adopts what an earlier daemon left running.
+    /// Without `stages`, all trials run in place and publish no files.
+    pub fn start_with(
+        identity: Identity,
+        mut config: Config,
+        stages: Option<Stages>,
+        wake: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<WorkerDriver> {
+        if let Some(stages) = &stages {
+            config.secret_caches = stages.secret_caches();
+            config.texts = stages.texts();
+            config.workspaces = stages.workspaces().to_owned();
+            stages.inherit(config.for_secrets());
+        }
+        let (sender, reports) = unbounded();
+        let report_sender = ReportSender { reports: sender, wake: std::sync::Arc::new(wake) };
+        let cpu_millis = identity.cpu_millis;
+        let listener = report_sender.clone().listener();
+        let mut processes =
+            Processes::adopt_or_start(&config, cpu_millis, stages.as_ref(), listener)?;
+        let mut agent = Agent::new(identity);
+        let (left, adopted) = (processes.take_leftovers(), processes.take_adopted());
+        let crashed = match processes.follows_crash() {
+            true => left.iter().filter_map(crashed).collect(),
+            false => BTreeMap::new(),
+        };
+        agent.remember(left.into_iter().map(|(fence, open)| {
+            let adopted = adopted.get(&fence).copied();
+            remembered(fence, open, adopted)
+        }));
+        Ok(WorkerDriver {
+            cpu_millis,
+            agent,
+            config,
+            processes,
+            reports,
+            report_sender,
+            inputs: Vec::new(),
+            outputs: Vec::new(),
+            requests: ExecutorRequests::default(),
+            host_fault: None,
+            crashed,
+            stages,
+            eviction: None,
+        })
+    }
+
+    /// From now on, trials that die because this worker is evicted are returned instead of failed.
+    pub fn watch_eviction(&mut self, eviction: Arc<Eviction>) {
+        self.eviction = Some(eviction);
+    }
+
+    /// Returns all trials that have not started. Running trials continue.
+    pub fn give_back(&mut self) {
+        self.inputs.push(AgentInput::Leaving);
+    }
+
+    /// Takes no more trials. Those that wait or run here are not affected.
+    pub fn retire(&mut self) {
+        self.inputs.push(AgentInput::Retiring);
+    }
+
+    /// Reports the result of a health check: why this host cannot run trials, or None.
+    pub fn health_checked(&mut self, fault: Option<String>) {
+        self.inputs.push(AgentInput::HealthChecked { fault });
+    }
+
+    /// Frees up to `bytes` of caches.
+    pub fn evict_caches(&mut self, bytes: u64) -> Result<(), Error> {
+        let is_idle = self.is_idle();
+        self.stages.as_mut().map_or(Ok(()), |stages| stages.evict_caches(bytes, is_idle))
+    }
+
+    /// Whether no trial waits or runs, and every outcome is in the log.
+    pub fn is_idle(&self) -> bool {
+        self.agent.is_idle()
+    }
+
+    /// Purges the local data of removed runs, except their log output. Returns false if some of it
+    /// cannot be removed yet.
+    pub fn forget(&self, blobs: &[Digest]) -> Result<bool, Error> {
+        let is_idle = self.is_idle();
+        let cleaned = self.processes.clean(is_idle);
+        cleaned.map_err(|error| Error::storage("clean up", &self.config.root, &error))?;
+        let gone = self.stages.as_ref().map(|stages| stages.forget(blobs, is_idle));
+        gone.unwrap_or(Ok(true))
+    }
+
+    /// Leaves everything that runs to the next daemon.
+    pub fn leave(self) {
+        self.stages.iter().for_each(Stages::leave);
+        self.processes.leave();
+    }
+
+    /// Every unacknowledged fence, for the hello of an embedded worker. Lease rule L14: trials that
+    /// ran, or may have run, when an earlier process crashed are listed as running or queued.
+    pub fn held(&self) -> Vec<HeldFence> {
+        let mut held = self.agent.held();
+        for one in &mut held {
+            one.state = self.crashed.get(&one.fence).copied().unwrap_or(one.state);
+        }
+        held
+    }
+
+    /// Reports an open stream to a leader. `born_ready` is the session if the log already holds
+    /// the worker's hello.
+    pub fn connected(&mut self, stream: StreamNo, born_ready: Option<Session>) {
+        self.inputs.push(AgentInput::Connected { stream, born_ready });
+    }
+
+    pub fn disconnected(&mut self, stream: StreamNo) {
+        self.inputs.push(AgentInput::Disconnected { stream });
+    }
+
+    pub fn received(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+        self.inputs.push(AgentInput::Received { stream, message });
+    }
+
+    /// Why files of ended trials are not stored yet, if this takes long.
+    pub fn stuck(&self) -> Option<String> {
+        self.stages.as_ref()?.stuck()
+    }
+
+    /// Processes all events since the last turn. An error means that this host cannot start
+    /// processes any more.
+    pub fn turn(&mut self, now: Now, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+        self.take_reports(out)?;
+        self.take_staged(out);
+        let due = self.agent.wakes_at().is_some_and(|at| now.boot >= at);
+        if self.inputs.is_empty() && self.requests.starts.is_empty() && !due {
+            return Ok(());
+        }
+        if let Some(eviction) = &self.eviction {
+            for input in &mut self.inputs {
+                if let AgentInput::ProcessEnded(Outcome { fence, ending, .. }) = input
+                    && eviction.explains(ending)
+                {
+                    *input = AgentInput::ProcessStopped { fence: *fence };
+                }
+            }
+        }
+        if let Some(locks) = self.stages.as_mut().and_then(|stages| stages.locks.as_mut()) {
+            self.inputs.iter().for_each(|input| locks.observe(input));
+        }
+        self.agent.turn(now, &mut self.inputs, &mut self.outputs);
+        for output in self.outputs.drain(..) {
+            match output {
+                AgentOutput::Send { stream, message } => {
+                    out.push(DriverOutput::Message { stream, message });
+                }
+                AgentOutput::Close { stream, .. } => out.push(DriverOutput::Closed { stream }),
+                AgentOutput::Run(start) => match &mut self.stages {
+                    Some(stages) if stages.needs_preparation(&start) => stages.prepare(start)?,
+                    _ => self.requests.starts.push(start),
+                },
+                AgentOutput::Stop { fence, why } => {
+                    let given_up = self.stages.as_mut().and_then(|stages| stages.give_up(fence));
+                    match (given_up, why) {
+                        (Some(input), _) => self.inputs.push(input),
+                        (None, Stop::Cancelled) => self.requests.cancels.push(fence),
+                        (None, Stop::NotLeased) => self.requests.kills.push(fence),
+                    }
+                }
+                AgentOutput::TakeBack(fences) => {
+                    if let Some(stages) = &mut self.stages {
+                        self.inputs.extend(fences.iter().filter_map(|it| stages.take_back(*it)));
+                    }
+                    self.processes.recall(&fences);
+                }
+                AgentOutput::Deadline(at) => self.processes.set_deadline(at),
+                AgentOutput::Forget(fences) => self.processes.forget(&fences),
+                AgentOutput::Rejoin => out.push(DriverOutput::Rejected),
+            }
+        }
+        self.perform(out);
+        Ok(())
+    }
+
+    pub fn wakes_at(&self) -> Option<BootTime> {
+        self.agent.wakes_at()
+    }
+
+    /// The executor, which also serves the output of running tasks.
+    pub fn processes(&self) -> &Processes {
+        &self.processes
+    }
+
+    /// Writes the tasks' output so far to disk.
+    pub fn checkpoint(&self) {
+        self.processes.checkpoint();
+    }
+
+    /// Takes the listener's reports. If the supervisor died, a new one is started.
+    fn take_reports(&mut self, out: &mut Vec<DriverOutput>) -> io::Result<()> {
+        while let Ok(mut reports) = self.reports.try_recv() {
+            if let Some(eviction) = &self.eviction {
+                eviction.invalidate_successes(&mut reports, &self.processes.supervisor);
+            }
+            for report in reports {
+                if let Report::Ended(outcome) = report {
+                    self.publish(outcome)?;
+                    continue;
+                }
+                if let Report::SupervisorLost { has_served } = report {
+                    if has_served {
+                        tracing::error!(
+                            "the supervisor died; its trials are returned and run again"
+                        );
+                        out.push(DriverOutput::SupervisorLost);
+                    } else {
+                        self.set_fault(Some(NO_SUPERVISOR.to_owned()), out);
+                        std::thread::sleep(RESTART_DELAY);
+                    }
+                    let (logs, report_sender) =
+                        (self.processes.logs().clone(), self.report_sender.clone());
+                    let cpu_millis = self.cpu_millis;
+                    self.processes = Processes::with_logs(
+                        logs,
+                        &self.config,
+                        cpu_millis,
+                        report_sender.listener(),
+                    )?;
+                }
+                self.inputs.extend(input_of(report));
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the files of an ended trial. Its outcome is complete only after that.
+    fn publish(&mut self, outcome: Outcome) -> io::Result<()> {
+        let ended = self.processes.take_ended(outcome.fence);
+        match (&mut self.stages, ended) {
+            (Some(stages), Some(mut ended)) => {
+                if let Some(workspace) = &mut ended.workspace {
+                    workspace.is_free = !self.processes.supervisor.may_have_orphans();
+                }
+                stages.publish(outcome, ended)
+            }
+            _ => {
+                self.inputs.push(AgentInput::ProcessEnded(outcome));
+                Ok(())
+            }
+        }
+    }
+
+    /// Starts the trials that are prepared, and returns those that this host cannot prepare at
+    /// the moment.
+    fn take_staged(&mut self, out: &mut Vec<DriverOutput>) {
+        while let Some(staged) = self.stages.as_mut().and_then(Stages::take) {
+            match staged {
+                Staged::Published(outcome, ended) => {
+                    self.processes.record(&outcome, ended);
+                    self.inputs.push(AgentInput::ProcessEnded(outcome));
+                }
+                Staged::CacheHit(outcome) => self.inputs.push(AgentInput::ProcessEnded(outcome)),
+                Staged::Prepared(start, Ok(workspace)) => {
+                    if let Some(workspace) = workspace {
+                        self.processes.assign_workspace(start.fence, workspace);
+                    }
+                    self.requests.starts.push(start);
+                }
+                Staged::Prepared(Start { fence, .. }, Err(error)) => {
+                    if is_staging_failure(&error) {
+                        let reason = error_text("cannot bring the files of steps", &error);
+                        let reason = reason.replace('\n', "; ");
+                        self.set_fault(Some(reason.clone()), out);
+                        self.inputs.push(AgentInput::StagingFailed { fence, reason });
+                        continue;
+                    }
+                    let text = error_text("cannot bring the files of this step", &error);
+                    let outcome = not_started(fence, &text, Errno::NOENT.raw_os_error());
+                    self.inputs.push(AgentInput::ProcessEnded(outcome));
+                }
+            }
+        }
+    }
+
+    fn set_fault(&mut self, fault: Option<String>, out: &mut Vec<DriverOutput>) {
+        if fault != self.host_fault {
+            self.host_fault.clone_from(&fault);
+            out.push(DriverOutput::HostFault(fault));
+        }
+    }
+
+    fn perform(&mut self, out: &mut Vec<DriverOutput>) {
+        let ExecutorRequests { starts, cancels, kills } = &mut self.requests;
+        let has_starts = !starts.is_empty();
+        let mut fault = None;
+        if has_starts {
+            for report in self.processes.run(starts) {
+                if let Report::StagingFailed { reason, .. } = &report {
+                    fault = Some(reason.clone());
+                }
+                self.inputs.extend(input_of(report));
+            }
+            starts.clear();
+        }
+        if !cancels.is_empty() {
+            self.processes.cancel(cancels);
+            cancels.clear();
+        }
+        if !kills.is_empty() {
+            self.processes.kill(kills);
+            kills.clear();
+        }
+        if has_starts {
+            self.set_fault(fault, out);
+        }
+        if !self.inputs.is_empty() {
+            (self.report_sender.wake)();
+        }
+    }
+}
+
+impl ReportSender {
+    fn listener(self) -> impl FnMut(Vec<Report>) + Send + 'static {
+        move |reports| {
+            // Sending fails only after the driver was dropped; the reports are then of no use.
+            if self.reports.send(reports).is_ok() {
+                (self.wake)();
+            }
+        }
+    }
+}
+
+/// How far a trial without an outcome had come when its worker crashed.
+fn crashed((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, HeldAs)> {
+    let how_far = if open.process.is_some() { HeldAs::Running } else { HeldAs::Queued };
+    open.outcome.is_none().then_some((*fence, how_far))
+}
+
+/// The state of a trial that an earlier daemon left. Its processes were swept unless it was
+/// adopted.
+fn remembered(fence: Fence, open: OpenTrial, adopted: Option<Cause>) -> Remembered {
+    let RecordedTrial { run, path, cpu_millis } = open.trial;
+    let state = match (open.outcome, adopted) {
+        (Some(outcome), _) => RememberedAs::Finished(outcome),
+        (None, Some(cause)) => RememberedAs::Running {
+            stopping: match cause {
+                Cause::Stopped => Some(Stop::Cancelled),
+                Cause::Killed => Some(Stop::NotLeased),
+                Cause::Itself | Cause::TimeLimit | Cause::Shutdown | Cause::Deadline => None,
+            },
+        },
+        (None, None) => RememberedAs::Gone { started: true },
+    };
+    Remembered { fence, run, path, cpu_millis, state }
+}
+
+fn input_of(report: Report) -> Option<AgentInput> {
+    match report {
+        Report::Begun(begun) => {
+            Some(AgentInput::ProcessStarted { fence: begun.fence, at: begun.at })
+        }
+        Report::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
+        Report::Returned { fence, started: true } => Some(AgentInput::ProcessStopped { fence }),
+        Report::Returned { fence, started: false } => Some(AgentInput::ProcessNotStarted { fence }),
+        Report::StagingFailed { fence, reason } => {
+            Some(AgentInput::StagingFailed { fence, reason })
+        }
+        // The driver handles these itself.
+        Report::Ended(_) | Report::SupervisorLost { .. } => None,
+    }
+}

@@ -1,0 +1,202 @@
+//! The journal of running trials: their start messages, in a file for the next daemon.
+//!
+//! Each record is `segment u32 | length u32 | gpus | dagmar.v1.StartTrials`, little-endian. `gpus`
+//! is a line `FENCE NAME...` for each trial that has some. Like a lease stream, the journal defines
+//! tasks and parameters once and then names them by their slots.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use dagmar_common::envelope::{self, EnvelopeError, Kind};
+use dagmar_common::ids::Fence;
+use dagmar_common::lease::Start;
+use dagmar_proto::convert::{StartDecoder, StartEncoder};
+use dagmar_storage::files::{AtomicFile, Durability};
+use tracing::warn;
+
+/// The name of the file in a worker's directory.
+pub const FILE: &str = "running";
+const VERSION: u16 = 1;
+/// A larger file is compacted to the trials that are still running.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// A requested trial, and the first log segment that can hold its output.
+#[derive(Clone, Debug)]
+pub struct JournalEntry {
+    pub start: Start,
+    pub segment: u32,
+    pub gpus: Vec<String>,
+}
+
+/// The writer of the journal. It is not fsynced: no process outlives its host.
+pub struct Journal {
+    path: PathBuf,
+    file: File,
+    length: u64,
+    /// The length at which the file is compacted.
+    compact_at: u64,
+    encoder: StartEncoder,
+    running: BTreeMap<Fence, JournalEntry>,
+}
+
+/// Reads the trials of an earlier daemon. Entries after a damaged one are lost.
+pub fn read(path: &Path) -> io::Result<BTreeMap<Fence, JournalEntry>> {
+    let bytes = match fs::read(path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    let (mut all, mut decoder, mut rest) = (BTreeMap::new(), StartDecoder::default(), &bytes[..]);
+    while !rest.is_empty() {
+        let (body, behind) = match envelope::open_first(Kind::KeptStart, VERSION, rest) {
+            Ok((_, body, behind)) => (body, behind),
+            // The daemon died during this write, before it requested these processes.
+            Err(EnvelopeError::Torn { .. }) => break,
+            Err(error) => {
+                warn!("the journal of running trials {error}");
+                break;
+            }
+        };
+        rest = behind;
+        let Some((segment, gpus, message)) = open(body) else { break };
+        match decoder.decode_bytes(message) {
+            Ok(starts) => all.extend(starts.into_iter().map(|start| {
+                let (fence, gpus) = (start.fence, gpus_of(gpus, start.fence));
+                (fence, JournalEntry { start, segment, gpus })
+            })),
+            Err(error) => {
+                warn!("the journal of running trials cannot be read: {error}");
+                break;
+            }
+        }
+    }
+    Ok(all)
+}
+
+fn open(body: &[u8]) -> Option<(u32, &str, &[u8])> {
+    let (segment, rest) = body.split_first_chunk()?;
+    let (length, rest) = rest.split_first_chunk()?;
+    let (gpus, message) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+    Some((u32::from_le_bytes(*segment), std::str::from_utf8(gpus).ok()?, message))
+}
+
+fn gpus_of(lines: &str, fence: Fence) -> Vec<String> {
+    let mut lines = lines.lines().map(|line| line.split(' '));
+    let own = lines.find_map(|mut words| (words.next()? == fence.to_string()).then_some(words));
+    own.into_iter().flatten().map(str::to_owned).collect()
+}
+
+impl Journal {
+    /// Replaces the journal of an earlier daemon. `running` holds the adopted trials.
+    pub fn create(path: &Path, running: BTreeMap<Fence, JournalEntry>) -> io::Result<Journal> {
+        let (mut encoder, mut bytes) = (StartEncoder::default(), Vec::new());
+        for entry in running.values() {
+            seal(&mut encoder, std::slice::from_ref(entry), &mut bytes);
+        }
+        let file = AtomicFile::write(path, &bytes, Durability::None)?;
+        let length = bytes.len() as u64;
+        let compact_at = FILE_BYTES_MAX.max(2 * length);
+        Ok(Journal { path: path.to_owned(), file, length, compact_at, encoder, running })
+    }
+
+    /// Records trials before the supervisor is asked to start them.
+    pub fn add(&mut self, starts: Vec<JournalEntry>) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        seal(&mut self.encoder, &starts, &mut bytes);
+        self.running.extend(starts.into_iter().map(|entry| (entry.start.fence, entry)));
+        let end = self.length + bytes.len() as u64;
+        if end > self.compact_at || self.file.write_all_at(&bytes, self.length).is_err() {
+            // Also after a failed write: later records refer to what this one defines.
+            return self.clean();
+        }
+        self.length = end;
+        Ok(())
+    }
+
+    /// Compacts the file to the trials that are still running.
+    pub fn clean(&mut self) -> io::Result<()> {
+        let running = std::mem::take(&mut self.running);
+        *self = Journal::create(&self.path, running.clone()).inspect_err(|_| {
+            self.running = running;
+        })?;
+        Ok(())
+    }
+
+    pub fn end(&mut self, fence: Fence) {
+        self.running.remove(&fence);
+    }
+}
+
+/// Adds a record of trials whose output starts in the same segment.
+fn seal(encoder: &mut StartEncoder, all: &[JournalEntry], out: &mut Vec<u8>) {
+    let Some(first) = all.first() else { return };
+    let with_gpus = all.iter().filter(|entry| !entry.gpus.is_empty());
+    let gpus = with_gpus.map(|entry| format!("{} {}\n", entry.start.fence, entry.gpus.join(" ")));
+    let (gpus, starts) = (gpus.collect::<String>(), all.iter().map(|entry| entry.start.clone()));
+    let mut body = first.segment.to_le_bytes().to_vec();
+    body.extend((gpus.len() as u32).to_le_bytes());
+    body.extend(gpus.as_bytes());
+    body.extend(encoder.encode_bytes(&starts.collect::<Vec<_>>()));
+    envelope::seal_into(Kind::KeptStart, VERSION, &body, out);
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::testing;
+
+    fn entry(fence: u64, segment: u32) -> JournalEntry {
+        JournalEntry { start: testing::start(fence, "true"), segment, gpus: Vec::new() }
+    }
+
+    fn fences(path: &Path) -> Vec<(u64, u32)> {
+        let all = read(path).unwrap();
+        all.values().map(|entry| (entry.start.fence.0, entry.segment)).collect()
+    }
+
+    #[test]
+    fn trials_are_found_in_a_journal_cut_at_any_byte() {
+        let directory = TempDir::new().unwrap();
+        let path = directory.path().join(FILE);
+        assert_eq!(fences(&path), []);
+        let first = entry(1, 1);
+        let task = first.start.task.clone();
+        let start = Start { fence: Fence(2), ..first.start.clone() };
+        let gpus = vec!["0".to_owned(), "GPU-7".to_owned()];
+        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        journal.add(vec![first]).unwrap();
+        let whole = journal.length as usize;
+        journal.add(vec![JournalEntry { start, segment: 3, gpus: gpus.clone() }]).unwrap();
+        let bytes = fs::read(&path).unwrap();
+        for end in 0..=bytes.len() {
+            fs::write(&path, &bytes[..end]).unwrap();
+            let expected = [(1, 1), (2, 3)];
+            let count = usize::from(end >= whole) + usize::from(end == bytes.len());
+            assert_eq!(fences(&path), expected[..count], "cut at {end}");
+        }
+        let read = read(&path).unwrap();
+        assert_eq!(read[&Fence(1)].start.task, task);
+        assert_eq!((&read[&Fence(1)].gpus, &read[&Fence(2)].gpus), (&Vec::new(), &gpus));
+    }
+
+    #[test]
+    fn a_long_journal_is_compacted_to_running_trials() {
+        let directory = TempDir::new().unwrap();
+        let path = directory.path().join(FILE);
+        let mut journal = Journal::create(&path, BTreeMap::new()).unwrap();
+        for fence in 1..=3 {
+            journal.add(vec![entry(fence, 1)]).unwrap();
+        }
+        journal.end(Fence(2));
+        journal.compact_at = journal.length;
+        journal.add(vec![entry(4, 4)]).unwrap();
+        assert_eq!(fences(&path), [(1, 1), (3, 1), (4, 4)]);
+        journal.add(vec![entry(5, 4)]).unwrap();
+        assert_eq!(fences(&path), [(1, 1), (3, 1), (4, 4), (5, 4)]);
+    }
+}

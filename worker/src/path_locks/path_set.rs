@@ -1,0 +1,140 @@
+//! The paths that a pattern of `get` or `put` can match, and whether two patterns can share one.
+
+use std::path::{Component, Path, PathBuf};
+
+use dagmar_common::data::{Pattern, fixed_part};
+use serde::{Deserialize, Serialize};
+
+/// All paths that one pattern can match, whether they exist or not.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PathSet {
+    /// The pattern as the pipeline has it, for messages.
+    pub pattern: String,
+    /// The absolute path before the first component with a wildcard.
+    base: String,
+    /// The rest of the pattern. None: `base` is a file, or a directory with everything in it.
+    glob: Option<String>,
+}
+
+impl PathSet {
+    /// The areas of a pattern in a directory. A symbolic link has two: `get` replaces the link,
+    /// and a step writes through it.
+    pub fn of(directory: &Path, pattern: &str) -> Vec<PathSet> {
+        // A name that a step has put can look like a malformed pattern.
+        let parsed = Pattern::new(pattern);
+        let base = Path::new(parsed.as_ref().map_or(pattern, Pattern::base));
+        let names = Path::new(pattern).components().filter(|it| *it != Component::CurDir);
+        let rest: PathBuf = names.skip(base.components().count()).collect();
+        let glob = Some(rest.to_string_lossy().into_owned()).filter(|rest| !rest.is_empty());
+        let path = directory.join(base);
+        let link = path.parent().zip(path.file_name()).filter(|_| path.is_symlink());
+        let link = link.map(|(parent, name)| resolve(parent).join(name));
+        let area = |base: PathBuf| PathSet {
+            pattern: pattern.to_owned(),
+            base: base.to_string_lossy().into_owned(),
+            glob: glob.clone(),
+        };
+        link.into_iter().chain([resolve(&path)]).map(area).collect()
+    }
+
+    /// False only if no path can be in both areas.
+    pub fn overlaps(&self, other: &PathSet) -> bool {
+        let is_outer = self.base.len() <= other.base.len();
+        let (outer, inner) = if is_outer { (self, other) } else { (other, self) };
+        let Ok(between) = Path::new(&inner.base).strip_prefix(&outer.base) else { return false };
+        let Some(glob) = &outer.glob else { return true };
+        let folder: String = between.iter().map(|it| it.to_string_lossy() + "/").collect();
+        let inner_glob = inner.glob.as_deref().unwrap_or("**");
+        // A character class can match a slash.
+        let is_deep_enough = glob.contains("**")
+            || glob.contains('[')
+            || glob.matches('/').count() >= between.iter().count();
+        let (start, inner_start) = (fixed_part(glob), folder + fixed_part(inner_glob));
+        let (end, inner_end) = (fixed_end(glob), fixed_end(inner_glob));
+        let matches_inside = is_deep_enough
+            && (start.starts_with(&inner_start) || inner_start.starts_with(start))
+            && (end.ends_with(inner_end) || inner_end.ends_with(end));
+        let matches_name =
+            || Pattern::new(glob).is_ok_and(|it| it.matches(&between.to_string_lossy()));
+        matches_inside || inner.glob.is_none() && matches_name()
+    }
+}
+
+/// The text after the last wildcard, with which every match ends.
+fn fixed_end(glob: &str) -> &str {
+    glob.rsplit(['*', '?', ']', '}', '\\']).next().unwrap_or_default()
+}
+
+/// Follows symbolic links in the part of a path that exists.
+fn resolve(path: &Path) -> PathBuf {
+    let resolved = path.ancestors().find_map(|ancestor| {
+        let (real, rest) = (ancestor.canonicalize().ok()?, path.strip_prefix(ancestor).ok()?);
+        Some(real.components().chain(rest.components()).collect())
+    });
+    resolved.unwrap_or_else(|| path.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    #[track_caller]
+    fn overlap(one: (&Path, &str), other: (&Path, &str)) -> bool {
+        let (one, other) = (PathSet::of(one.0, one.1), PathSet::of(other.0, other.1));
+        let any = |a: &[PathSet], b: &[PathSet]| a.iter().any(|a| b.iter().any(|b| a.overlaps(b)));
+        assert_eq!(any(&one, &other), any(&other, &one), "the order does not matter");
+        any(&one, &other)
+    }
+
+    #[test]
+    fn patterns_overlap_unless_they_are_clearly_disjoint() {
+        let root = TempDir::new().unwrap();
+        let check = |pair: &str| {
+            let (one, other) = pair.split_once(' ').unwrap();
+            overlap((root.path(), one), (root.path(), other))
+        };
+        let overlapping = [
+            "m.bin ./m.bin",
+            "data/ data/raw/a.csv",
+            ". a/*.csv",
+            "data data/*.csv",
+            "*.bin m.bin",
+            "a*.csv *b.csv",
+            "**/*.csv a/b/*.csv",
+            "**/*.csv data",
+            "**/a.csv a.*",
+            "*/x.csv a/*.csv",
+            "{a,b/c}.csv b/*.csv",
+            "m[0-9].bin m1.bin",
+            "a[!x]b a/b",
+        ];
+        let disjoint = [
+            "a.bin b.bin",
+            "data database",
+            "a/*.csv b/*.csv",
+            "*.csv *.json",
+            "*.csv m.bin",
+            "*.csv a/*.csv",
+            "train-*.csv test-*.csv",
+            "**/*.csv **/*.json",
+            "data/*.csv data/raw",
+            "data/** m.bin",
+        ];
+        overlapping.iter().for_each(|pair| assert!(check(pair), "{pair}"));
+        disjoint.iter().for_each(|pair| assert!(!check(pair), "{pair}"));
+    }
+
+    #[test]
+    fn working_directories_and_links_are_resolved() {
+        let directory = TempDir::new().unwrap();
+        let root = directory.path();
+        std::fs::create_dir(root.join("data")).unwrap();
+        std::os::unix::fs::symlink("data", root.join("link")).unwrap();
+        assert!(overlap((&root.join("data"), "*.csv"), (root, "data/a.csv")));
+        assert!(overlap((&root.join("data/.."), "a.csv"), (root, "a.csv")));
+        assert!(overlap((root, "link/new/*.csv"), (root, "data/new/a.csv")));
+        assert!(!overlap((&root.join("data"), "a.csv"), (root, "a.csv")));
+    }
+}

@@ -1,0 +1,135 @@
+//! The stored form of records.
+//!
+//! Version 1 of a record's body, little-endian:
+//! * `1 | boot id, 36 bytes | mark, 36 bytes`: a supervisor was started;
+//! * `2 | fence u64 | run u64 | milli-cpus u32 | path`: written before the supervisor is asked for
+//!   a process;
+//! * `3 | fence u64 | pid u32 | microseconds since boot u64`: the process began;
+//! * `4 | fence u64`: the leader has acknowledged the trial, and no process of it is left;
+//! * `5 | mark, 36 bytes | length u64`: alone in a file beside the records, see `watermark.rs`;
+//! * `6 | outcome`: the process ended, see `outcome.rs`.
+
+use std::sync::Arc;
+
+use dagmar_common::envelope::{self, Kind};
+use dagmar_common::ids::{Fence, RunNo};
+use dagmar_common::lease::Outcome;
+
+use super::{RecordedProcess, outcome};
+
+pub(super) const VERSION: u16 = 1;
+pub(super) const UUID_BYTES: usize = 36;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Record {
+    Opened { boot: String, mark: String },
+    Asked { fence: Fence, trial: RecordedTrial },
+    Began(RecordedProcess),
+    Ended { fence: Fence },
+    Finished(Outcome),
+}
+
+/// The identity of a trial; empty if the records were damaged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordedTrial {
+    pub run: RunNo,
+    pub path: Arc<str>,
+    pub cpu_millis: u32,
+}
+
+impl Record {
+    pub fn seal_into(&self, out: &mut Vec<u8>) {
+        let mut body = Vec::with_capacity(1 + 2 * UUID_BYTES);
+        match self {
+            Record::Opened { boot, mark } => {
+                body.push(1);
+                body.extend_from_slice(boot.as_bytes());
+                body.extend_from_slice(mark.as_bytes());
+            }
+            Record::Asked { fence, trial } => {
+                body.push(2);
+                body.extend(fence.0.to_le_bytes());
+                body.extend(trial.run.0.to_le_bytes());
+                body.extend(trial.cpu_millis.to_le_bytes());
+                body.extend_from_slice(trial.path.as_bytes());
+            }
+            Record::Began(process) => {
+                body.push(3);
+                body.extend(process.fence.0.to_le_bytes());
+                body.extend(process.pid.to_le_bytes());
+                body.extend(process.boot_us.to_le_bytes());
+            }
+            Record::Ended { fence } => {
+                body.push(4);
+                body.extend(fence.0.to_le_bytes());
+            }
+            Record::Finished(outcome) => {
+                body.push(6);
+                outcome::write(outcome, &mut body);
+            }
+        }
+        envelope::seal_into(Kind::WorkerRecord, VERSION, &body, out);
+    }
+
+    pub fn read(body: &[u8]) -> Option<Record> {
+        let (tag, fields) = body.split_first()?;
+        match tag {
+            1 => {
+                let (boot, mark) = fields.split_at_checked(UUID_BYTES)?;
+                let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
+                return Some(Record::Opened { boot: text(boot)?, mark: text(mark)? });
+            }
+            6 => return outcome::read(fields).map(Record::Finished),
+            _ => {}
+        }
+        let (fence, fields) = fields.split_first_chunk()?;
+        let fence = Fence(u64::from_le_bytes(*fence));
+        match (tag, fields.len()) {
+            (2, _) => {
+                let (run, fields) = fields.split_first_chunk()?;
+                let (cpu_millis, path) = fields.split_first_chunk()?;
+                let run = RunNo(u64::from_le_bytes(*run));
+                let path = std::str::from_utf8(path).ok()?.into();
+                let cpu_millis = u32::from_le_bytes(*cpu_millis);
+                Some(Record::Asked { fence, trial: RecordedTrial { run, path, cpu_millis } })
+            }
+            (3, 12) => {
+                let (pid, boot_us) = fields.split_first_chunk()?;
+                let (pid, boot_us) = (u32::from_le_bytes(*pid), boot_us.try_into().ok()?);
+                let boot_us = u64::from_le_bytes(boot_us);
+                Some(Record::Began(RecordedProcess { fence, pid, boot_us }))
+            }
+            (4, 0) => Some(Record::Ended { fence }),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The stored forms are frozen: every later version reads these bytes.
+    #[test]
+    fn version_1_keeps_its_bytes() {
+        let uuid = "0".repeat(UUID_BYTES);
+        let opened = Record::Opened { boot: uuid.clone(), mark: uuid.clone() };
+        let trial = RecordedTrial { run: RunNo(7), path: "m.1.s".into(), cpu_millis: 1_000 };
+        let [seven, thousand] = [[7, 0, 0, 0, 0, 0, 0, 0].as_slice(), &[232, 3, 0, 0]];
+        let named = [&[2, 2, 1, 0, 0, 0, 0, 0, 0], seven, thousand, b"m.1.s"].concat();
+        for (record, body) in [
+            (opened, ["\u{1}", &uuid, &uuid].concat().into_bytes()),
+            (Record::Asked { fence: Fence(258), trial }, named),
+            (
+                Record::Began(RecordedProcess { fence: Fence(1), pid: 2, boot_us: 3 }),
+                vec![3, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0],
+            ),
+            (Record::Ended { fence: Fence(9) }, vec![4, 9, 0, 0, 0, 0, 0, 0, 0]),
+        ] {
+            let mut out = Vec::new();
+            record.seal_into(&mut out);
+            assert_eq!(out, envelope::seal(Kind::WorkerRecord, 1, &body));
+            assert_eq!(Record::read(&body), Some(record));
+        }
+    }
+}

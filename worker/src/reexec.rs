@@ -1,0 +1,19 @@
+//! Entry points for which the worker re-executes its own binary: the supervisor and step helpers.
+
+use std::process::ExitCode;
+
+use crate::{container, executor, virtual_environment};
+
+/// Runs the program that the first argument names; None if it names none. Call this before anything
+/// else in `main`.
+pub fn dispatch() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().skip(1);
+    let first = arguments.next()?;
+    match first.to_str()? {
+        dagmar_supervisor::ARGUMENT => Some(dagmar_supervisor::main()),
+        container::ARGUMENT => Some(container::main(arguments)),
+        executor::plugin::ARGUMENT => Some(executor::plugin::main(arguments)),
+        virtual_environment::ARGUMENT => Some(virtual_environment::main(arguments)),
+        _ => None,
+    }
+}

@@ -1,0 +1,306 @@
+//! The task user: the only way for a worker to start a process or use a submitter's path.
+//!
+//! A daemon that runs as root [installs](RunAs::install) one task user for the whole process, so
+//! that no caller has to pass it along or can forget to. [`command`] starts programs as that user
+//! (`clippy.toml` forbids other ways), and [`impersonate`] and [`crate::regular`] access files with its
+//! privileges. Without a task user, all of them use the privileges of this process.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::OnceLock;
+
+use dagmar_common::error::{Code, Error};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, chownat, openat};
+use rustix::io::Errno;
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+static CURRENT: OnceLock<RunAs> = OnceLock::new();
+
+/// The task user of this process; None if steps run as the user of the process.
+pub fn current() -> Option<&'static RunAs> {
+    CURRENT.get()
+}
+
+/// A command that runs as the task user, without the daemon's environment and terminal.
+#[allow(clippy::disallowed_methods)]
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    if let Some(run_as) = current() {
+        command.env_clear().envs(run_as.environment.iter().cloned());
+        // SAFETY: the closure only makes system calls; it neither allocates nor takes a lock.
+        unsafe { command.pre_exec(move || run_as.drop_privileges()) };
+    }
+    command
+}
+
+/// A [`command`] in a process group of its own, which `program::run` kills at its time limit.
+pub fn helper(program: impl AsRef<OsStr>) -> Command {
+    let mut command = command(program);
+    // The task user starts a session, which a process that leads a group cannot do.
+    if current().is_none() {
+        command.process_group(0);
+    }
+    command
+}
+
+/// Runs `work` on this thread with the task user's privileges, so that no link can lead to a file
+/// that steps cannot open themselves. Calls may be nested. Starting a process inside fails.
+pub fn impersonate<T>(work: impl FnOnce() -> T) -> T {
+    let run_as = current().filter(|_| rustix::process::geteuid().is_root());
+    let _restore = run_as.map(|run_as| run_as.assume().expect("`install` has tried the same"));
+    work()
+}
+
+/// An unprivileged user as which steps run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RunAs {
+    pub uid: u32,
+    pub gid: u32,
+    /// Supplementary groups, such as `docker` or `video`.
+    groups: Vec<Gid>,
+    pub name: String,
+    /// The complete environment of its processes.
+    pub environment: Vec<(OsString, OsString)>,
+}
+
+/// The user that has no privileges on any system.
+const NOBODY: &str = "nobody";
+const NOBODY_UID: &str = "65534";
+
+impl RunAs {
+    /// Finds a user by name or number in `/etc/passwd`. A number needs no entry there.
+    pub fn find(requested: &str) -> Result<RunAs, String> {
+        let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let found = users.lines().find_map(|line| {
+            let fields: Vec<&str> = line.split(':').collect();
+            let [name, _, uid, gid, ..] = fields[..] else { return None };
+            let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
+            let is_match = name == requested || requested.parse() == Ok(uid);
+            is_match.then(|| RunAs::new(uid, gid, name))
+        });
+        let by_number = || {
+            let uid = requested.parse().ok()?;
+            Some(RunAs::new(uid, uid, requested))
+        };
+        found.or_else(by_number).ok_or_else(|| format!("there is no user `{requested}`"))
+    }
+
+    fn new(uid: u32, gid: u32, name: &str) -> RunAs {
+        let groups = groups_of(name, &fs::read_to_string("/etc/group").unwrap_or_default());
+        RunAs { uid, gid, groups, name: name.to_owned(), environment: Vec::new() }
+    }
+
+    /// Finds the user of steps for a worker that runs as `own`, with its files in `data`. None
+    /// means the user of the worker, which is the default for every worker but that of root.
+    pub fn choose(requested: Option<&str>, own: Uid, data: &Path) -> Result<Option<RunAs>, Error> {
+        let run_as = match requested {
+            Some(requested) => RunAs::find(requested),
+            None if own.is_root() => RunAs::find(NOBODY).or_else(|_| RunAs::find(NOBODY_UID)),
+            None => return Ok(None),
+        };
+        let run_as = run_as.map_err(|why| Error::new(Code::Usage, why))?;
+        if run_as.uid == own.as_raw() {
+            return Ok(None);
+        }
+        if !own.is_root() {
+            let message = "only root can start steps as another user";
+            return Err(Error::new(Code::Usage, message).with_help("no --task-user, or sudo"));
+        }
+        let Some(closed) = run_as.inaccessible_ancestor(data) else { return Ok(Some(run_as)) };
+        let (name, closed) = (&run_as.name, closed.display());
+        let message = format!("the user `{name}` of steps cannot enter {closed}");
+        let error = Error::new(Code::Usage, message);
+        Err(error
+            .with_detail("a worker that runs as root starts steps as a user without rights")
+            .with_help("--data /var/lib/dagmar-worker    or another directory that all can enter")
+            .with_help("--task-user root    lets steps read and change all files of this machine"))
+    }
+
+    /// The first directory above `path` that the user cannot enter.
+    fn inaccessible_ancestor<'a>(&self, path: &'a Path) -> Option<&'a Path> {
+        let may_enter = |directory: &&Path| {
+            let Ok(found) = fs::metadata(directory) else { return false };
+            let bit = match (found.uid() == self.uid, found.gid() == self.gid) {
+                (true, _) => 0o100,
+                (false, true) => 0o010,
+                (false, false) => 0o001,
+            };
+            found.mode() & bit != 0
+        };
+        path.ancestors().skip(1).filter(|directory| !may_enter(directory)).last()
+    }
+
+    /// Recursively transfers ownership of a directory to the user. Other steps may replace what the
+    /// user already owns with links, so each directory is opened once and transferred last.
+    pub fn chown_tree(&self, path: &Path) -> io::Result<()> {
+        // Steps may have put hard links to the files of others into a directory of theirs.
+        if fs::symlink_metadata(path)?.uid() == self.uid {
+            return Ok(());
+        }
+        let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
+        let parent_dir = fs::File::open(path.parent().unwrap_or(Path::new("/")))?;
+        self.chown_entry(parent_dir.as_fd(), name)
+    }
+
+    fn chown_entry(&self, parent_dir: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
+        match open_directory(parent_dir, name) {
+            Ok(directory) => {
+                for entry in Dir::read_from(&directory)? {
+                    let entry = entry?;
+                    let inner = OsStr::from_bytes(entry.file_name().to_bytes());
+                    if inner != "." && inner != ".." {
+                        self.chown_entry(directory.as_fd(), inner)?;
+                    }
+                }
+            }
+            Err(Errno::NOTDIR | Errno::LOOP) => {}
+            Err(error) => return Err(error.into()),
+        }
+        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        Ok(chownat(parent_dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
+    }
+
+    /// Lets the user traverse the worker's data directory to reach `home` and the readable
+    /// directories in `open`. Everything else there is inaccessible, including files created later.
+    pub fn grant_access(&self, data: &Path, home: &Path, open: &[&str]) -> io::Result<()> {
+        rustix::process::umask(Mode::from_bits_retain(0o027));
+        // The directory may have belonged to this user, who could then open it again.
+        lchown(data, Some(0), Some(self.gid))?;
+        set_mode(data, 0o710)?;
+        for entry in fs::read_dir(data)? {
+            let entry = entry?;
+            let is_open = open.iter().any(|name| entry.file_name() == *name);
+            if !is_open && entry.path() != home {
+                lchown(entry.path(), Some(0), None)?;
+                set_mode(&entry.path(), 0o700)?;
+            }
+        }
+        for directory in open.iter().map(|name| data.join(name)) {
+            fs::create_dir_all(&directory)?;
+            lchown(&directory, Some(0), Some(self.gid))?;
+            // Files made inside get the group of this directory.
+            set_mode(&directory, 0o2710)?;
+        }
+        self.chown_tree(home)
+    }
+
+    /// Makes this the task user for the rest of the life of the process.
+    pub fn install(self) -> io::Result<()> {
+        drop(self.assume()?);
+        CURRENT.set(self).map_err(|_| io::ErrorKind::AlreadyExists.into())
+    }
+
+    /// Gives this thread the privileges of the user, until the result is dropped.
+    fn assume(&self) -> io::Result<RestoreRoot> {
+        let own = (rustix::process::getegid(), rustix::process::getgroups()?);
+        set_thread_groups(&self.groups)?;
+        let restore = RestoreRoot(own);
+        set_thread_res_gid(None, Gid::from_raw(self.gid), None)?;
+        set_thread_res_uid(None, Uid::from_raw(self.uid), None)?;
+        Ok(restore)
+    }
+
+    /// Turns a forked child into a process of this user, permanently.
+    fn drop_privileges(&self) -> io::Result<()> {
+        // In the daemon's session the program could type into root's terminal.
+        rustix::process::setsid()?;
+        rustix::process::umask(Mode::from_bits_retain(0o022));
+        let (user, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        set_thread_groups(&self.groups)?;
+        set_thread_res_gid(group, group, group)?;
+        Ok(set_thread_res_uid(user, user, user)?)
+    }
+
+    /// Sets the environment of the user's processes, overriding `HOME` and `USER`.
+    pub fn set_environment(&mut self, mut environment: Vec<(OsString, OsString)>, home: &Path) {
+        let own = [("HOME".into(), home.into()), ("USER".into(), self.name.clone().into())];
+        environment.retain(|(name, _)| own.iter().all(|(known, _)| known != name));
+        environment.extend(own);
+        self.environment = environment;
+    }
+}
+
+/// Restores root privileges on a thread when dropped, also after a panic.
+struct RestoreRoot((Gid, Vec<Gid>));
+
+impl Drop for RestoreRoot {
+    fn drop(&mut self) {
+        let RestoreRoot((group, groups)) = self;
+        let restore = set_thread_res_uid(None, Uid::ROOT, None)
+            .and_then(|()| set_thread_res_gid(None, *group, None))
+            .and_then(|()| set_thread_groups(groups));
+        // Only root has a task user, and its real user id stays root.
+        restore.expect("root can become root again");
+    }
+}
+
+/// The groups that have this member in the text of `/etc/group`.
+fn groups_of(user: &str, groups: &str) -> Vec<Gid> {
+    let group = |line: &str| {
+        let [_, _, gid, members] = line.split(':').collect::<Vec<_>>()[..] else { return None };
+        let gid = gid.parse().ok().filter(|_| members.split(',').any(|name| name == user))?;
+        Some(Gid::from_raw(gid))
+    };
+    groups.lines().filter_map(group).collect()
+}
+
+/// Opens a directory, but no link to one.
+pub(crate) fn open_directory(
+    parent_dir: BorrowedFd<'_>,
+    name: impl rustix::path::Arg,
+) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    openat(parent_dir, name, flags, Mode::empty())
+}
+
+fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_given_without_following_links() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        fs::create_dir_all(path("given/inner")).unwrap();
+        fs::write(path("given/inner/file"), "").unwrap();
+        fs::write(path("kept"), "").unwrap();
+        std::os::unix::fs::symlink("../../kept", path("given/inner/link")).unwrap();
+        let own = (rustix::process::geteuid(), rustix::process::getegid());
+        // Only root can give files away; anybody else can give them to itself.
+        let uid = if own.0.is_root() { 61_999 } else { own.0.as_raw() };
+        let gid = if own.0.is_root() { 61_999 } else { own.1.as_raw() };
+        let user = RunAs::new(uid, gid, "user");
+        user.chown_tree(&path("given")).unwrap();
+        let owner = |name: &str| path(name).symlink_metadata().unwrap().uid();
+        for name in ["given", "given/inner", "given/inner/file", "given/inner/link"] {
+            assert_eq!(owner(name), uid, "{name}");
+        }
+        assert_eq!(owner("kept"), own.0.as_raw());
+    }
+
+    #[test]
+    fn a_user_has_the_groups_that_list_it() {
+        let groups = "root:x:0:\nvideo:x:44:anna,etl\nadm:x:4:etl2\ndocker:x:999:etl\n";
+        assert_eq!(groups_of("etl", groups), [44, 999].map(Gid::from_raw));
+    }
+
+    #[test]
+    fn users_are_found_by_name_and_number() {
+        let root = RunAs::new(0, 0, "root");
+        assert_eq!((RunAs::find("root"), RunAs::find("0")), (Ok(root.clone()), Ok(root)));
+        assert_eq!(RunAs::find("61999").map(|user| (user.uid, user.gid)), Ok((61_999, 61_999)));
+        assert_eq!(RunAs::find("no such"), Err("there is no user `no such`".to_owned()));
+    }
+}

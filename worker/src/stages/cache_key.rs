@@ -1,0 +1,154 @@
+//! The cache key of a step: everything that determines its result.
+//!
+//! Each part is hashed separately, so that a cache miss can name what changed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use dagmar_common::data::{Pattern, is_object};
+use dagmar_common::graph::Task;
+use dagmar_common::ids::Digest;
+use dagmar_common::lease::Start;
+use dagmar_storage::{InputContext, InputReferences, VARIABLE, concerns, hash};
+
+use crate::regular;
+
+/// Hashes by name, such as `file clean.py` or `parameter city`.
+pub type CacheKey = BTreeMap<String, String>;
+
+/// A step that reads more files is never cached.
+const FILES_MAX: usize = 10_000;
+
+/// Computes the cache key of a trial from the current files of the project in `base`. `outside`
+/// holds its inputs from the host: variables, secrets and packages.
+pub fn cache_key(
+    start: &Start,
+    base: &Path,
+    outside: BTreeMap<String, Option<Digest>>,
+) -> io::Result<CacheKey> {
+    let mut cache_key = CacheKey::new();
+    let mut add = |name: String, text: &str| {
+        cache_key.insert(name, Digest::of(text.as_bytes()).to_string());
+    };
+    let Task { function, surroundings, catalog, returns, .. } = &*start.task;
+    add("command".to_owned(), &format!("{function:?}"));
+    add("image".to_owned(), &format!("{:?}", surroundings.container));
+    if let Some(executor) = &surroundings.executor {
+        add("executor".to_owned(), &executor.to_string());
+    }
+    add("Python environment".to_owned(), &format!("{:?}", surroundings.python));
+    add("directory".to_owned(), &format!("{:?}", surroundings.working_dir));
+    add("what it returns".to_owned(), &format!("{returns:?}"));
+    let put = (&catalog.put, catalog.is_hash_only, catalog.is_optional);
+    add("files that it hands on".to_owned(), &format!("{put:?}"));
+    for (name, value) in &surroundings.env {
+        add(format!("variable {name}"), value);
+    }
+    for (name, value) in start.scope.flatten() {
+        add(format!("parameter {name}"), value.spelled());
+    }
+    let got: Vec<_> = catalog.got().filter_map(|text| Pattern::new(text).ok()).collect();
+    for (path, file) in start.scope.files() {
+        if got.iter().any(|pattern| pattern.matches(&path)) {
+            add(format!("input {path}"), &file.blob.to_string());
+        }
+    }
+    let values: Vec<_> = start.scope.flatten().into_iter().collect();
+    let given = InputContext::new("", &values);
+    let mut named = InputReferences::by(&start.task, &given);
+    let own = surroundings.working_dir.as_deref().unwrap_or_default();
+    named.each((base, own), &given, &mut |path, name| {
+        if cache_key.len() >= FILES_MAX {
+            return Err(io::Error::other(format!("it reads more than {FILES_MAX} files")));
+        }
+        let file = regular::open(path)?;
+        let is_program = file.metadata()?.mode() & 0o111 != 0;
+        add_file(&mut cache_key, name, hash(file)?, is_program);
+        Ok(())
+    })?;
+    let found = outside.into_iter().chain(our_variables(start));
+    let found = found.filter(|(fact, _)| concerns(&start.task, &named, fact));
+    for (fact, hash) in found {
+        let hash = hash.ok_or_else(|| io::Error::other(format!("its {fact} is not known")))?;
+        cache_key.insert(fact, hash.to_string());
+    }
+    Ok(cache_key)
+}
+
+/// Adds to a cache key the artifacts of earlier steps that are not on disk yet.
+pub fn with_upstream_files(
+    mut cache_key: CacheKey,
+    start: &Start,
+    base: &Path,
+) -> io::Result<CacheKey> {
+    let values: Vec<_> = start.scope.flatten().into_iter().collect();
+    let given = InputContext::new("", &values);
+    let mut named = InputReferences::by(&start.task, &given);
+    let own = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
+    // Scripts name files, too.
+    named.each((base, own), &given, &mut |_, _| Ok(()))?;
+    for (path, file) in start.scope.files() {
+        let comes = file.is_stored && !is_object(&path);
+        if let Some(name) = named.would_visit(own, &path).filter(|_| comes) {
+            add_file(&mut cache_key, &name, file.blob, file.is_program);
+        }
+    }
+    Ok(cache_key)
+}
+
+fn add_file(cache_key: &mut CacheKey, name: &str, content: Digest, is_program: bool) {
+    cache_key.insert(format!("file {name}"), fingerprint(content, is_program));
+}
+
+/// The properties of a file on which a result depends.
+pub fn fingerprint(content: Digest, is_program: bool) -> String {
+    let program = if is_program { " program" } else { "" };
+    format!("{content}{program}")
+}
+
+/// The variables that identify a trial. Like others, they count only if a command names them.
+fn our_variables(start: &Start) -> impl Iterator<Item = (String, Option<Digest>)> {
+    let Start { name, before, .. } = start;
+    let all: [(&[&str], String); 6] = [
+        (&["DAGMAR_RUN", "MAGNUS_RUN_ID", "RUNNABLE_RUN_ID"], name.run_id.to_string()),
+        (&["DAGMAR_TAG", "MAGNUS_RUN_TAG", "RUNNABLE_RUN_TAG"], name.tag.to_string()),
+        (&["DAGMAR_STEP"], name.path.to_string()),
+        (&["DAGMAR_ITEM"], format!("{:?}", name.indices)),
+        (&["DAGMAR_TRIAL", "DAGMAR_IDEMPOTENCY_KEY"], format!("{}/{}", name.run_id, name.path)),
+        (&["DAGMAR_STATE", "DAGMAR_FAILURES"], format!("{before:?}")),
+    ];
+    all.into_iter().flat_map(|(names, text)| {
+        let hash = Digest::of(text.as_bytes());
+        names.iter().map(move |name| (format!("{VARIABLE}{name}"), Some(hash)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn files_that_a_command_names_belong_to_its_cache_key() {
+        let directory = TempDir::new().unwrap();
+        let root = directory.path();
+        fs::create_dir_all(root.join("data/.hidden")).unwrap();
+        for name in ["a.txt", "b.txt", "data/c", "data/.hidden/d", "run.py", "other.py"] {
+            fs::write(root.join(name), name).unwrap();
+        }
+        let files = |script: &str| {
+            let cache_key = cache_key(&testing::start(1, script), root, BTreeMap::new()).unwrap();
+            let names = cache_key.keys().filter_map(|name| name.strip_prefix("file "));
+            names.map(str::to_owned).collect::<Vec<_>>()
+        };
+        assert_eq!(files("sort a.txt>none.txt; cat ../x /none/x.txt"), ["a.txt"]);
+        assert_eq!(files("tool --in=b.txt './data'"), ["b.txt", "data/c"]);
+        assert_eq!(files("python run.py"), ["other.py", "run.py"]);
+    }
+}

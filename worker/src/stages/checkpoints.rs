@@ -1,0 +1,299 @@
+//! Checkpoints: directories that a step keeps for its next attempt, as in `keep: [ckpt/]`.
+//!
+//! They are stored while the step runs, so that they survive the loss of the worker. A state file
+//! next to each workspace describes them, also for the next daemon.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use dagmar_common::data::DataFile;
+use dagmar_common::error::{Code, Error};
+use dagmar_common::graph::{Catalog, Task};
+use dagmar_common::ids::{Digest, Fence, RunId};
+use dagmar_common::lease::{Outcome, Start};
+use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::{BlobStore, InputComparison, InputContext, InputFingerprints, text_of};
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use super::workspaces::{Workspaces, is_staging_failure};
+use super::{directory_of, get, put, thread};
+use crate::run_as;
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
+const STATE_FILE: &str = "note";
+/// The name prefix of a link in a file list. Readers of files skip such entries.
+const LINK: &str = "link ";
+/// The name prefix of the directories that hold checkpoint state.
+pub const CHECKPOINT_PREFIX: &str = "keeps-";
+
+/// The checkpoint state of one trial.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct CheckpointState {
+    /// The hash of the step and its inputs, so that changing either invalidates the checkpoint.
+    key: String,
+    /// Missing in files written by earlier releases.
+    #[serde(default)]
+    run: String,
+    patterns: Vec<String>,
+    directory: PathBuf,
+    /// The state of the directories that was stored last.
+    stored: String,
+}
+
+impl Workspaces {
+    /// Restores the previous attempt's checkpoint into a new workspace.
+    pub fn restore_checkpoint(&self, start: &Start, workspace: &Path) -> Result<(), Error> {
+        if start.task.keep.is_empty() {
+            return Ok(());
+        }
+        let key = key_of(start, &self.read_by(start)?);
+        let directory = directory_of(&start.task, workspace);
+        match self
+            .adopt_sent_checkpoint(start, key)
+            .and_then(|()| self.place_checkpoint(key, &directory))
+        {
+            Err(error) if is_staging_failure(&error) => return Err(error),
+            Err(error) => warn!("{} starts anew: {error}", start.name.path),
+            Ok(()) => {}
+        }
+        let (key, patterns) = (key.to_string(), start.task.keep.clone());
+        let run = start.name.run_id.to_string();
+        self.write_state(
+            start.fence,
+            &CheckpointState { key, run, patterns, directory, stored: String::new() },
+        )
+    }
+
+    /// Passes the checkpoint that came with a sent run to its first attempt on the cluster.
+    fn adopt_sent_checkpoint(&self, start: &Start, key: Digest) -> Result<(), Error> {
+        let (Some(remote), Some(code)) = (&self.remote, start.code) else { return Ok(()) };
+        let sent = sent_checkpoint_key(&start.name.run_id, &start.name.path, code);
+        let Some(list) = remote.checkpoint(sent)? else { return Ok(()) };
+        let trial = (start.name.run_id.as_str(), start.fence);
+        remote.set_checkpoint(key, trial, Some(list))?;
+        remote.set_checkpoint(sent, trial, None)
+    }
+
+    /// The files of its project that a trial reads, with their hashes.
+    fn read_by(&self, start: &Start) -> Result<String, Error> {
+        let Some(code) = start.code else { return Ok(String::new()) };
+        let (store, (manifest, _)) = (self.store()?, self.project(code)?);
+        let values: Vec<_> = start.scope.flatten().into_iter().collect();
+        let given = InputContext::new("", &values).with_copies();
+        let text = |_: &str, blob: Option<Digest>| text_of(&store.path(blob?));
+        // Against an empty project, each file that is read is a change.
+        let (none, all) = (InputFingerprints::default(), InputFingerprints::of(&manifest));
+        let read = InputComparison::new([&none, &all], &given, &text).changes(&start.task);
+        let lines = read.iter().filter_map(|it| Some(format!("{} {}\n", it.what, it.blobs()[1]?)));
+        Ok(lines.collect())
+    }
+
+    fn place_checkpoint(&self, key: Digest, directory: &Path) -> Result<(), Error> {
+        let list = match &self.remote {
+            Some(remote) => remote.checkpoint(key)?,
+            None => fs::read_to_string(self.local_pointer(key))
+                .ok()
+                .and_then(|it| Digest::from_hex(&it)),
+        };
+        let Some(list) = list else { return Ok(()) };
+        self.ensure_local([list])?;
+        let store = self.store()?;
+        let text = store.content(list)?;
+        let files = DataFile::listed(&text)?;
+        self.ensure_local(files.iter().map(|file| file.blob))?;
+        fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
+        files.iter().try_for_each(|file| get::place(store, file, directory))?;
+        entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
+            Some(name) => get::link(directory, name, Path::new(target)),
+            None => Ok(()),
+        })
+    }
+
+    /// Stores a trial's checkpoint if it has changed. After a success, clears it instead.
+    pub fn store_checkpoint(&self, fence: Fence, has_succeeded: bool) -> Result<(), Error> {
+        let Ok(text) = fs::read(self.checkpoint_dir(fence).join(STATE_FILE)) else { return Ok(()) };
+        let checkpoint: CheckpointState = serde_json::from_slice(&text)
+            .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
+        let Some(key) = Digest::from_hex(&checkpoint.key) else { return Ok(()) };
+        if has_succeeded {
+            return self.set_pointer(key, (&checkpoint.run, fence), None);
+        }
+        let look = || put::state_of(&checkpoint.patterns, &checkpoint.directory);
+        let mut state = run_as::impersonate(look)?;
+        let look = || put::links(&checkpoint.patterns, &checkpoint.directory);
+        let links = run_as::impersonate(look)?;
+        state.extend(links.iter().map(|(name, target)| format!("{name} {target}\n")));
+        if state.is_empty() || state == checkpoint.stored {
+            return Ok(());
+        }
+        let files = store_files(self.store()?, &checkpoint.patterns, &checkpoint.directory)?;
+        let list = self.store_list(&files, links)?;
+        self.set_pointer(key, (&checkpoint.run, fence), Some(list))?;
+        self.write_state(fence, &CheckpointState { stored: state, ..checkpoint })
+    }
+
+    /// Tells the coordinator to which run the files of a failed trial belong, because a run log
+    /// names only those of the last attempt.
+    pub fn register_failed_files(&self, run: &RunId, outcome: &Outcome) -> Result<(), Error> {
+        let files = outcome.outputs.iter().filter_map(|it| DataFile::read(&it.name, &it.value));
+        let files: Vec<_> = files.filter(|file| file.is_stored).collect();
+        let Some(remote) = self.remote.as_ref().filter(|_| !files.is_empty()) else {
+            return Ok(());
+        };
+        let (list, trial) = (self.store_list(&files, Vec::new())?, (run.as_str(), outcome.fence));
+        let key = Digest::of(format!("{run} {}", outcome.fence).as_bytes());
+        // The coordinator remembers each list of a run, also one that no attempt needs any more.
+        remote.set_checkpoint(key, trial, Some(list))?;
+        remote.set_checkpoint(key, trial, None)
+    }
+
+    /// Stores a list of files and links, and uploads the list and the files to the remote store.
+    fn store_list(
+        &self,
+        files: &[DataFile],
+        links: Vec<(String, String)>,
+    ) -> Result<Digest, Error> {
+        let store = self.store()?;
+        let list = write_list(store, files, links)?;
+        if let Some(remote) = &self.remote {
+            let blobs = files.iter().map(|file| file.blob).chain([list]);
+            remote.send(store, &blobs.collect::<Vec<_>>())?;
+        }
+        Ok(list)
+    }
+
+    fn set_pointer(
+        &self,
+        key: Digest,
+        trial: (&str, Fence),
+        list: Option<Digest>,
+    ) -> Result<(), Error> {
+        if let Some(remote) = &self.remote {
+            return remote.set_checkpoint(key, trial, list);
+        }
+        let path = self.local_pointer(key);
+        let written = match list {
+            None => fs::remove_file(&path).or(Ok(())),
+            Some(list) => fs::create_dir_all(path.parent().unwrap_or(&path))
+                .and_then(|()| fs::write(&path, list.to_string())),
+        };
+        written.map_err(|error| Error::storage("write", &path, &error))
+    }
+
+    /// The path of a local checkpoint pointer, which is removed with its run.
+    fn local_pointer(&self, key: Digest) -> PathBuf {
+        self.directory.with_file_name("kept").join(key.to_string())
+    }
+
+    pub fn checkpoint_dir(&self, fence: Fence) -> PathBuf {
+        self.directory.join(format!("{CHECKPOINT_PREFIX}{fence}"))
+    }
+
+    fn write_state(&self, fence: Fence, checkpoint: &CheckpointState) -> Result<(), Error> {
+        let folder = self.checkpoint_dir(fence);
+        let text = serde_json::to_vec(checkpoint).map_err(std::io::Error::from);
+        let written = text.and_then(|text| {
+            fs::create_dir_all(&folder)?;
+            AtomicFile::write(&folder.join(STATE_FILE), &text, Durability::None).map(drop)
+        });
+        written.map_err(|error| Error::storage("write", &folder, &error))
+    }
+
+    /// Stores the checkpoints of all running trials.
+    fn checkpoint_all(&self) {
+        let names = self.list().into_iter().filter_map(|path| {
+            path.file_name()?.to_str()?.strip_prefix(CHECKPOINT_PREFIX)?.parse().ok().map(Fence)
+        });
+        for fence in names {
+            if let Err(error) = self.store_checkpoint(fence, false) {
+                warn!("the folders of trial {fence} are not kept yet: {error}");
+            }
+        }
+    }
+}
+
+/// Starts the thread that stores checkpoints periodically. It exits when the workspaces are
+/// dropped.
+pub fn watch(workspaces: &Arc<Workspaces>, has_started: &AtomicBool) -> std::io::Result<()> {
+    if has_started.swap(true, Ordering::Relaxed) {
+        return Ok(());
+    }
+    let workspaces: Weak<Workspaces> = Arc::downgrade(workspaces);
+    let work = move || {
+        loop {
+            std::thread::sleep(CHECKPOINT_INTERVAL);
+            let Some(workspaces) = workspaces.upgrade() else { return };
+            workspaces.checkpoint_all();
+        }
+    };
+    thread("progress").spawn(work).map(|_| ())
+}
+
+/// Stores the checkpoint of a task that ran in its project directory. Returns the digest of the
+/// file list, or None if there are no files.
+pub fn store_local_checkpoint(
+    store: &BlobStore,
+    task: &Task,
+    project: &Path,
+) -> Result<Option<Digest>, Error> {
+    let directory = directory_of(task, project);
+    if !directory.is_dir() {
+        return Ok(None);
+    }
+    let files = store_files(store, &task.keep, &directory)?;
+    let links = put::links(&task.keep, &directory)?;
+    (!files.is_empty()).then(|| write_list(store, &files, links)).transpose()
+}
+
+fn store_files(
+    store: &BlobStore,
+    patterns: &[String],
+    directory: &Path,
+) -> Result<Vec<DataFile>, Error> {
+    let catalog = Catalog { put: patterns.to_vec(), ..Catalog::default() };
+    let step = put::Step { directory, objects: directory, has_succeeded: false, project: None };
+    put::store_files(store, &catalog, &step)
+}
+
+fn write_list(
+    store: &BlobStore,
+    files: &[DataFile],
+    links: Vec<(String, String)>,
+) -> Result<Digest, Error> {
+    let mut all = entries(DataFile::list(files).as_bytes())?;
+    all.extend(links.into_iter().map(|(name, target)| (format!("{LINK}{name}"), target)));
+    let text = serde_json::json!(all).to_string();
+    let list = Digest::of(text.as_bytes());
+    let mut writer = store.writer()?;
+    writer.append(list, text.as_bytes(), true)?;
+    writer.commit()?;
+    Ok(list)
+}
+
+/// The key of a checkpoint from the directory that a run was sent from. The sender cannot compute
+/// the usual key, because a run log lacks some inputs of a step.
+pub fn sent_checkpoint_key(run: &RunId, path: &str, project: Digest) -> Digest {
+    Digest::of(format!("sent {run}\n{path}\n{project}").as_bytes())
+}
+
+/// The names in a list, each with its text.
+fn entries(list: &[u8]) -> Result<Vec<(String, String)>, Error> {
+    serde_json::from_slice(list).map_err(|error| Error::new(Code::Damaged, error.to_string()))
+}
+
+/// The checkpoint key: a hash of the run, the step, its inputs, and the project files in `read`.
+fn key_of(start: &Start, read: &str) -> Digest {
+    let mut text = format!("{}\n{}\n{read}", start.name.run_id, start.name.path);
+    text += &format!("{:?}\n{:?}\n", start.task.function, start.task.surroundings);
+    for (name, value) in start.scope.flatten() {
+        text += &format!("{name}={}\n", value.spelled());
+    }
+    for (path, file) in start.scope.files() {
+        text += &format!("{path} {}\n", file.blob);
+    }
+    Digest::of(text.as_bytes())
+}

@@ -1,0 +1,213 @@
+//! A copy of a project, reused by successive trials as long as none of them modifies its files.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dagmar_common::ids::Digest;
+use dagmar_storage::CodeManifest;
+
+use crate::removal::remove_all;
+
+/// Seconds and nanoseconds by the clock of the file system.
+type Time = (i64, i64);
+
+/// File systems that update ctime on every change: ext4, XFS, Btrfs, ZFS and overlayfs. On others,
+/// contents are compared: tmpfs, for example, misses writes through `mmap`.
+const RELIABLE_CTIME_FILESYSTEMS: [u32; 5] =
+    [0xEF53, 0x5846_5342, 0x9123_683E, 0x2FC1_2FC1, 0x794C_7630];
+
+/// A directory with the files of a project, and their metadata at the time of unpacking.
+#[derive(Debug)]
+pub struct ProjectCopy {
+    pub code: Digest,
+    pub path: PathBuf,
+    pub manifest: Arc<CodeManifest>,
+    root: Node,
+    /// A time before the last trial began. Later changes of a file give it at least this time.
+    moved: Time,
+}
+
+#[derive(Debug)]
+struct Node {
+    stamp: Stamp,
+    inner: HashMap<OsString, Node>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Stamp {
+    inode: u64,
+    mode: u32,
+    owner: (u32, u32),
+    /// The link count and ctime, which no program can set. None for directories, whose ctime
+    /// changes with every file that a step adds.
+    changes: Option<(u64, Time)>,
+}
+
+impl ProjectCopy {
+    /// Takes a directory into which the project was just unpacked.
+    pub fn new(
+        code: Digest,
+        manifest: Arc<CodeManifest>,
+        path: PathBuf,
+    ) -> io::Result<ProjectCopy> {
+        let root = Node::read(&path, &fs::symlink_metadata(&path)?)?;
+        Ok(ProjectCopy { code, path, manifest, root, moved: (0, 0) })
+    }
+
+    pub fn move_to(&mut self, path: PathBuf) -> io::Result<()> {
+        fs::rename(&self.path, &path)?;
+        self.path = path;
+        if RELIABLE_CTIME_FILESYSTEMS.contains(&(rustix::fs::statfs(&self.path)?.f_type as u32)) {
+            self.moved = time_of(&fs::symlink_metadata(&self.path)?);
+        }
+        Ok(())
+    }
+
+    /// Removes everything that a trial added. Returns whether the copy is now pristine.
+    pub fn restore(&self) -> bool {
+        let found = fs::symlink_metadata(&self.path);
+        let is_same = found.is_ok_and(|found| Stamp::of(&found) == self.root.stamp);
+        is_same && self.restore_folder(&self.path, &self.root).unwrap_or(false)
+    }
+
+    fn restore_folder(&self, folder: &Path, known: &Node) -> io::Result<bool> {
+        let mut missing = known.inner.len();
+        for entry in fs::read_dir(folder)? {
+            let entry = entry?;
+            let found = entry.metadata()?;
+            let Some(node) = known.inner.get(&entry.file_name()) else {
+                remove_all(&entry.path())?;
+                continue;
+            };
+            let is_whole = if Stamp::of(&found) != node.stamp {
+                false
+            } else if found.is_dir() {
+                self.restore_folder(&entry.path(), node)?
+            } else {
+                // The clock is coarse, so a recent file may have changed and kept its ctime.
+                time_of(&found) < self.moved || self.has_content(&entry.path())
+            };
+            if !is_whole {
+                return Ok(false);
+            }
+            missing = missing.saturating_sub(1);
+        }
+        Ok(missing == 0)
+    }
+
+    fn has_content(&self, file: &Path) -> bool {
+        file.strip_prefix(&self.path).is_ok_and(|name| self.manifest.has(name, file))
+    }
+}
+
+impl Node {
+    fn read(path: &Path, found: &Metadata) -> io::Result<Node> {
+        let mut inner = HashMap::new();
+        if found.is_dir() {
+            for entry in fs::read_dir(path)? {
+                let entry = entry?;
+                inner.insert(entry.file_name(), Node::read(&entry.path(), &entry.metadata()?)?);
+            }
+        }
+        Ok(Node { stamp: Stamp::of(found), inner })
+    }
+}
+
+impl Stamp {
+    fn of(found: &Metadata) -> Stamp {
+        let changes = (!found.is_dir()).then(|| (found.nlink(), time_of(found)));
+        Stamp { inode: found.ino(), mode: found.mode(), owner: (found.uid(), found.gid()), changes }
+    }
+}
+
+fn time_of(found: &Metadata) -> Time {
+    (found.ctime(), found.ctime_nsec())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use dagmar_storage::{BlobStore, ManifestContent, ManifestEntry};
+    use tempfile::TempDir;
+
+    use super::*;
+
+    /// A copy with two files of one name and size, after a step has run this script in it.
+    fn after(script: &str, directory: &Path) -> ProjectCopy {
+        let store = BlobStore::open(&directory.join("blobs")).unwrap();
+        let mut writer = store.writer().unwrap();
+        let entries = [("a/f", b"1\n"), ("b/f", b"2\n")].map(|(path, text)| {
+            let blob = Digest::of(text);
+            writer.append(blob, text, true).unwrap();
+            ManifestEntry {
+                path: path.into(),
+                content: ManifestContent::File { blob, size: 2, is_program: false },
+            }
+        });
+        writer.commit().unwrap();
+        let manifest = Arc::new(CodeManifest::new(entries.to_vec()).unwrap());
+        let path = directory.join("new");
+        manifest.unpack(&store, &path, std::time::SystemTime::now()).unwrap();
+        let mut copy = ProjectCopy::new(Digest::of(b""), manifest, path).unwrap();
+        copy.move_to(directory.join("step")).unwrap();
+        let ran = Command::new("sh").args(["-ec", script]).current_dir(&copy.path).status();
+        assert!(ran.unwrap().success(), "{script}");
+        copy
+    }
+
+    #[test]
+    fn what_a_step_has_added_is_removed() {
+        let directory = TempDir::new().unwrap();
+        let script = "mkdir -p a/x/y ../kept; touch .z a/x/y/z b/z ../kept/z; ln -s ../kept link";
+        let copy = after(script, directory.path());
+        assert!(copy.restore());
+        let names = |folder| fs::read_dir(copy.path.join(folder)).unwrap().count();
+        assert_eq!(["", "a", "b", "../kept"].map(names), [2, 1, 1, 1]);
+    }
+
+    #[test]
+    fn a_changed_project_serves_no_other_step() {
+        let scripts = [
+            "echo 3 > a/f",
+            "cp -p b/f a/f",
+            "rm a/f",
+            "rm -r a",
+            "mv a c; mv b a; mv c b",
+            "mv a ../a; ln -s ../a a",
+            "chmod +x a/f",
+            "chmod +t a",
+            "chmod +t .",
+            "ln a/f ../outside",
+            "cd ..; mv step other; ln -s other step",
+        ];
+        for script in scripts {
+            assert!(!after(script, TempDir::new().unwrap().path()).restore(), "{script}");
+        }
+    }
+
+    #[test]
+    fn a_change_within_one_step_of_the_clock_is_noticed() {
+        let directory = TempDir::new().unwrap();
+        let mut copy = after("cp -p b/f a/f", directory.path());
+        // As if the file had had its time before the change.
+        copy.root = Node::read(&copy.path, &copy.path.metadata().unwrap()).unwrap();
+        assert!(!copy.restore());
+    }
+
+    #[test]
+    fn contents_are_compared_in_memory_that_serves_as_a_disk() {
+        let directory = Path::new("/dev/shm").join(format!("dagmar-copy-{}", std::process::id()));
+        if fs::create_dir(&directory).is_ok() {
+            let copy = after("true", &directory);
+            let found = (copy.moved, copy.restore());
+            fs::remove_dir_all(&directory).unwrap();
+            assert_eq!(found, ((0, 0), true));
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! Workspaces: the directories in which trials run, with the blob store and projects behind them.
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use dagmar_common::data::{self, DataFile, is_object};
+use dagmar_common::error::{Code, Error};
+use dagmar_common::ids::{Digest, Fence};
+use dagmar_common::large;
+use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, Start};
+use dagmar_common::limits::{BLOB_CACHE_BYTES_MAX, OUTCOME_BYTES_MAX};
+use dagmar_common::output::OutputKind;
+use dagmar_storage::{BlobStore, CodeManifest, mark_as_input, stays_inside};
+use tracing::warn;
+
+use crate::removal::remove_all;
+use crate::run_as::{self, RunAs};
+use crate::task::secret_cache::SecretCaches;
+use crate::task::secrets::{mask_path, mask_value};
+use crate::virtual_environment::{self, ResolvedEnvironment, VirtualEnvironment};
+
+use super::checkpoints::CHECKPOINT_PREFIX;
+use super::project_copy::ProjectCopy;
+use super::result_cache::CacheState;
+use super::spares::Spares;
+use super::{Ended, Remote, directory_of, get, large_values, put, unstored, workspace_in};
+
+/// How many projects are remembered as verified. Beyond that, all are verified again.
+const PROJECTS_KNOWN_MAX: usize = 16;
+/// The delay before retrying an upload to an unavailable store.
+const RESEND_DELAY: Duration = Duration::from_secs(1);
+
+const OBJECTS: &str = "objects-";
+
+/// A project, once all of its files are in the local store. The lock is held while they are
+/// fetched.
+type Project = Arc<Mutex<Option<(Arc<CodeManifest>, SystemTime)>>>;
+
+/// A trial's own directory for the objects that its function receives and returns. In a shared
+/// directory, the items of a map would see each other's objects.
+pub fn objects_of(workspaces: &Path, fence: Fence) -> PathBuf {
+    workspaces.join(format!("{OBJECTS}{fence}"))
+}
+
+/// The trial of a workspace, or of a directory of objects.
+pub fn trial_of(path: &Path) -> Option<Fence> {
+    let name = path.file_name()?.to_str()?;
+    let fence = [OBJECTS, CHECKPOINT_PREFIX].iter().find_map(|kind| name.strip_prefix(kind));
+    fence.unwrap_or(name).parse().ok().map(Fence)
+}
+
+/// The workspace of a trial, and the copy of the project that it is.
+pub struct PreparedWorkspace {
+    pub path: PathBuf,
+    pub copy: Option<Box<ProjectCopy>>,
+    pub python: Box<ResolvedEnvironment>,
+}
+
+/// The part of the stages that their threads share.
+pub struct Workspaces {
+    /// The directory of trials without a workspace.
+    pub(super) root: PathBuf,
+    pub directory: PathBuf,
+    pub(super) blobs: PathBuf,
+    /// Opened when the first trial needs it.
+    store: OnceLock<BlobStore>,
+    /// None: the store here is the only one, and trials without a project run in place.
+    pub(super) remote: Option<Box<dyn Remote>>,
+    pub(super) results: CacheState,
+    /// The owner of prepared workspaces, if that is not the user of this process.
+    pub(super) run_as: Option<RunAs>,
+    projects: Mutex<HashMap<Digest, Project>>,
+    pub secret_caches: Arc<SecretCaches>,
+    pub(super) jobs_started: AtomicU64,
+    /// Variables that trials inherit, and those with secrets.
+    pub environment: OnceLock<Vec<(OsString, OsString)>>,
+    pub(super) spares: Spares,
+    /// Why files of ended trials cannot be stored at the moment.
+    stuck: Mutex<Option<String>>,
+    /// Set when the workspaces are left to the next daemon.
+    is_left: AtomicBool,
+}
+
+impl Workspaces {
+    pub fn in_place(root: &Path, workspaces: &Path, blobs: &Path) -> Workspaces {
+        Workspaces {
+            root: root.to_owned(),
+            directory: workspaces.to_owned(),
+            blobs: blobs.to_owned(),
+            store: OnceLock::new(),
+            remote: None,
+            results: CacheState::default(),
+            run_as: None,
+            projects: Mutex::default(),
+            secret_caches: Arc::default(),
+            jobs_started: AtomicU64::new(0),
+            environment: OnceLock::new(),
+            spares: Spares::new(),
+            stuck: Mutex::default(),
+            is_left: AtomicBool::new(false),
+        }
+    }
+
+    pub fn isolated(
+        workspaces: &Path,
+        blobs: &Path,
+        (remote, run_as): (Box<dyn Remote>, Option<RunAs>),
+    ) -> Result<Workspaces, Error> {
+        let workspaces = Workspaces::in_place(workspaces, workspaces, blobs);
+        let workspaces = Workspaces { remote: Some(remote), run_as, ..workspaces };
+        workspaces.store()?;
+        Ok(workspaces)
+    }
+
+    /// Whether a trial runs in the directory of all others.
+    pub fn is_in_place(&self, start: &Start) -> bool {
+        self.remote.is_none() && start.code.is_none()
+    }
+
+    /// The directory of a trial that has one of its own.
+    pub fn workspace_of(&self, fence: Fence) -> PathBuf {
+        workspace_in(&self.directory, fence)
+    }
+
+    /// All workspaces that are there.
+    pub fn list(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).collect()
+    }
+
+    pub fn remove(&self, path: &Path) {
+        if self.is_left() {
+            return;
+        }
+        if let Err(error) = remove_all(path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            warn!("cannot remove the workspace {}: {error}", path.display());
+        }
+    }
+
+    /// Whether the texts of large values have to come from another store first.
+    pub fn lacks_texts(&self, start: &Start) -> bool {
+        self.remote.is_some() && !large::texts_for(&start.scope).is_empty()
+    }
+
+    /// The text of a large value, which is in the store here.
+    pub fn text(&self, text: Digest) -> Result<String, Error> {
+        let read = self.store().and_then(|store| store.text(text));
+        match &self.remote {
+            None => read,
+            // The next start brings the text again.
+            Some(_) => read.map_err(|error| Error::new(Code::Busy, error.to_string())),
+        }
+    }
+
+    /// Leaves all workspaces to the next daemon.
+    pub fn leave(&self) {
+        self.is_left.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_left(&self) -> bool {
+        self.is_left.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn store(&self) -> Result<&BlobStore, Error> {
+        if let Some(store) = self.store.get() {
+            return Ok(store);
+        }
+        let opened = match self.remote {
+            None => BlobStore::open(&self.blobs)?,
+            Some(_) => BlobStore::open_cache(&self.blobs, BLOB_CACHE_BYTES_MAX)?,
+        };
+        Ok(self.store.get_or_init(|| opened))
+    }
+
+    /// Fetches a trial's project and input files. Returns its workspace; None if it runs in place.
+    pub fn prepare(&self, start: &Start) -> Result<Option<PreparedWorkspace>, Error> {
+        let environment = self.environment.get().map(Vec::as_slice).unwrap_or_default();
+        if self.is_in_place(start) {
+            self.secret_caches.of(start).fetch_missing(&start.task, &self.root, environment);
+            return self.get(start, &self.root).map(|()| None);
+        }
+        let path = self.workspace_of(start.fence);
+        if let Some(own) = &start.task.surroundings.working_dir
+            && !stays_inside(Path::new(""), Path::new(own))
+        {
+            let message = format!("`working_dir: {own}` leads out of the project");
+            return Err(Error::new(Code::BadProject, message)
+                .with_detail("each step runs in a copy of the project, and stays in it"));
+        }
+        let made = match start.code {
+            Some(code) => self.copy_to(code, &path).map(|copy| Some(Box::new(copy))),
+            None => fs::create_dir_all(&path)
+                .map(|()| None)
+                .map_err(|error| Error::storage("make", &path, &error)),
+        };
+        let made = made.and_then(|copy| {
+            self.get(start, &path)?;
+            self.restore_checkpoint(start, &path)?;
+            if let Some(run_as) = &self.run_as {
+                // The user cannot make this directory itself.
+                let objects = objects_of(&self.directory, start.fence);
+                let given = fs::create_dir_all(&objects).and_then(|()| run_as.chown_tree(&objects));
+                let given = given.and_then(|()| run_as.chown_tree(&path));
+                given.map_err(|error| Error::storage("give", &path, &error))?;
+            }
+            self.secret_caches.of(start).fetch_missing(&start.task, &path, environment);
+            Ok(copy)
+        });
+        let copy = made.inspect_err(|_| self.remove(&path))?;
+        // Done here, not in the worker's loop: the submitter decides how much there is to read.
+        let all =
+            virtual_environment::cache_dir(environment, self.directory.parent().unwrap_or(&path));
+        let python = Box::new(VirtualEnvironment::of(&start.task, (&path, true), &all));
+        Ok(Some(PreparedWorkspace { path, copy, python }))
+    }
+
+    fn get(&self, start: &Start, base: &Path) -> Result<(), Error> {
+        // Without a remote store, large values are already local.
+        if self.remote.is_some() {
+            self.ensure_local(large::texts_for(&start.scope))?;
+        }
+        let catalog = &start.task.catalog;
+        if catalog.got().next().is_none() {
+            return Ok(());
+        }
+        let directory = directory_of(&start.task, base);
+        // A copy of the project has all of its files, also those that no step has written.
+        let is_here = |text: &str| {
+            !self.is_in_place(start)
+                && put::find(text, &directory, false).is_ok_and(|found| !found.is_empty())
+        };
+        let mut available = start.scope.files();
+        if available.keys().any(|path| is_object(path)) {
+            get::drop_replaced_objects(&mut available, &start.scope, self.store()?)?;
+        }
+        let objects = objects_of(&self.directory, start.fence);
+        let aside = objects.join(data::ASKED);
+        let got = get::choose(catalog, &available, &is_here)?.into_iter();
+        let got = got.map(|file| (if is_object(&file.path) { &objects } else { &directory }, file));
+        let asked = get::asked(catalog, &available).into_iter().map(|file| (&aside, file));
+        let files: Vec<_> = got.chain(asked).collect();
+        // Without a remote store, each file is verified while it is copied.
+        if self.remote.is_some() {
+            let stored = files.iter().filter(|(_, file)| file.is_stored);
+            self.ensure_local(stored.map(|(_, file)| file.blob))?;
+        }
+        let made = if directory == base { Ok(()) } else { fs::create_dir_all(&directory) };
+        made.map_err(|error| Error::storage("make", &directory, &error))?;
+        for (to, file) in files {
+            let is_marked = !self.is_in_place(start) && !is_object(&file.path);
+            if is_marked {
+                get::remove_obstacle(to, &file.path)?;
+            }
+            get::place(self.store()?, &file, to)?;
+            if is_marked {
+                let path = to.join(&*file.path);
+                let marked = File::open(&path).and_then(|file| mark_as_input(&file));
+                marked.map_err(|error| Error::storage("write", &path, &error))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the artifacts of an ended trial and adds them to its outcome, with a note on unstored
+    /// files. `is_awaited` becomes false when nobody waits for the result any more.
+    pub fn publish(&self, outcome: Outcome, ended: &Ended, is_awaited: &AtomicBool) -> Outcome {
+        let has_succeeded = outcome.ending == Ending::Succeeded;
+        let objects = objects_of(&self.directory, outcome.fence);
+        let mut outcome = outcome;
+        let mut catalog = ended.task.catalog.clone();
+        // Files that the step has named while it ran.
+        outcome.outputs.retain(|output| {
+            let path = OutputKind::FileRequest.name_in(&output.name);
+            catalog.put.extend(path.map(str::to_owned));
+            path.is_none()
+        });
+        let masked = put::mask_notebook(ended);
+        let copy = ended.workspace.as_ref().and_then(|workspace| workspace.copy.as_ref());
+        let step = put::Step {
+            directory: &ended.directory,
+            objects: &objects,
+            has_succeeded,
+            project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
+        };
+        let mut writer = None;
+        let files = masked.and_then(|()| match catalog.put.is_empty() {
+            true => Ok(Vec::new()),
+            false => put::take(writer.insert(self.store()?.writer()?), &catalog, &step),
+        });
+        if objects.exists() {
+            self.remove(&objects);
+        }
+        let added = files.and_then(|mut files| {
+            let kept = if has_succeeded { &[][..] } else { &ended.task.keep };
+            let behind = || unstored::summary(&ended.directory, &files, kept);
+            let mut left = ended.workspace.as_ref().and_then(|_| run_as::impersonate(behind));
+            let mut outcome = outcome.clone();
+            large_values::take(self.store()?, &mut writer, &mut outcome.outputs)?;
+            if let Some(masks) = &ended.masks {
+                files.iter_mut().for_each(|file| mask_path(masks, file));
+                left.iter_mut().for_each(|annotation| mask_value(masks, annotation));
+            }
+            let outcome = add(outcome, &files, left)?;
+            // Commit only now: a blob that no outcome names would outlive its run.
+            if let Some(writer) = writer {
+                let blobs: Vec<Digest> = writer.blobs().collect();
+                writer.commit_durably()?;
+                self.send(&blobs, is_awaited)?;
+            }
+            Ok(outcome)
+        });
+        match added {
+            Ok(outcome) => outcome,
+            // The step's own failure is more informative.
+            Err(_) if !has_succeeded => outcome,
+            Err(error) => Outcome {
+                ending: Ending::Failed(ExitReason::BadOutput),
+                outputs: Vec::new(),
+                last_lines: error_text("cannot hand on files", &error).into(),
+                ..outcome
+            },
+        }
+    }
+
+    /// Uploads blobs to the remote store, if there is one.
+    fn send(&self, blobs: &[Digest], is_awaited: &AtomicBool) -> Result<(), Error> {
+        let Some(remote) = self.remote.as_ref().filter(|_| !blobs.is_empty()) else {
+            return Ok(());
+        };
+        let store = self.store()?;
+        loop {
+            match remote.send(store, blobs) {
+                // The step has done its work, so its files wait like its outcome.
+                Err(error) if is_transient(&error) && is_awaited.load(Ordering::Relaxed) => {
+                    let why = error_text("cannot store files of steps", &error);
+                    warn!("{why}; tries again");
+                    *lock(&self.stuck) = Some(why);
+                    blobs.iter().for_each(|blob| store.touch(*blob));
+                    std::thread::sleep(RESEND_DELAY);
+                }
+                sent => {
+                    *lock(&self.stuck) = None;
+                    return sent;
+                }
+            }
+        }
+    }
+
+    pub fn stuck(&self) -> Option<String> {
+        lock(&self.stuck).clone()
+    }
+
+    pub fn forget(&self, blobs: &[Digest], is_idle: bool) -> Result<bool, Error> {
+        // The copies of projects that no trial has yet may have some of the files, too.
+        lock(&self.projects).clear();
+        self.remove_spares();
+        let store = self.store()?;
+        if is_idle { store.remove(blobs).map(|()| true) } else { store.forget_unused(blobs) }
+    }
+
+    pub fn evict_caches(&self, bytes: u64, is_idle: bool) -> Result<(), Error> {
+        lock(&self.projects).clear();
+        self.remove_spares();
+        self.store()?.evict(bytes, is_idle)
+    }
+
+    /// Whether a project's files are local and unaffected by any removal since.
+    pub(super) fn knows(&self, code: Digest) -> bool {
+        lock(&self.projects).contains_key(&code)
+    }
+
+    /// Forces a project's files to be verified before their next use.
+    pub(super) fn invalidate(&self, code: Digest) {
+        lock(&self.projects).remove(&code);
+    }
+
+    /// A project, and the time at which all of its files were checked.
+    pub(super) fn project(&self, code: Digest) -> Result<(Arc<CodeManifest>, SystemTime), Error> {
+        let project = {
+            let mut projects = lock(&self.projects);
+            if projects.len() >= PROJECTS_KNOWN_MAX && !projects.contains_key(&code) {
+                projects.clear();
+            }
+            projects.entry(code).or_default().clone()
+        };
+        let mut project = lock(&project);
+        if let Some(project) = &*project {
+            return Ok(project.clone());
+        }
+        self.ensure_local([code])?;
+        let store = self.store()?;
+        let (mut bytes, path) = (Vec::new(), store.path(code));
+        let read = store.read(code)?.read_to_end(&mut bytes);
+        read.map_err(|error| Error::storage("read", &path, &error))?;
+        let manifest = Arc::new(CodeManifest::decode(&bytes)?);
+        self.ensure_local(manifest.blobs())?;
+        Ok(project.insert((manifest, SystemTime::now())).clone())
+    }
+
+    /// Fetches blobs that are not here, or damaged: after a power failure the end of a file may be
+    /// missing.
+    pub(super) fn ensure_local(
+        &self,
+        blobs: impl IntoIterator<Item = Digest>,
+    ) -> Result<(), Error> {
+        let store = self.store()?;
+        let Some(remote) = &self.remote else {
+            return blobs.into_iter().try_for_each(|blob| store.read(blob).map(|_| ()));
+        };
+        let missing = blobs.into_iter().filter(|blob| store.read(*blob).is_err());
+        let missing: Vec<Digest> = missing.collect();
+        if missing.is_empty() { Ok(()) } else { remote.fetch(store, &missing) }
+    }
+}
+
+/// Adds the files to the outcome's outputs, and the annotation if it fits.
+fn add(
+    mut outcome: Outcome,
+    files: &[DataFile],
+    annotation: Option<OutputValue>,
+) -> Result<Outcome, Error> {
+    outcome.outputs.extend(files.iter().map(DataFile::to_output));
+    if outcome.bytes() > OUTCOME_BYTES_MAX {
+        return Err(put::too_many(files.len()));
+    }
+    if let Some(annotation) = annotation {
+        outcome.outputs.push(annotation);
+        if outcome.bytes() > OUTCOME_BYTES_MAX {
+            outcome.outputs.pop();
+        }
+    }
+    outcome.outputs.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(outcome)
+}
+
+/// Whether a retry may succeed. The store has accepted the coordinator, so a denial means that
+/// credentials have expired.
+pub fn is_transient(error: &Error) -> bool {
+    matches!(error.code, Code::Unreachable | Code::Busy | Code::Forbidden)
+}
+
+/// Whether a trial could not be prepared because of this host or its connections. Any other problem
+/// is one of the step, such as a file that nobody has put, and would be the same on every worker.
+pub fn is_staging_failure(error: &Error) -> bool {
+    is_transient(error) || matches!(error.code, Code::Storage | Code::Internal)
+}
+
+/// Formats an error for the last lines of a step.
+pub fn error_text(what: &str, error: &Error) -> String {
+    // Lists of failed steps show the last line.
+    let mut text = format!("{what}: {error}");
+    error.details.iter().for_each(|detail| text += &format!("; {detail}"));
+    error.help.iter().for_each(|help| text += &format!("; try: {help}"));
+    text
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic cannot leave the state partially updated.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

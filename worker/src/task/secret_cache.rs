@@ -1,0 +1,207 @@
+//! A cache of secrets from commands and services. They are fetched before a trial starts and stay
+//! in memory for later trials.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsString;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dagmar_common::data::{DataFile, Pattern, is_object};
+use dagmar_common::graph::{SecretSource, Task};
+use dagmar_common::ids::{Digest, RunNo};
+use dagmar_common::lease::Start;
+use dagmar_integrations::secrets::{self, SecretLookup};
+
+use crate::run_as;
+
+/// A secret is fetched again after this time, since it may have been rotated.
+const TTL: Duration = Duration::from_secs(60);
+/// Beyond this number of caches, the least recently used one is dropped.
+const CACHES_MAX: usize = 4_096;
+
+/// The variables that a command for secrets gets: those of steps, and those that steps can name.
+type Variables = [(OsString, OsString)];
+
+/// The secret caches of a worker: one for each distinct workspace content in which commands run.
+#[derive(Debug, Default)]
+pub struct SecretCaches(Mutex<HashMap<SecretCacheKey, (Instant, Arc<SecretCache>)>>);
+
+/// Everything about a trial that a command can see. Variables are the same for all trials of a
+/// worker, and each cache distinguishes sources by all of their settings.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum SecretCacheKey {
+    /// A run without a code snapshot, whose project has no identity.
+    Run(RunNo),
+    /// A copy of a project, and the paths and hashes of the artifacts in it.
+    Workspace { code: Digest, artifacts: Vec<(String, Digest)> },
+}
+
+impl SecretCaches {
+    /// The cache that is valid for this trial.
+    pub fn of(&self, start: &Start) -> Arc<SecretCache> {
+        if !start.task.secrets.all().any(|(source, _)| source.is_asked()) {
+            return Arc::default();
+        }
+        let key = SecretCacheKey::of(start);
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() >= CACHES_MAX
+            && !all.contains_key(&key)
+            && let Some(oldest) = all.values().map(|(used, _)| *used).min()
+        {
+            all.retain(|_, (used, _)| *used > oldest);
+        }
+        let (used, secret_cache) =
+            all.entry(key).or_insert_with(|| (Instant::now(), Arc::default()));
+        *used = Instant::now();
+        secret_cache.clone()
+    }
+}
+
+impl SecretCacheKey {
+    fn of(start: &Start) -> SecretCacheKey {
+        // Checkpoints differ from run to run.
+        let Some(code) = start.code.filter(|_| start.task.keep.is_empty()) else {
+            return SecretCacheKey::Run(start.name.run);
+        };
+        let patterns = start.task.catalog.get.iter().filter_map(|text| Pattern::new(text).ok());
+        let patterns: Vec<Pattern> = patterns.collect();
+        let is_placed = |file: &DataFile| {
+            !is_object(&file.path) && patterns.iter().any(|pattern| pattern.matches(&file.path))
+        };
+        let folder = start.task.surroundings.working_dir.as_deref().unwrap_or_default();
+        let artifacts = start.scope.files().into_values().filter(is_placed);
+        let artifacts = artifacts.map(|file| (format!("{folder}/{}", file.path), file.blob));
+        SecretCacheKey::Workspace { code, artifacts: artifacts.collect() }
+    }
+}
+
+/// The cached secrets of all sources for one project.
+#[derive(Debug, Default)]
+pub struct SecretCache {
+    known: Mutex<HashMap<SecretSource, HashMap<String, CachedSecret>>>,
+}
+
+#[derive(Debug)]
+struct CachedSecret {
+    found: SecretLookup,
+    at: Instant,
+}
+
+impl SecretCache {
+    /// Whether secrets have to be fetched before this task can start.
+    pub fn needs_fetch(&self, task: &Task) -> bool {
+        !self.to_fetch(task).is_empty()
+    }
+
+    /// Fetches the missing or expired secrets of a task that runs in `directory`.
+    pub fn fetch_missing(&self, task: &Task, directory: &Path, variables: &Variables) {
+        // A submitter chose the program, so it never gets the daemon's own variables, not even on
+        // a worker without a task user.
+        let command = |program: &str| {
+            let mut command = run_as::helper(program);
+            command.env_clear().envs(variables.iter().cloned()).current_dir(directory);
+            command
+        };
+        for (source, names) in self.to_fetch(task) {
+            let Some(found) = secrets::fetch(source, &names, command) else { continue };
+            let at = Instant::now();
+            let names = names.into_iter().map(str::to_owned);
+            let cached = names.zip(found).map(|(name, found)| (name, CachedSecret { found, at }));
+            self.lock().entry(source.clone()).or_default().extend(cached);
+        }
+    }
+
+    /// The cached lookup of a secret; None if it was never fetched.
+    pub fn find(&self, source: &SecretSource, name: &str) -> Option<SecretLookup> {
+        Some(self.lock().get(source)?.get(name)?.found.clone())
+    }
+
+    /// The names to fetch from each source. A missing secret is fetched every time, unless it is
+    /// only needed for masking.
+    fn to_fetch<'a>(&self, task: &'a Task) -> BTreeMap<&'a SecretSource, Vec<&'a str>> {
+        let (known, own) = (self.lock(), &task.secrets.names);
+        let mut to_fetch: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+        for (source, name) in task.secrets.all().filter(|(source, _)| source.is_asked()) {
+            let may_miss = *source != task.secrets.source || !own.contains(name);
+            let cached = known.get(source).and_then(|known| known.get(name));
+            let is_fresh = cached.is_some_and(|cached| {
+                cached.at.elapsed() < TTL && (may_miss || cached.found.is_ok())
+            });
+            if !is_fresh {
+                to_fetch.entry(source).or_default().push(name);
+            }
+        }
+        to_fetch
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<SecretSource, HashMap<String, CachedSecret>>> {
+        // A panic cannot leave the state partially updated.
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn task(source: SecretSource, names: &[&str]) -> Task {
+        let mut task = Task::default();
+        task.secrets.names = names.iter().map(|name| (*name).to_owned()).collect();
+        task.secrets.source = source;
+        task
+    }
+
+    #[track_caller]
+    fn check(text: &str, expected: Result<&str, &str>) {
+        let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
+        let source = SecretSource::Command { text: text.to_owned() };
+        let task = task(source.clone(), &["TOKEN"]);
+        assert!(secret_cache.needs_fetch(&task) && secret_cache.find(&source, "TOKEN").is_none());
+        secret_cache.fetch_missing(&task, directory.path(), &[]);
+        match (secret_cache.find(&source, "TOKEN").unwrap(), expected) {
+            (Ok(found), Ok(expected)) => assert_eq!(found, expected.as_bytes()),
+            (Err(found), Err(expected)) => assert!(found.contains(expected), "{found}"),
+            (found, _) => panic!("{found:?}"),
+        }
+        assert_eq!(
+            secret_cache.needs_fetch(&task),
+            expected.is_err(),
+            "only a missing secret is asked again"
+        );
+    }
+
+    #[test]
+    fn a_command_prints_secrets() {
+        check("echo \"of $DAGMAR_SECRET\"", Ok("of TOKEN"));
+        check("echo no key >&2; exit 3", Err("failed with exit 3: no key"));
+        check("true", Err("prints nothing"));
+        check("cat /dev/zero", Err("prints more than 1024 KiB"));
+    }
+
+    #[test]
+    fn a_plugin_is_asked_for_all_secrets_at_once() {
+        let (secret_cache, directory) = (SecretCache::default(), TempDir::new().unwrap());
+        let program = directory.path().join("dagmar-test");
+        let response = r#"{"protocol": 1, "result": {"secrets": {"A": "a b", "B": 7}}}"#;
+        fs::write(&program, format!("#!/bin/sh\necho >>calls\necho '{response}'\n")).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        let source = SecretSource::Plugin("exec:test".parse().unwrap());
+        let variables = [("PATH".into(), directory.path().into())];
+        secret_cache.fetch_missing(
+            &task(source.clone(), &["A", "B", "C"]),
+            directory.path(),
+            &variables,
+        );
+        let found = |name| secret_cache.find(&source, name).unwrap();
+        assert_eq!(found("A"), Ok(b"a b".to_vec()));
+        assert!(found("B").unwrap_err().contains("expected an object of strings"));
+        assert_eq!(found("C"), Err("the plugin `dagmar-test` does not have it".to_owned()));
+        assert_eq!(fs::read_to_string(directory.path().join("calls")).unwrap(), "\n");
+    }
+}

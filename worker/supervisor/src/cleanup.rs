@@ -1,0 +1,197 @@
+//! Cleanup after a task exits: drains its streams, kills its survivors, and reports the exit.
+
+use std::cell::LazyCell;
+use std::collections::HashSet;
+
+use rustix::process::Signal;
+
+use crate::control::TaskEnd;
+use crate::event_loop::Supervisor;
+use crate::fork_servers::reap;
+use crate::limits::{DRAIN_BYTES_MAX, KILL_TIMEOUT_US, KILLED_EVERY_US, SURVIVORS_EVERY_US};
+use crate::procfs::{self, ProcessStat};
+use crate::protocol::{Exit, Exited, Stream};
+use crate::task::{Ended, Process};
+
+impl Supervisor {
+    pub(crate) fn leader_ended(&mut self, slot: u32, now: u64) {
+        let Some(process) = self.process(slot) else { return };
+        process.end(now);
+        self.tasks.set_alarm(slot, None);
+        self.clean_up(slot, now);
+    }
+
+    /// Advances a task whose main process has ended by one step. Called again at each closed pipe
+    /// and each timer until the task is gone.
+    pub(crate) fn clean_up(&mut self, slot: u32, now: u64) {
+        let Some(ended) = self.process(slot).and_then(|process| process.ended()) else { return };
+        if ended.killed.is_none() && !self.await_rest(slot, &ended, now) {
+            return;
+        }
+        let killed = ended.killed.unwrap_or(now);
+        let survivors = self.survivors(slot);
+        for survivor in &survivors {
+            procfs::kill(survivor.pid);
+        }
+        // If the daemon does not read, the rest stays in the pipe.
+        let drained = self.drain(slot, now);
+        let hangs = now >= killed + KILL_TIMEOUT_US;
+        if drained && (survivors.is_empty() || hangs) {
+            self.report_exit(slot, &ended, now);
+        } else {
+            self.tasks.set_alarm(slot, Some(now + KILLED_EVERY_US));
+        }
+    }
+
+    /// Gives the rest of the process group time to end. True once it is killed: when the streams
+    /// are closed and no process is waited for, or when the time is over.
+    fn await_rest(&mut self, slot: u32, ended: &Ended, now: u64) -> bool {
+        self.drain(slot, now);
+        let Some(process) = self.process(slot) else { return false };
+        let until = process.rest_until(ended);
+        let (quiet, stopping) = (process.is_quiet(), process.is_stopping());
+        if now < until && (stopping || !quiet) {
+            let survivors = if stopping { self.survivors(slot) } else { Vec::new() };
+            if !quiet || !survivors.is_empty() {
+                self.terminate_rest(slot, &survivors);
+                self.watch(slot);
+                let next = if stopping { until.min(now + SURVIVORS_EVERY_US) } else { until };
+                self.tasks.set_alarm(slot, Some(next));
+                return false;
+            }
+        }
+        if let Some(process) = self.process(slot) {
+            process.kill_rest(now);
+        }
+        true
+    }
+
+    fn terminate_rest(&mut self, slot: u32, survivors: &[ProcessStat]) {
+        let Some(process) = self.process(slot) else { return };
+        let group = pid_of(process);
+        if process.must_terminate_rest() {
+            let outside = survivors.iter().filter(|survivor| survivor.group != group);
+            for pid in outside.filter_map(|survivor| procfs::to_pid(survivor.pid)) {
+                let _ = rustix::process::kill_process(pid, Signal::TERM);
+            }
+        }
+    }
+
+    /// Reads what is left in the pipes. Returns false if the outgoing buffer is full.
+    fn drain(&mut self, slot: u32, now: u64) -> bool {
+        for stream in [Stream::Stdout, Stream::Stderr] {
+            if self.process(slot).is_none_or(|process| process.pipes[stream as usize].is_closed()) {
+                continue;
+            }
+            if self.outgoing.is_full() {
+                return false;
+            }
+            self.read_pipe(slot, stream, DRAIN_BYTES_MAX, now);
+        }
+        true
+    }
+
+    fn report_exit(&mut self, slot: u32, ended: &Ended, now: u64) {
+        let Some(task) = self.tasks.get(slot) else { return };
+        let Some(process) = &mut task.process else { return };
+        if let Some(guard) = process.guard.take() {
+            guard.release();
+        }
+        // A status is missing only if another thread reaped the process, and none does.
+        let exit = reap(&process.pidfd, process.fork.as_ref());
+        let exit = exit.unwrap_or(Exit::Signal(0));
+        // Released first, so that the next task can start while the exit is reported.
+        self.spawners.release(task.cpu_millis);
+        self.finish(slot, exit, ended.at, now);
+    }
+
+    /// Removes a task whose processes are all gone, and reports its exit.
+    pub(crate) fn finish(&mut self, slot: u32, exit: Exit, at_us: u64, now: u64) {
+        let Some(task) = self.tasks.remove(slot) else { return };
+        let Some(mut process) = task.process else { return };
+        let by = self.flush_by(now);
+        process.output.finish(|event| self.outgoing.push_lazily(event, by));
+        let end = TaskEnd::Exited(Exited {
+            fence: task.fence,
+            exit,
+            cause: process.cause(),
+            took_us: process.took_us(at_us),
+            dropped: process.output.omitted(),
+        });
+        self.report_end_by(end, by);
+        if self.tasks.is_empty() {
+            self.sweep_orphans();
+        }
+    }
+
+    /// Processes that outlive the task's main process: members of its group, and those that left
+    /// the group (setsid) but carry its fence, with all their descendants.
+    fn survivors(&mut self, slot: u32) -> Vec<ProcessStat> {
+        let roots = self.orphan_roots();
+        if roots.is_empty() {
+            return Vec::new();
+        }
+        let Some(task) = self.tasks.get(slot) else { return Vec::new() };
+        let fence = task.fence;
+        let Some(group) = task.process.as_ref().map(pid_of) else { return Vec::new() };
+        let mut found = Vec::new();
+        for root in roots {
+            let whole = self.fence_of(root) == Some(fence);
+            let members = procfs::tree(root).into_iter().filter_map(procfs::stat);
+            found.extend(members.filter(|info| {
+                let own = whole || info.group == group || self.fence_of(info.pid) == Some(fence);
+                own && !info.zombie
+            }));
+        }
+        found
+    }
+
+    /// Kills orphans whose trial has ended; if no task is left, all orphans. An orphan that left
+    /// its group and cleared its environment cannot be attributed while other tasks run.
+    pub(crate) fn sweep_orphans(&mut self) {
+        let roots = self.orphan_roots();
+        if roots.is_empty() {
+            return;
+        }
+        let groups: HashSet<u32> =
+            self.tasks.each().filter_map(|task| task.process.as_ref()).map(pid_of).collect();
+        for root in roots {
+            let members: Vec<ProcessStat> =
+                procfs::tree(root).into_iter().filter_map(procfs::stat).collect();
+            let lives = members.iter().any(|info| groups.contains(&info.group));
+            let ended = match self.fence_of(root) {
+                Some(fence) => self.tasks.slot_of(fence).is_none(),
+                None => self.tasks.is_empty(),
+            };
+            if ended && !lives {
+                members.iter().for_each(|member| procfs::kill(member.pid));
+            }
+        }
+    }
+
+    fn orphan_roots(&mut self) -> Vec<u32> {
+        // Lazy, because there are usually no orphans.
+        let leaders = LazyCell::new(|| {
+            let processes = self.tasks.each().filter_map(|task| task.process.as_ref());
+            let tasks = processes.flat_map(|one| [Some(pid_of(one)), one.guard_pid()]).flatten();
+            tasks.chain(self.spawners.fork_servers().pids()).collect::<HashSet<u32>>()
+        });
+        self.orphans.roots(|pid| leaders.contains(&pid))
+    }
+
+    /// The fence of a process, if it carries the mark of this supervisor: a task may run a
+    /// supervisor itself.
+    fn fence_of(&self, pid: u32) -> Option<u64> {
+        let marks = procfs::marks_of(pid);
+        let ours = marks.supervisor.as_deref() == Some(self.environments.mark());
+        marks.fence.filter(|_| ours)
+    }
+
+    fn process(&mut self, slot: u32) -> Option<&mut Process> {
+        self.tasks.get(slot)?.process.as_mut()
+    }
+}
+
+fn pid_of(process: &Process) -> u32 {
+    process.pid.as_raw_nonzero().get().unsigned_abs()
+}

@@ -1,0 +1,168 @@
+//! The CPUs of this supervisor and the queue of jobs that wait for them, first come, first served.
+//!
+//! A job that does not fit blocks all later ones that need CPUs, so that many small jobs never
+//! starve a big one.
+
+use std::collections::VecDeque;
+
+use crate::limits::SATURATED_ROUNDS;
+use crate::spawn::Job;
+
+pub struct CpuQueue {
+    capacity_millis: u32,
+    used_millis: u64,
+    waiting: VecDeque<Job>,
+    waiting_millis: u64,
+}
+
+impl CpuQueue {
+    pub fn new(capacity_millis: u32) -> Self {
+        CpuQueue { capacity_millis, used_millis: 0, waiting: VecDeque::new(), waiting_millis: 0 }
+    }
+
+    /// Sets the number of CPUs, which may differ between daemons.
+    pub fn resize(&mut self, capacity_millis: u32) {
+        self.capacity_millis = capacity_millis;
+    }
+
+    pub fn wait(&mut self, job: Job) {
+        self.waiting_millis += u64::from(job.cpu_millis);
+        self.waiting.push_back(job);
+    }
+
+    /// Takes the next job that can start, and its CPUs.
+    pub fn next(&mut self) -> Option<Job> {
+        let job = self.remove(self.first_that_fits()?)?;
+        self.used_millis += u64::from(job.cpu_millis);
+        Some(job)
+    }
+
+    pub fn has_next(&self) -> bool {
+        self.first_that_fits().is_some()
+    }
+
+    /// A job that needs more CPUs than there are runs alone: it was granted when the worker offered
+    /// more.
+    fn first_that_fits(&self) -> Option<usize> {
+        let used = self.used_millis + u64::from(self.waiting.front()?.cpu_millis);
+        match self.used_millis == 0 || used <= u64::from(self.capacity_millis) {
+            true => Some(0),
+            false => self.waiting.iter().position(|job| job.cpu_millis == 0),
+        }
+    }
+
+    pub fn release(&mut self, cpu_millis: u32) {
+        self.used_millis -= u64::from(cpu_millis);
+    }
+
+    /// Removes a queued job; false if it has started.
+    pub fn dequeue(&mut self, slot: u32) -> bool {
+        let index = self.waiting.iter().position(|job| job.slot == slot);
+        index.and_then(|index| self.remove(index)).is_some()
+    }
+
+    /// Removes all queued jobs and returns their slots.
+    pub fn dequeue_all(&mut self) -> Vec<u32> {
+        self.waiting_millis = 0;
+        self.waiting.drain(..).map(|job| job.slot).collect()
+    }
+
+    /// Whether the queue is long enough to keep every CPU busy while exits are delayed.
+    pub fn is_saturated(&self) -> bool {
+        let enough = SATURATED_ROUNDS * u64::from(self.capacity_millis);
+        self.waiting_millis > 0 && self.waiting_millis >= enough
+    }
+
+    fn remove(&mut self, index: usize) -> Option<Job> {
+        let job = self.waiting.remove(index)?;
+        self.waiting_millis -= u64::from(job.cpu_millis);
+        Some(job)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::environment::Environments;
+    use crate::packed::{Packed, PackedView};
+
+    /// Two CPUs and a queue of jobs with these needs; slots count from 0.
+    fn with(needs: &[u32]) -> CpuQueue {
+        let mut environments = Environments::default();
+        environments.define(1, None, PackedView::default());
+        let mut cpu_queue = CpuQueue::new(2_000);
+        for (slot, need) in needs.iter().enumerate() {
+            let environment = Arc::clone(environments.get(1).unwrap());
+            let packed = Packed::new;
+            cpu_queue.wait(Job {
+                slot: slot as u32,
+                cpu_millis: *need,
+                exit_wait_us: 0,
+                guarded: None,
+                token: 0,
+                environment,
+                additions: packed(),
+                directory: packed(),
+                words: packed(),
+                kind: None,
+                lock: None,
+            });
+        }
+        cpu_queue
+    }
+
+    #[track_caller]
+    fn check(cpu_queue: &mut CpuQueue, begin: &[u32]) {
+        let spawned: Vec<u32> =
+            std::iter::from_fn(|| cpu_queue.next()).map(|job| job.slot).collect();
+        assert_eq!(spawned, begin);
+    }
+
+    #[test]
+    fn a_job_that_does_not_fit_blocks_all_that_need_cpus() {
+        let mut cpu_queue = with(&[1_000, 500, 1_000, 0, 250, 9_000]);
+        check(&mut cpu_queue, &[0, 1, 3]);
+        cpu_queue.release(500);
+        check(&mut cpu_queue, &[2]);
+        cpu_queue.release(1_000);
+        check(&mut cpu_queue, &[4]);
+        cpu_queue.release(1_000);
+        check(&mut cpu_queue, &[]);
+        cpu_queue.release(250);
+        check(&mut cpu_queue, &[5]);
+        cpu_queue.release(9_000);
+        assert_eq!((cpu_queue.used_millis, cpu_queue.waiting_millis), (0, 0));
+    }
+
+    #[test]
+    fn a_changed_number_of_cpus_applies_to_later_starts() {
+        let mut cpu_queue = with(&[2_000, 9_000, 1_000, 1_000]);
+        check(&mut cpu_queue, &[0]);
+        cpu_queue.resize(1_000);
+        cpu_queue.release(2_000);
+        check(&mut cpu_queue, &[1]);
+        cpu_queue.resize(10_000);
+        check(&mut cpu_queue, &[2]);
+        cpu_queue.release(9_000);
+        check(&mut cpu_queue, &[3]);
+    }
+
+    #[test]
+    fn a_job_taken_back_never_starts_and_blocks_no_other() {
+        let mut cpu_queue = with(&[1_000, 2_000, 1_000, 1_000]);
+        check(&mut cpu_queue, &[0]);
+        assert!(!cpu_queue.is_saturated(), "two rounds wait");
+        cpu_queue.resize(1_000);
+        assert!(cpu_queue.is_saturated(), "four rounds wait");
+        cpu_queue.resize(2_000);
+        assert!(!cpu_queue.dequeue(0), "it has begun");
+        assert!(cpu_queue.dequeue(1));
+        assert!(!cpu_queue.dequeue(1));
+        check(&mut cpu_queue, &[2]);
+        assert_eq!(cpu_queue.dequeue_all(), [3]);
+        cpu_queue.release(1_000);
+        check(&mut cpu_queue, &[]);
+    }
+}

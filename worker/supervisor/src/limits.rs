@@ -1,0 +1,110 @@
+//! Limits of the supervisor. Each constant documents what happens when it is reached.
+
+/// Spawn threads beyond one per CPU, which start tasks while the others wait for exits. Further
+/// jobs wait in the queue.
+pub const SPAWN_THREADS_SPARE: usize = 2;
+
+/// Longest frame of the protocol; a longer one ends the connection.
+pub const FRAME_BYTES_MAX: usize = 8 << 20;
+
+/// Event bytes buffered for a daemon that does not read. Above it no pipe is read, so tasks that
+/// write are blocked and nothing is lost.
+pub const OUTGOING_BYTES_MAX: usize = 4 << 20;
+
+/// Event bytes retained after sending, in case the daemon dies before reading them. This exceeds
+/// the socket buffer, so the daemon has read all older ones.
+pub const UNREAD_BYTES_MAX: usize = 512 << 10;
+
+/// The same when tasks outlive the daemon: more than the socket and the daemon buffer together
+/// before writing to disk. Output beyond it is marked as missing in the log.
+pub const UNSTORED_BYTES_MAX: usize = 2 << 20;
+
+/// Bytes read from one pipe in one turn of the loop, so that a loud task does not starve the
+/// others.
+pub const TURN_BYTES_MAX: usize = 256 << 10;
+
+/// Bytes requested by one read: the capacity of a pipe unless the task enlarged it.
+pub const READ_BYTES: usize = 64 << 10;
+
+/// Bytes still read from one pipe after its task has ended: the largest capacity a pipe can have.
+pub const DRAIN_BYTES_MAX: usize = 1 << 20;
+
+/// Output at the end of a task that is kept after a stream has reached its limit.
+pub const RECENT_BYTES: usize = 1 << 20;
+
+/// How long a spawn thread waits for the process that it started. Most tasks end sooner, so the
+/// loop never wakes for them. A stop request takes effect only after this time.
+pub const EXIT_WAIT_US: u64 = 5_000;
+
+/// Delay of events that are not urgent, such as starts: they travel with the next urgent one.
+pub const LAZY_FLUSH_US: u64 = 10_000;
+
+/// Delay of exits while at least [`SATURATED_ROUNDS`] are queued: the exits of several short tasks
+/// then share one message and wake the daemon once.
+pub const BUSY_FLUSH_US: u64 = 10_000;
+
+/// Queue length, in multiples of the tasks that can run at once, above which exits may be delayed
+/// without leaving a CPU idle. The worker hands over several times as much (`HANDED_AHEAD`).
+pub const SATURATED_ROUNDS: u64 = 3;
+
+/// How long a pipe is still read after the task's main process has ended, so that the `tee` in
+/// `>(tee log)` can finish. Then the rest of the process group is killed.
+pub const LINGER_US: u64 = 250_000;
+
+/// Interval of checks whether the rest of a process group has ended after TERM.
+pub const SURVIVORS_EVERY_US: u64 = 20_000;
+
+/// Interval of checks whether killed processes are gone.
+pub const KILLED_EVERY_US: u64 = 2_000;
+
+/// How long killed processes are waited for. One that is still there hangs in the kernel, and its
+/// trial is reported anyway.
+pub const KILL_TIMEOUT_US: u64 = 5_000_000;
+
+/// Interval of the search for orphans while tasks run.
+pub const ORPHANS_EVERY_US: u64 = 1_000_000;
+
+/// Concurrent fork servers. Tasks that need another one start cold until one exits, which each does
+/// after a minute without tasks.
+pub const FORK_SERVERS_MAX: usize = 4;
+
+/// Fork keys remembered because their server could not fork. Above this number they are forgotten,
+/// and get a new server.
+pub const KINDS_MAX: usize = 64;
+
+/// How long a fork server may take to respond before it is killed. Its forks keep running.
+pub const FORK_SERVER_TIMEOUT_US: u64 = 5_000_000;
+
+/// Time that must be left before the deadline for an exclusive task to be started.
+pub const EXCLUSIVE_LEFT_US: u64 = 1_000_000;
+
+/// Time between TERM and KILL of an exclusive task at its deadline, whatever its own grace: the
+/// deadline leaves 7 s for this, for pauses and for differences between clocks.
+pub const EXCLUSIVE_GRACE_US: u64 = 2_000_000;
+
+/// Interval of a guard's checks whether the processes that it killed are gone.
+pub const GUARD_EVERY_US: u64 = 2_000;
+
+/// How long a guard keeps searching after its last kill, to find a process that was between fork
+/// and exec.
+pub const GUARD_SEARCH_US: u64 = 500_000;
+
+/// How long the supervisor waits at its end for the processes that it killed.
+pub const SHUTDOWN_TIMEOUT_US: u64 = 10_000_000;
+
+/// Ranges of started fences that are remembered. Beyond it the lowest two are merged, and fences
+/// between them count as started.
+pub const FENCE_RANGES_MAX: usize = 65_536;
+
+/// The deadline of exclusive tasks in a local run, where worker and only coordinator share a
+/// process.
+pub const NEVER: u64 = u64::MAX;
+
+/// Longest sleep of the loop.
+pub const TURN_EVERY_US: u64 = 3_600_000_000;
+
+/// How long tasks wait for a fork server's imports before they start cold.
+pub const IMPORTS_AWAITED_US: u64 = 100_000;
+
+/// A fork key that failed gets a new server after this long without a task.
+pub const COLD_FOR_US: u64 = 60_000_000;

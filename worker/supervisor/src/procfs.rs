@@ -1,0 +1,233 @@
+//! Information about processes from /proc: parent, process group, start time, marks.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use rustix::process::{Pid, Signal, WaitOptions};
+
+use crate::environment::{FENCE_NAME, MARK_NAME};
+use crate::packed::PackedView;
+
+/// One process as /proc/PID/stat shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProcessStat {
+    pub pid: u32,
+    pub parent: u32,
+    pub group: u32,
+    pub session: u32,
+    /// Ticks since boot. Pid and start time identify a process uniquely.
+    pub start_ticks: u64,
+    pub zombie: bool,
+}
+
+/// Reads one process; None if it does not exist.
+pub fn stat(pid: u32) -> Option<ProcessStat> {
+    let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    // The process name may contain brackets and blanks; the last bracket ends it.
+    let rest = text.rsplit(|byte| *byte == b')').next()?;
+    let rest = std::str::from_utf8(rest).ok()?;
+    let mut fields = rest.split_ascii_whitespace();
+    let zombie = matches!(fields.next()?, "Z" | "X");
+    let parent = fields.next()?.parse().ok()?;
+    let group = fields.next()?.parse().ok()?;
+    let session = fields.next()?.parse().ok()?;
+    let start_ticks = fields.nth(15)?.parse().ok()?;
+    Some(ProcessStat { pid, parent, group, session, start_ticks, zombie })
+}
+
+/// Whether a blocked signal is pending for a process.
+pub fn is_pending(pid: u32, signal: Signal) -> bool {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    let pending = pending.and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
+    pending.is_some_and(|bits| bits >> (signal.as_raw() - 1) & 1 == 1)
+}
+
+/// Lists every visible process.
+pub fn all_pids() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Mark and fence that a process inherited from its supervisor; None where they are missing or
+/// unreadable.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Marks {
+    pub supervisor: Option<Vec<u8>>,
+    pub fence: Option<u64>,
+}
+
+pub fn marks_of(pid: u32) -> Marks {
+    let Ok(bytes) = fs::read(format!("/proc/{pid}/environ")) else { return Marks::default() };
+    let end = bytes.iter().rposition(|byte| *byte == 0).map_or(0, |last| last + 1);
+    let Some(view) = PackedView::from_bytes(&bytes[..end]) else { return Marks::default() };
+    let fence = view.value_of(FENCE_NAME).and_then(|text| std::str::from_utf8(text).ok());
+    Marks {
+        supervisor: view.value_of(MARK_NAME).map(<[u8]>::to_vec),
+        fence: fence.and_then(|text| text.parse().ok()),
+    }
+}
+
+/// Orphans of tasks, which the kernel reparents to the supervisor because it is a subreaper.
+///
+/// The main thread becomes their parent and starts no process itself, so its list of children holds
+/// orphans only. One system call reads it, and usually it is empty.
+pub struct Orphans {
+    main: u32,
+    list: Option<File>,
+}
+
+impl Orphans {
+    pub fn of_this_process() -> Self {
+        Orphans::of(std::process::id())
+    }
+
+    pub fn of(main: u32) -> Self {
+        // Without CONFIG_PROC_CHILDREN the file does not exist, and all of /proc is searched.
+        let list = File::open(format!("/proc/{main}/task/{main}/children")).ok();
+        Orphans { main, list }
+    }
+
+    /// Whether there are certainly no orphans; those that have ended and are not reaped count too.
+    pub fn are_none(&self) -> bool {
+        let list = self.list.as_ref();
+        list.is_some_and(|list| matches!(list.read_at(&mut [0; 64], 0), Ok(0)))
+    }
+
+    /// Reaps orphans that have ended and returns the others. `leader` recognises processes that
+    /// were started here: forks whose parent has gone, and all if there is no list.
+    pub fn roots(&self, leader: impl Fn(u32) -> bool) -> Vec<u32> {
+        let roots = match &self.list {
+            Some(list) => read_list(list),
+            None => children_by_search(self.main),
+        };
+        let mine = |pid: &u32| !leader(*pid) && !reap(*pid);
+        roots.into_iter().filter(mine).collect()
+    }
+}
+
+/// The process `root` and all its descendants, `root` first.
+pub fn tree(root: u32) -> Vec<u32> {
+    let mut seen = HashSet::from([root]);
+    let mut all = vec![root];
+    let mut next = 0;
+    while let Some(pid) = all.get(next).copied() {
+        next += 1;
+        all.extend(children(pid).into_iter().filter(|child| seen.insert(*child)));
+    }
+    all
+}
+
+/// All descendants of this process, found by searching /proc.
+pub fn descendants() -> Vec<u32> {
+    let mut by_parent: HashMap<u32, Vec<u32>> = HashMap::new();
+    for info in all_pids().filter_map(stat) {
+        by_parent.entry(info.parent).or_default().push(info.pid);
+    }
+    let mut all = by_parent.remove(&std::process::id()).unwrap_or_default();
+    let mut next = 0;
+    while let Some(pid) = all.get(next).copied() {
+        next += 1;
+        all.extend(by_parent.remove(&pid).unwrap_or_default());
+    }
+    all
+}
+
+/// The name of a process that removes a container after the death of its client. It ends by itself
+/// soon after, and nothing here kills it before.
+pub const REAPER_NAME: &str = "dagmar-keeper";
+
+fn is_reaper(pid: u32) -> bool {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let program = |pid: &str| fs::read_link(format!("/proc/{pid}/exe"));
+    // Any process can take the name, but only ours is this program.
+    line.strip_prefix(REAPER_NAME.as_bytes()).is_some_and(|rest| rest.starts_with(b"\0"))
+        && program(&pid.to_string()).is_ok_and(|its| program("self").is_ok_and(|ours| its == ours))
+}
+
+pub fn kill(pid: u32) {
+    if is_reaper(pid) {
+        return;
+    }
+    // An error means that the process is gone already.
+    if let Some(pid) = to_pid(pid) {
+        let _ = rustix::process::kill_process(pid, Signal::KILL);
+    }
+}
+
+pub fn to_pid(pid: u32) -> Option<Pid> {
+    i32::try_from(pid).ok().and_then(Pid::from_raw)
+}
+
+/// Reaps a child that has ended; false if there was none.
+fn reap(pid: u32) -> bool {
+    let ended = rustix::process::waitpid(to_pid(pid), WaitOptions::NOHANG);
+    matches!(ended, Ok(Some(_)))
+}
+
+fn children(pid: u32) -> Vec<u32> {
+    let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
+    let mut all = Vec::new();
+    for thread in threads.flatten() {
+        match File::open(thread.path().join("children")) {
+            Ok(list) => all.extend(read_list(&list)),
+            Err(_) => return children_by_search(pid),
+        }
+    }
+    all
+}
+
+fn children_by_search(parent: u32) -> Vec<u32> {
+    let info = all_pids().filter_map(stat);
+    info.filter(|info| info.parent == parent).map(|info| info.pid).collect()
+}
+
+fn read_list(list: &File) -> Vec<u32> {
+    let mut text = Vec::new();
+    let mut piece = [0; 4096];
+    while let Ok(length @ 1..) = list.read_at(&mut piece, text.len() as u64) {
+        text.extend_from_slice(&piece[..length]);
+        if length < 1024 {
+            break;
+        }
+    }
+    let words = text.split(|byte| *byte == b' ').filter_map(|word| std::str::from_utf8(word).ok());
+    words.filter_map(|word| word.parse().ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::{Command, Stdio};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_child_is_shown_with_its_parent_group_and_marks() {
+        let mut child = Command::new("sleep")
+            .arg("100")
+            .env(MARK_NAME, "here")
+            .env(FENCE_NAME, "42")
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap();
+        let info = stat(child.id()).unwrap();
+        assert_eq!(info.parent, std::process::id());
+        assert!(!info.zombie);
+        assert_eq!(stat(child.id()), Some(info), "its start does not change");
+        assert!(descendants().contains(&child.id()));
+        assert!(tree(std::process::id()).contains(&child.id()));
+        let marks = Marks { supervisor: Some(b"here".to_vec()), fence: Some(42) };
+        // The kernel shows the new environment a moment after the exec.
+        let info = (0..1_000).any(|_| {
+            std::thread::sleep(Duration::from_millis(1));
+            marks_of(child.id()) == marks
+        });
+        assert!(info, "{:?}", marks_of(child.id()));
+        kill(child.id());
+        child.wait().unwrap();
+        assert_eq!(stat(child.id()), None);
+        assert_eq!(marks_of(child.id()), Marks::default());
+    }
+}

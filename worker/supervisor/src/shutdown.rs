@@ -1,0 +1,51 @@
+//! Shutdown of the supervisor: kills every process that it started, and all their descendants.
+
+use std::time::Duration;
+
+use rustix::process::WaitOptions;
+
+use crate::clock;
+use crate::event_loop::Supervisor;
+use crate::limits::{KILLED_EVERY_US, SHUTDOWN_TIMEOUT_US};
+use crate::procfs;
+
+/// Queued jobs never start. Those that are being started are found when everything is killed.
+pub fn cancel_queued(supervisor: &mut Supervisor) {
+    for slot in supervisor.spawners.dequeue_all() {
+        supervisor.tasks.remove(slot);
+    }
+}
+
+/// Kills all descendants, repeatedly: children of a process that forks meanwhile are reparented to
+/// the supervisor, so that the next round finds them.
+pub fn kill_everything(supervisor: &mut Supervisor) {
+    let give_up_at = clock::boot_us() + SHUTDOWN_TIMEOUT_US;
+    supervisor.closing = true;
+    for task in supervisor.tasks.each() {
+        if let Some(process) = &task.process {
+            // Process groups first: a fork cannot escape a signal to its group.
+            process.signal(rustix::process::Signal::KILL);
+        }
+    }
+    supervisor.spawners.fork_servers().end();
+    loop {
+        supervisor.collect_spawned(clock::boot_us());
+        // Checked first, so that a shutdown with nothing left costs no search of /proc.
+        if (is_childless() && !supervisor.spawners.is_busy()) || clock::boot_us() >= give_up_at {
+            return;
+        }
+        procfs::descendants().into_iter().for_each(procfs::kill);
+        std::thread::sleep(Duration::from_micros(KILLED_EVERY_US));
+    }
+}
+
+/// Reaps every child that has ended.
+fn is_childless() -> bool {
+    loop {
+        match rustix::process::wait(WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            Ok(None) => return false,
+            Err(_) => return true,
+        }
+    }
+}
