@@ -113,9 +113,10 @@ impl WorkerDriver {
             Processes::adopt_or_start(&config, cpu_millis, stages.as_ref(), listener)?;
         let mut agent = Agent::new(identity);
         let (left, adopted) = (processes.take_leftovers(), processes.take_adopted());
-        let crashed = match processes.follows_crash() {
-            true => left.iter().filter_map(crashed).collect(),
-            false => BTreeMap::new(),
+        let crashed = if processes.follows_crash() {
+            left.iter().filter_map(crashed).collect()
+        } else {
+            BTreeMap::new()
         };
         agent.remember(left.into_iter().map(|(fence, open)| {
             let adopted = adopted.get(&fence).copied();

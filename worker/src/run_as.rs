@@ -2,8 +2,8 @@
 //!
 //! A daemon that runs as root [installs](RunAs::install) one task user for the whole process, so
 //! that no caller has to pass it along or can forget to. [`command`] starts programs as that user
-//! (`clippy.toml` forbids other ways), and [`impersonate`] and [`crate::regular`] access files with its
-//! privileges. Without a task user, all of them use the privileges of this process.
+//! (`clippy.toml` forbids other ways), and [`impersonate`] and [`crate::regular`] access files with
+//! its privileges. Without a task user, all of them use the privileges of this process.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;

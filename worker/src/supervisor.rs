@@ -136,8 +136,8 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Sends the first requests. A supervisor that is already gone is not an error: the listener hears
-    /// of its end.
+    /// Sends the first requests. A supervisor that is already gone is not an error: the listener
+    /// hears of its end.
     pub fn greet(&self, batch: &RequestBatch) -> io::Result<()> {
         match self.send(batch) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),

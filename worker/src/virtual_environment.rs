@@ -233,9 +233,10 @@ impl VirtualEnvironment {
     fn installer(&self, has_uv: bool) -> Command {
         let python = self.interpreter();
         let mut pip = run_as::command(if has_uv { Path::new("uv") } else { &python });
-        match has_uv {
-            true => pip.args(["pip", "install", "--python"]).arg(&python),
-            false => pip.args(["-m", "pip", "install", "--disable-pip-version-check"]),
+        if has_uv {
+            pip.args(["pip", "install", "--python"]).arg(&python)
+        } else {
+            pip.args(["-m", "pip", "install", "--disable-pip-version-check"])
         };
         pip.current_dir(&self.project);
         pip

@@ -54,11 +54,13 @@ impl Admission {
     pub fn next(&mut self, may: impl Fn(&Start) -> bool) -> Option<Start> {
         let fits = |start: &Start| {
             let need = self.need(start.task.resources.cpu_millis);
-            let rounds = match start.task.care.is_none() {
-                false => 1,
+            let rounds = if !start.task.care.is_none() {
+                1
+            } else if start.code.is_some() || !start.task.catalog.is_empty() {
                 // One workspace is made while another trial runs; more would only take space.
-                true if start.code.is_some() || !start.task.catalog.is_empty() => 2,
-                true => 1 + HANDED_AHEAD,
+                2
+            } else {
+                1 + HANDED_AHEAD
             };
             let limit = u64::from(self.capacity_millis) * u64::from(rounds);
             need == 0 || self.dispatched_millis + need <= limit

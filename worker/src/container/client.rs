@@ -89,12 +89,15 @@ pub async fn run(spec: &ContainerSpec, words: Vec<String>) -> Result<u8, String>
     reaper.release();
     let digest = images::digests(image).into_iter().next().unwrap_or(id);
     outputs::add(Path::new(&variable(OUTPUT)), &code::output(code::IMAGE, &digest))
-        .and_then(|()| match was_oom_killed {
-            true => outputs::add(
-                Path::new(&variable(OUTPUT)),
-                &code::output(code::OUT_OF_MEMORY, "killed"),
-            ),
-            false => Ok(()),
+        .and_then(|()| {
+            if was_oom_killed {
+                outputs::add(
+                    Path::new(&variable(OUTPUT)),
+                    &code::output(code::OUT_OF_MEMORY, "killed"),
+                )
+            } else {
+                Ok(())
+            }
         })
         .map_err(|error| format!("cannot note its image: {error}"))?;
     Ok(u8::try_from(code).unwrap_or(u8::MAX))
@@ -156,9 +159,12 @@ fn mounts(spec: &ContainerSpec) -> std::io::Result<Vec<Mount>> {
     };
     let mut mounts = vec![bind(&spec.project, false), bind(&spec.library, true)];
     mounts.extend(spec.tools.iter().map(|tools| bind(tools, true)));
-    mounts.extend(spec.hidden.iter().map(|path| match path.is_dir() {
-        true => Mount { typ: Some(MountType::TMPFS), source: None, ..bind(path, false) },
-        false => Mount { source: Some("/dev/null".to_owned()), ..bind(path, true) },
+    mounts.extend(spec.hidden.iter().map(|path| {
+        if path.is_dir() {
+            Mount { typ: Some(MountType::TMPFS), source: None, ..bind(path, false) }
+        } else {
+            Mount { source: Some("/dev/null".to_owned()), ..bind(path, true) }
+        }
     }));
     let read = INPUT_FILES.iter().filter_map(env::var_os).map(PathBuf::from);
     mounts.extend(read.map(|path| bind(&path, true)));

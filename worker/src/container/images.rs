@@ -30,10 +30,11 @@ pub(super) fn digests(image: ImageInspect) -> Vec<String> {
 /// The image of the earlier run if it is still available, else the one that the step names.
 pub(super) async fn choose(engine: &Engine, spec: &ContainerSpec) -> Result<ImageInspect, String> {
     if let Some(earlier) = &spec.earlier_image {
-        let found = match earlier.contains('@') {
-            true => engine.image(earlier).await.ok(),
+        let found = if earlier.contains('@') {
+            engine.image(earlier).await.ok()
+        } else {
             // The image was never pushed to a registry.
-            false => engine.local_image(earlier).await,
+            engine.local_image(earlier).await
         };
         match found {
             Some(image) => return Ok(image),

@@ -69,15 +69,16 @@ impl ClusterStore {
                 return Ok(known.store.clone());
             }
         }
-        let store = match named.url.is_empty() {
-            true => None,
-            false => match open(&named).await {
+        let store = if named.url.is_empty() {
+            None
+        } else {
+            match open(&named).await {
                 Ok(store) => Some(store),
                 Err(error) => {
                     warn_fallback(&error);
                     None
                 }
-            },
+            }
         };
         let failed_at = (!named.url.is_empty() && store.is_none()).then(Instant::now);
         *lock(&self.known) = CachedStore { named, store: store.clone(), failed_at };

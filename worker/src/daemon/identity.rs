@@ -49,9 +49,10 @@ pub fn next_incarnation(
 fn records_epoch(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     let (path, lock) = (data.join(EPOCH_FILE), lock.metadata()?);
     let of = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
-    let noted = match data.join(records::FILE).exists() {
-        true => fs::read_to_string(&path).unwrap_or_default(),
-        false => String::new(),
+    let noted = if data.join(records::FILE).exists() {
+        fs::read_to_string(&path).unwrap_or_default()
+    } else {
+        String::new()
     };
     let before = noted.strip_prefix(&of).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
     if let Some(epoch) = before {

@@ -25,7 +25,8 @@ pub(super) struct CommandLine {
 /// Runs a command on the terminal `$0`.
 const REDIRECT: &str = r#"exec "$@" <"$0" >"$0" 2>&1"#;
 
-/// Writes a command and its environment to the directory `$0`, and waits until it is no longer needed.
+/// Writes a command and its environment to the directory `$0`, and waits until it is no longer
+/// needed.
 const HAND_OVER: &str = r#"
 cd -P . && printf '%s\0' "$@" >"$0/words" && pwd >"$0/directory" &&
 env -0 >"$0/unfinished" && mv "$0/unfinished" "$0/environment" || exit

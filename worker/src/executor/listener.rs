@@ -171,17 +171,17 @@ impl Listener {
             last_lines: with_complaint(&finished, &complaint).into(),
         };
         let publishes = running.publishes || outputs::need_catalog(&outcome.outputs);
-        self.reports.push(match publishes && ending != Ending::Cancelled {
-            false => Report::Finished(outcome),
-            true => {
-                let (task, directory) = running.place;
-                let (output, workspace) = (running.output, running.workspace);
-                let masks = running.masks.map(Box::new);
-                let ended = Ended { task, directory, output, workspace, masks };
-                self.shared.trials().ended.insert(fence, ended);
-                Report::Ended(outcome)
-            }
-        });
+        let report = if publishes && ending != Ending::Cancelled {
+            let (task, directory) = running.place;
+            let (output, workspace) = (running.output, running.workspace);
+            let masks = running.masks.map(Box::new);
+            let ended = Ended { task, directory, output, workspace, masks };
+            self.shared.trials().ended.insert(fence, ended);
+            Report::Ended(outcome)
+        } else {
+            Report::Finished(outcome)
+        };
+        self.reports.push(report);
     }
 
     fn could_not_start(&mut self, fence: Fence, step: StartStep, errno: i32) {

@@ -18,7 +18,8 @@ pub struct OomKills {
     seen: Mutex<Counts>,
 }
 
-/// Two counts, of which the older one is at least [`ATTRIBUTION_WINDOW`] old, except at the beginning.
+/// Two counts, of which the older one is at least [`ATTRIBUTION_WINDOW`] old, except at the
+/// beginning.
 struct Counts {
     older: u64,
     recent: u64,

@@ -77,8 +77,8 @@ pub fn sweep(root: &Path) -> io::Result<usize> {
 }
 
 impl Processes {
-    /// Kills the processes of an earlier daemon and starts a supervisor, which never runs trials
-    /// of more than `cpu_millis` at once. `report` is called with batches of reports, on a thread of
+    /// Kills the processes of an earlier daemon and starts a supervisor, which never runs trials of
+    /// more than `cpu_millis` at once. `report` is called with batches of reports, on a thread of
     /// its own.
     pub fn start(
         config: &Config,

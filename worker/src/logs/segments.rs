@@ -190,8 +190,8 @@ impl Segments {
         inner.lost.clone().or_else(|| inner.fault.clone())
     }
 
-    /// Reads about `max_bytes` bytes of a running attempt's output, from position `from` on. None if the
-    /// attempt does not run; its outcome then names the place of its output.
+    /// Reads about `max_bytes` bytes of a running attempt's output, from position `from` on. None
+    /// if the attempt does not run; its outcome then names the place of its output.
     pub fn read_live(
         &self,
         fence: Fence,

@@ -223,19 +223,16 @@ impl Stages {
 
     /// Whether something has to happen before the process starts.
     pub fn needs_preparation(&self, start: &Start) -> bool {
-        let has_files = match self.workspaces.is_in_place(start) {
-            true => {
-                let get = &start.task.catalog.get;
-                // Every function may get objects, and most runs have none.
-                let has_objects = || start.scope.files().keys().any(|path| data::is_object(path));
-                !start.task.catalog.asked.is_empty()
-                    || !get.iter().all(|pattern| data::is_object(pattern))
-                    || !get.is_empty() && has_objects()
-            }
-            false => {
-                let has_python = start.task.surroundings.python.is_some();
-                start.code.is_some() || !start.task.catalog.is_empty() || has_python
-            }
+        let has_files = if self.workspaces.is_in_place(start) {
+            let get = &start.task.catalog.get;
+            // Every function may get objects, and most runs have none.
+            let has_objects = || start.scope.files().keys().any(|path| data::is_object(path));
+            !start.task.catalog.asked.is_empty()
+                || !get.iter().all(|pattern| data::is_object(pattern))
+                || !get.is_empty() && has_objects()
+        } else {
+            let has_python = start.task.surroundings.python.is_some();
+            start.code.is_some() || !start.task.catalog.is_empty() || has_python
         };
         start.task.cache
             || has_files

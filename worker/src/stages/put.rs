@@ -57,13 +57,12 @@ pub fn take(
     let mut found = BTreeMap::new();
     for text in &catalog.put {
         let mut is_required = is_required;
-        let directory = match is_object(text) {
-            false => directory,
-            true => {
-                let made = fs::create_dir_all(objects);
-                made.map_err(|error| Error::storage("make", objects, &error))?;
-                objects
-            }
+        let directory = if is_object(text) {
+            let made = fs::create_dir_all(objects);
+            made.map_err(|error| Error::storage("make", objects, &error))?;
+            objects
+        } else {
+            directory
         };
         let links = objects.join(LINKS);
         if run_as::impersonate(|| links.exists()) {
@@ -92,9 +91,10 @@ pub fn take(
         let source = regular::open(&location).map_err(fault)?;
         let metadata = source.metadata().map_err(fault)?;
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
-        let (blob, size) = match is_hash_only {
-            true => (hash(source).map_err(fault)?, metadata.len()),
-            false => writer.add_open_file(source, &location)?,
+        let (blob, size) = if is_hash_only {
+            (hash(source).map_err(fault)?, metadata.len())
+        } else {
+            writer.add_open_file(source, &location)?
         };
         let is_program = metadata.permissions().mode() & 0o100 != 0;
         let is_stored = !is_hash_only;

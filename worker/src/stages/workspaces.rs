@@ -291,9 +291,12 @@ impl Workspaces {
             project: copy.map(|copy| (&*copy.path, &*copy.manifest)),
         };
         let mut writer = None;
-        let files = masked.and_then(|()| match catalog.put.is_empty() {
-            true => Ok(Vec::new()),
-            false => put::take(writer.insert(self.store()?.writer()?), &catalog, &step),
+        let files = masked.and_then(|()| {
+            if catalog.put.is_empty() {
+                Ok(Vec::new())
+            } else {
+                put::take(writer.insert(self.store()?.writer()?), &catalog, &step)
+            }
         });
         if objects.exists() {
             self.remove(&objects);

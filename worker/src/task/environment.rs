@@ -159,8 +159,8 @@ impl Environments {
     }
 
     /// Prepares the environment of a trial with the variables `found` for it, such as secrets, and
-    /// creates its exports file if `collects_exports` is set. Adds to `batch` what the supervisor does
-    /// not have yet. Call [`release`](Self::release) once for each success.
+    /// creates its exports file if `collects_exports` is set. Adds to `batch` what the supervisor
+    /// does not have yet. Call [`release`](Self::release) once for each success.
     pub fn prepare(
         &mut self,
         start: &Start,

@@ -63,12 +63,11 @@ pub fn prepared<'a>(script: &'a str, returns: &[Return]) -> (Cow<'a, str>, bool)
     }
     let declared: Vec<&str> =
         returns.iter().map(|one| &*one.name).filter(|name| is_variable_name(name)).collect();
-    let preamble = match declared.is_empty() {
-        true => Cow::Borrowed(PREAMBLE),
-        false => {
-            let exporting = format!("{{ \\export {};\\export -p;}}", declared.join(" "));
-            Cow::Owned(PREAMBLE.replacen(r"{ \export -p;}", &exporting, 1))
-        }
+    let preamble = if declared.is_empty() {
+        Cow::Borrowed(PREAMBLE)
+    } else {
+        let exporting = format!("{{ \\export {};\\export -p;}}", declared.join(" "));
+        Cow::Owned(PREAMBLE.replacen(r"{ \export -p;}", &exporting, 1))
     };
     let begins = script.len() - script.trim_start_matches([' ', '\t', '\n']).len();
     let (blank, text) = script.split_at(begins);

@@ -59,9 +59,10 @@ pub fn collect(
     all.extend(lines.into_iter().map(|output| (output.name.to_string(), output)));
     let all: Vec<OutputValue> = all.into_values().collect();
     let size: usize = all.iter().map(|one| one.name.len() + one.value.spelled().len()).sum();
-    match size > VALUES_BYTES_MAX {
-        true => Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX)),
-        false => Ok(all),
+    if size > VALUES_BYTES_MAX {
+        Err(too_large(OutputLocation::All, "hold more", VALUES_BYTES_MAX))
+    } else {
+        Ok(all)
     }
 }
 
@@ -97,9 +98,10 @@ fn read(
     if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
         return Err(whole(format!("cannot be read: {error}")));
     }
-    match bytes.len() > max_bytes {
-        true => Err(too_large(place, "holds more", max_bytes)),
-        false => Ok(Some(bytes)),
+    if bytes.len() > max_bytes {
+        Err(too_large(place, "holds more", max_bytes))
+    } else {
+        Ok(Some(bytes))
     }
 }
 

@@ -91,8 +91,8 @@ pub fn items_text(scope: &Scope, maps: &[MapNames]) -> Option<String> {
 }
 
 /// Adds the prefixed and plain variables of parameters, sorted by name, and deducts their size from
-/// `budget`. An oversized parameter gets no variable at all, only its entry in the file, so that its
-/// forms never disagree. Returns false if the budget ran out.
+/// `budget`. An oversized parameter gets no variable at all, only its entry in the file, so that
+/// its forms never disagree. Returns false if the budget ran out.
 pub fn add_variables(values: &Parameters, budget: &mut usize, entries: &mut Packed) -> bool {
     let mut fit = true;
     for (name, value) in values {

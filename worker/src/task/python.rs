@@ -1,7 +1,7 @@
 //! Command lines for Python steps, and the choice of their interpreter.
 //!
-//! The worker embeds the Python SDK and writes it to its own directory, so that users do not have to
-//! install it.
+//! The worker embeds the Python SDK and writes it to its own directory, so that users do not have
+//! to install it.
 
 use std::ffi::OsString;
 use std::fs;

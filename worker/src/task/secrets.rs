@@ -242,7 +242,8 @@ impl<'a> Source<'a> {
                 values.as_ref()?.get(name)?.clone().ok().map(String::into_bytes)
             }
             Source::Files(folder) => {
-                // The operator has chosen this directory, so it is read with the daemon's privileges.
+                // The operator has chosen this directory, so it is read with the daemon's
+                // privileges.
                 let file = dagmar_storage::regular::open(&folder.join(name)).ok()?;
                 dagmar_storage::regular::read(file, OUTPUT_BYTES_MAX).ok().map(without_line_end)
             }

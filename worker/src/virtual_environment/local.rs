@@ -67,11 +67,15 @@ fn sources(folder: &Path, is_in_package: bool) -> io::Result<String> {
             continue;
         }
         let is_code = name.rsplit_once('.').is_some_and(|(_, ending)| CODE.contains(&ending));
-        let found = match entry.file_type()?.is_dir() {
-            true if is_ignored_dir(&path) || path.join("pyvenv.cfg").exists() => continue,
-            true => sources(&path, is_in_package)?,
-            false if (is_in_package || is_code) && path.is_file() => content(&path)?,
-            false => continue,
+        let found = if entry.file_type()?.is_dir() {
+            if is_ignored_dir(&path) || path.join("pyvenv.cfg").exists() {
+                continue;
+            }
+            sources(&path, is_in_package)?
+        } else if (is_in_package || is_code) && path.is_file() {
+            content(&path)?
+        } else {
+            continue;
         };
         text.extend(found.lines().map(|line| format!("/{name}{line}\n")));
     }

@@ -45,9 +45,10 @@ impl CpuQueue {
     /// more.
     fn first_that_fits(&self) -> Option<usize> {
         let used = self.used_millis + u64::from(self.waiting.front()?.cpu_millis);
-        match self.used_millis == 0 || used <= u64::from(self.capacity_millis) {
-            true => Some(0),
-            false => self.waiting.iter().position(|job| job.cpu_millis == 0),
+        if self.used_millis == 0 || used <= u64::from(self.capacity_millis) {
+            Some(0)
+        } else {
+            self.waiting.iter().position(|job| job.cpu_millis == 0)
         }
     }
 

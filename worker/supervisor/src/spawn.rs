@@ -193,9 +193,10 @@ impl SpawnContext {
 }
 
 fn spawn_error(directory: &CStr, errno: i32) -> NotStarted {
-    let step = match Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
-        true => StartStep::Program,
-        false => StartStep::Directory,
+    let step = if Path::new(OsStr::from_bytes(directory.to_bytes())).is_dir() {
+        StartStep::Program
+    } else {
+        StartStep::Directory
     };
     NotStarted { step, errno }
 }

@@ -1,5 +1,5 @@
-//! Tests of a supervisor that outlives its daemon: tasks keep running and are found again, exclusive ones
-//! end at their deadline.
+//! Tests of a supervisor that outlives its daemon: tasks keep running and are found again,
+//! exclusive ones end at their deadline.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

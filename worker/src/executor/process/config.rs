@@ -32,8 +32,8 @@ pub struct Config {
     pub program: PathBuf,
     /// The time between TERM and KILL.
     pub grace: Span,
-    /// Whether tasks keep running when this process ends. Tasks of a local run end with it; exclusive
-    /// ones then need no deadline, because their coordinator ends too.
+    /// Whether tasks keep running when this process ends. Tasks of a local run end with it;
+    /// exclusive ones then need no deadline, because their coordinator ends too.
     pub on_disconnect: OnDisconnect,
     /// The directory of mutexes that several workers share. None: the coordinator alone decides who
     /// holds one.
@@ -45,8 +45,8 @@ pub struct Config {
     pub texts: large::Read,
     /// Secrets fetched from commands and services.
     pub secret_caches: Arc<SecretCaches>,
-    /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the task
-    /// writes its environment there instead of running, and waits for a file `end`.
+    /// The terminal that tasks read and write instead of pipes, for debuggers. A directory: the
+    /// task writes its environment there instead of running, and waits for a file `end`.
     pub terminal: Option<PathBuf>,
 }
 
@@ -98,8 +98,8 @@ impl Config {
         self.environment.iter().chain(&self.secrets).cloned().collect()
     }
 
-    /// Whether tasks keep running when this process ends. Their supervisor then keeps each end until it is
-    /// acknowledged.
+    /// Whether tasks keep running when this process ends. Their supervisor then keeps each end
+    /// until it is acknowledged.
     pub(super) fn outlives(&self) -> bool {
         matches!(self.on_disconnect, OnDisconnect::Keep { .. })
     }
