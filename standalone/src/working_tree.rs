@@ -17,7 +17,7 @@ use dagmar_runs::images::ImagesByName;
 use dagmar_storage::{BlobStore, InputFingerprints};
 use dagmar_worker::container::local_image_digests;
 use dagmar_worker::path_locks::{Blocker, lock_files};
-use dagmar_worker::stages::place;
+use dagmar_worker::stages::copy_into;
 
 use crate::{Directory, artifacts, forecast, sent, sources};
 
@@ -68,7 +68,7 @@ impl WorkingTree for Directory {
         let _lock = lock_files(&directories, run, paths, |Blocker { step, pattern }| {
             self.notices.info(format!("{run}  waits for {step}, which holds `{pattern}`"));
         })?;
-        files.iter().try_for_each(|(file, directory)| place(&store, file, directory))
+        files.iter().try_for_each(|(file, directory)| copy_into(&store, file, directory))
     }
 
     fn check_live_retry(&self, run_log: RunLog, selection: &RetrySelection) -> Result<(), Error> {

@@ -14,8 +14,8 @@
 //! * `daemon/cluster_store.rs`: the network thread for transfers between the stages and the store
 //! * `daemon/logs.rs`: a task for each coordinator, which uploads output to it
 //! * `daemon/removals.rs`: one that redacts the output of removed runs
-//! * `daemon/lease_stream.rs`: the network threads of a daemon, and its tasks: signals, the connection, the
-//!   upload of output
+//! * `daemon/lease_stream.rs`: the network threads of a daemon, and its tasks: signals, the
+//!   connection, the upload of output
 
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::disallowed_methods))]
 

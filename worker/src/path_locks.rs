@@ -229,9 +229,9 @@ impl Request {
         directories: &LockDirectories,
         worker: Option<&Path>,
     ) -> Result<Attempt, Error> {
-        let fault = |error| Error::storage("lock paths in", &directories.claims, &error);
-        let registry = Registry::lock(&directories.claims).map_err(fault)?;
-        let claims = registry.claims().map_err(fault)?;
+        let to_error = |error| Error::storage("lock paths in", &directories.claims, &error);
+        let registry = Registry::lock(&directories.claims).map_err(to_error)?;
+        let claims = registry.claims().map_err(to_error)?;
         let mutex_holder = &|name: &str| mutexes::holder(&directories.mutexes, name);
         let blocker = match (ClaimTable { claims: &claims, mutex_holder }).decide(&self.claim) {
             Decision::Wait(blocker) => Some(blocker),
@@ -239,7 +239,7 @@ impl Request {
             Decision::Grant => {
                 self.published = None;
                 let granted = Claim { is_granted: true, ..self.claim.clone() };
-                return registry.add(&granted, worker).map(Attempt::Granted).map_err(fault);
+                return registry.add(&granted, worker).map(Attempt::Granted).map_err(to_error);
             }
             Decision::Deadlock(holder) => {
                 // Under the guard, so that no other step of the cycle fails, too.
@@ -248,7 +248,7 @@ impl Request {
             }
         };
         if self.published.is_none() {
-            self.published = Some(registry.add(&self.claim, None).map_err(fault)?);
+            self.published = Some(registry.add(&self.claim, None).map_err(to_error)?);
         }
         Ok(Attempt::Waiting(blocker))
     }

@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_given_without_following_links() {
+    fn chown_does_not_follow_links() {
         let directory = tempfile::TempDir::new().unwrap();
         let path = |name: &str| directory.path().join(name);
         fs::create_dir_all(path("given/inner")).unwrap();

@@ -220,7 +220,7 @@ impl VirtualEnvironment {
             pip.args(["--no-deps", "--force-reinstall"]).env("DIST_EXTRA_CONFIG", settings);
             run("its packages", pip.arg(package))?;
         }
-        // uv brings no pip, and steps would find the one of another Python.
+        // uv installs no pip, and steps would find the one of another Python.
         for pip in ["bin/pip", "bin/pip3"].map(|name| self.place.join(name)) {
             if has_uv && !pip.exists() {
                 fs::write(&pip, "#!/bin/sh\nexec uv pip \"$@\"\n").map_err(cannot)?;
@@ -242,7 +242,7 @@ impl VirtualEnvironment {
         pip
     }
 
-    /// Lists the installed packages with their versions, which a name alone does not tell.
+    /// Lists the installed packages with their versions, which the requirements may leave open.
     fn record_packages(&self, python: &Path) -> io::Result<()> {
         let list = "import platform; from importlib.metadata import distributions\n\
                     print('python', platform.python_version())\n\

@@ -19,7 +19,7 @@ pub(crate) struct Stream {
     /// The time of the last acknowledgement from the leader.
     last_heard: BootTime,
     next_heartbeat: BootTime,
-    /// The XOR of the hashes of all fences that were reported as begun and not as ended.
+    /// The XOR of the hashes of all fences that were reported as started and not as ended.
     begun_sum: u64,
     /// Unacknowledged heartbeats: number and time of sending.
     heartbeats: VecDeque<(u64, BootTime)>,
@@ -83,7 +83,7 @@ impl Stream {
         out.push(AgentOutput::Send { stream: self.number, message });
     }
 
-    /// Adds a fence to the sum of begun trials, or removes it.
+    /// Adds a fence to the sum of started trials, or removes it.
     pub fn toggle_begun(&mut self, fence: Fence) {
         self.begun_sum ^= fence.hash();
     }

@@ -41,7 +41,7 @@ pub fn shell(words: &[String], tools: &Path) -> Option<(Vec<String>, Vec<String>
     Some((spec.words().into_iter().chain(inside).collect(), command.to_vec()))
 }
 
-/// Runs the client of a container, or its keeper.
+/// Runs the client of a container, or its reaper.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let Some(first) = arguments.next().and_then(|text| text.into_string().ok()) else {
         return ExitCode::from(2);

@@ -13,7 +13,7 @@ use super::ARGUMENT;
 use super::engine::Engine;
 use crate::run_as;
 
-/// The second argument of a keeper; the name of the container follows.
+/// The second argument of a reaper; the name of the container follows.
 pub const REAPER_ARGUMENT: &str = "keep";
 
 pub struct Reaper(Child);

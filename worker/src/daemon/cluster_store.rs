@@ -160,8 +160,8 @@ impl Remote for ClusterStore {
         let request =
             v1::KeepProgressRequest { key, fence: fence.0, digest, run_id: run.to_owned() };
         self.runtime.block_on(async {
-            let noted = self.service().await?.keep_progress(request).await;
-            noted.map(|_| ()).map_err(|status| from_status(&status))
+            let response = self.service().await?.keep_progress(request).await;
+            response.map(|_| ()).map_err(|status| from_status(&status))
         })
     }
 
@@ -177,8 +177,8 @@ impl Remote for ClusterStore {
     fn put_cache_entry(&self, name: &str, note: Vec<u8>) -> Result<(), Error> {
         let request = v1::KeepResultRequest { name: name.to_owned(), note };
         self.runtime.block_on(async {
-            let kept = self.service().await?.keep_result(request).await;
-            kept.map(|_| ()).map_err(|status| from_status(&status))
+            let response = self.service().await?.keep_result(request).await;
+            response.map(|_| ()).map_err(|status| from_status(&status))
         })
     }
 
@@ -217,21 +217,21 @@ async fn send(mut service: Service, store: &BlobStore, blobs: &[Digest]) -> Resu
         file.map(|file| (*blob, file))
     });
     let files: Vec<(Digest, File)> = files.collect::<Result<_, _>>()?;
-    let fault = Arc::new(Mutex::new(None));
-    let sent = service.put_blobs(tokio_stream::iter(pieces(files, fault.clone()))).await;
-    match lock(&fault).take() {
+    let read_error = Arc::new(Mutex::new(None));
+    let sent = service.put_blobs(tokio_stream::iter(pieces(files, read_error.clone()))).await;
+    match lock(&read_error).take() {
         Some(error) => Err(Error::storage("read", store.root(), &error)),
         None => sent.map(|_| ()).map_err(|status| from_status(&status)),
     }
 }
 
-/// The chunks of all files. Stops at the first read error and stores it in `fault`.
+/// The chunks of all files. Stops at the first read error and stores it in `read_error`.
 fn pieces(
     files: Vec<(Digest, File)>,
-    fault: Arc<Mutex<Option<io::Error>>>,
+    read_error: Arc<Mutex<Option<io::Error>>>,
 ) -> impl Iterator<Item = v1::BlobPiece> {
     let pieces = files.into_iter().flat_map(|(blob, file)| blob_pieces(blob, file));
-    pieces.map_while(move |piece| piece.map_err(|error| *lock(&fault) = Some(error)).ok())
+    pieces.map_while(move |piece| piece.map_err(|error| *lock(&read_error) = Some(error)).ok())
 }
 
 fn newer(malformed: &str) -> Error {

@@ -52,7 +52,7 @@ pub fn find(places: &Places, named: Option<&Path>, data: &Path) -> Result<Creden
 fn is_new(token: &JoinToken, path: &Path) -> Result<bool, Error> {
     match std::fs::read_to_string(path.with_extension(TOKEN_HASH_EXTENSION)) {
         Ok(used) => Ok(used.trim() != token.hash().to_string()),
-        // The certificate was issued elsewhere, or the worker died before it noted the token.
+        // The certificate was issued elsewhere, or the worker died before it recorded the token.
         Err(_) => {
             let certificate = Certificate::read(path)?;
             Ok(certificate.facts.check(connection::now()).is_err() || !token.is_for(&certificate))

@@ -49,12 +49,13 @@ pub fn next_incarnation(
 fn records_epoch(data: &Path, lock: &File, worker: u128) -> io::Result<u32> {
     let (path, lock) = (data.join(EPOCH_FILE), lock.metadata()?);
     let of = format!("{worker:032x} {} {}:{} ", records::boot_id()?, lock.dev(), lock.ino());
-    let noted = if data.join(records::FILE).exists() {
+    let recorded = if data.join(records::FILE).exists() {
         fs::read_to_string(&path).unwrap_or_default()
     } else {
         String::new()
     };
-    let before = noted.strip_prefix(&of).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
+    let before =
+        recorded.strip_prefix(&of).and_then(|epoch| epoch.strip_suffix('\n')?.parse().ok());
     if let Some(epoch) = before {
         return Ok(epoch);
     }
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_remembers_its_earlier_lives_until_its_records_are_deleted_or_copied() {
+    fn the_records_epoch_lasts_until_the_records_are_deleted_or_copied() {
         let (directory, copy) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         let next = |directory: &TempDir| life(directory, None).1;
         let records = directory.path().join(records::FILE);

@@ -109,7 +109,7 @@ impl Upload {
             worker_id: worker_id_bytes(worker),
             ..v1::StoreLogsRequest::default()
         };
-        // The channel has room for this message, and its receiver is right here.
+        // The channel has capacity for this message, and its receiver is right here.
         let _ = requests.try_send(hello);
         let mut service = WorkerServiceClient::new(connection.clone());
         let mut request = Request::new(ReceiverStream::new(stream));

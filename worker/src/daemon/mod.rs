@@ -217,7 +217,7 @@ struct Daemon {
     checkpoint: BootTime,
     /// Why this host cannot start steps.
     fault: Option<String>,
-    /// Tells the coordinator why this host cannot start steps, or cannot store their files.
+    /// Reports to the coordinator why this host cannot start steps, or cannot store their files.
     faults: watch::Sender<String>,
     retirement: Retirement,
     health: HealthCheck,

@@ -87,7 +87,7 @@ impl Removals {
 }
 
 fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Error> {
-    let fault = |why: String| {
+    let to_error = |why: String| {
         Error::new(Code::Storage, "cannot remove output")
             .at(segments.directory().display().to_string())
             .with_detail(why)
@@ -95,10 +95,10 @@ fn clean(segments: &Segments, removal: &v1::Removal) -> Result<(), Error> {
     if let Some(since) = &removal.since {
         let attempts = removal.attempts.iter().copied().map(Fence).collect();
         let blanked = segments.blank(&attempts, system_time(since));
-        blanked.map_err(|error| fault(error.to_string()))?;
+        blanked.map_err(|error| to_error(error.to_string()))?;
     }
     if let Some(time) = &removal.output_before {
-        segments.remove_before(system_time(time)).map_err(|error| fault(error.to_string()))?;
+        segments.remove_before(system_time(time)).map_err(|error| to_error(error.to_string()))?;
     }
     Ok(())
 }

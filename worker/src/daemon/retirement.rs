@@ -59,7 +59,7 @@ impl Retirement {
 mod tests {
     use super::*;
 
-    /// The duties of a worker at each second. `x` is a second in which it has work.
+    /// The actions of a worker at each second. `x` is a second in which it has work.
     fn duties(idle: Option<u64>, lifetime: Option<u64>, work: &str) -> String {
         let second = |second: u64| BootTime(0) + Span::from_secs(second);
         let mut retirement =

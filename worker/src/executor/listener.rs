@@ -267,7 +267,7 @@ fn is_host_fault(error: Errno) -> bool {
     )
 }
 
-/// The ending that an exit stands for; None if we stopped the process, which makes no outcome.
+/// The ending for an exit; None if we stopped the process, which yields no outcome.
 fn ending_of(exited: &Exited) -> Option<Ending> {
     Some(match (exited.cause, exited.exit) {
         (Cause::Killed | Cause::Shutdown | Cause::Deadline, _) => return None,

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_explains_what_ends_soon_after() {
+    fn an_oom_kill_is_attributed_to_a_recent_exit() {
         let directory = TempDir::new().unwrap();
         let (cgroups, proc) = (directory.path().join("cgroup"), directory.path().join("proc"));
         let own = cgroups.join("system.slice/dagmar.service");

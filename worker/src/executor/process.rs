@@ -293,8 +293,8 @@ impl Processes {
         }
         let project = self.base(workspace.as_ref());
         let words = self.words(start, command, workspace.as_ref())?;
-        let (places, secret_cache) = ([project, &self.project], self.secret_caches.of(start));
-        let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, places)
+        let (roots, secret_cache) = ([project, &self.project], self.secret_caches.of(start));
+        let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|why| StartRefusal::never(fence, &why, Errno::NOKEY))?;
         if !trials.gpus.take(fence, &start.task) {
             return Err(StartRefusal::Returned(None));
@@ -390,7 +390,7 @@ impl Processes {
         if !start.task.catalog.put.is_empty() {
             // While this file exists, an unread exit is not an outcome: the artifacts are not
             // stored.
-            exports::create_anew(output)
+            exports::recreate(output)
                 .map_err(|error| StartRefusal::unwritten("the outputs", &error))?;
             return Ok(true);
         }

@@ -40,8 +40,8 @@ impl Leftovers {
     pub fn read(path: &Path) -> io::Result<Self> {
         match fs::read(path) {
             Ok(bytes) => {
-                let (left, noted) = Leftovers::replay_all(&bytes, &boot_id()?)?;
-                noted.map_or(Ok(()), |(file_mark, length)| {
+                let (left, intact) = Leftovers::replay_all(&bytes, &boot_id()?)?;
+                intact.map_or(Ok(()), |(file_mark, length)| {
                     watermark::check(path, &file_mark, length)
                 })?;
                 Ok(left)

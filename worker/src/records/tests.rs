@@ -82,7 +82,7 @@ fn open_trials_are_found_in_records_cut_at_any_byte() {
     let left = Leftovers::read(&written.path()).unwrap();
     assert!(left.has_records && left.mark.is_some());
     let bytes = fs::read(written.path()).unwrap();
-    // A daemon that dies before its first hello forwards the trials that it found.
+    // A daemon that dies before its first hello preserves the trials that it found.
     written.records = Records::create(&written.path(), &mark(), left.open).unwrap();
     assert_eq!(written.found(), "2, 3, 4 Succeeded");
     for length in 0..bytes.len() {
@@ -158,7 +158,7 @@ fn a_cut_in_durable_records_is_detected() {
         fs::write(&note, damaged).unwrap();
         assert!(Leftovers::read(&path).is_err(), "bit {bit} of the note hides the cut");
     }
-    // The note belongs to another file than the shorter one of the next daemon.
+    // The watermark belongs to the old file, not to the shorter one of the next daemon.
     fs::write(&note, noted).unwrap();
     fs::write(&path, &bytes).unwrap();
     recreate(&path, &[Fence(2)]).unwrap();
@@ -186,7 +186,7 @@ fn records_of_a_living_supervisor_may_shrink_twice() {
     records.write().unwrap();
     records.sync(true).unwrap();
     for _ in 0..2 {
-        // Each daemon continues with the open trials of the one before, of which there are fewer.
+        // Each daemon takes over the open trials of the one before, of which there are fewer.
         let mut left = Leftovers::read(&path).unwrap().open;
         left.pop_last();
         Records::resume(&path, &mark, left).unwrap();

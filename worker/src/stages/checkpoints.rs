@@ -106,7 +106,7 @@ impl Workspaces {
         let files = DataFile::listed(&text)?;
         self.ensure_local(files.iter().map(|file| file.blob))?;
         fs::create_dir_all(directory).map_err(|e| Error::storage("make", directory, &e))?;
-        files.iter().try_for_each(|file| get::place(store, file, directory))?;
+        files.iter().try_for_each(|file| get::copy_into(store, file, directory))?;
         entries(&text)?.iter().try_for_each(|(name, target)| match name.strip_prefix(LINK) {
             Some(name) => get::link(directory, name, Path::new(target)),
             None => Ok(()),

@@ -91,7 +91,7 @@ fn not_found(pattern: &str, available: &BTreeMap<Arc<str>, DataFile>) -> Error {
 }
 
 /// Copies a file to its place in `directory`, unless it is there already.
-pub fn place(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(), Error> {
+pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(), Error> {
     let path = directory.join(&*file.path);
     if is_up_to_date(file, &path) {
         return Ok(());
@@ -109,14 +109,14 @@ pub fn place(store: &BlobStore, file: &DataFile, directory: &Path) -> Result<(),
             .with_help("another name for one of them, or remove what is in the way"));
     }
     make_parent(directory, &file.path)?;
-    let fault = |error| Error::storage("write", &path, &error);
+    let to_error = |error| Error::storage("write", &path, &error);
     // A concurrent step must never see a partial file.
-    let copy = AtomicFile::create(&path).map_err(fault)?;
+    let copy = AtomicFile::create(&path).map_err(to_error)?;
     store.copy(file.blob, copy.temp_path())?;
     if file.is_program {
-        copy.as_file().set_permissions(Permissions::from_mode(PROGRAM_MODE)).map_err(fault)?;
+        copy.as_file().set_permissions(Permissions::from_mode(PROGRAM_MODE)).map_err(to_error)?;
     }
-    copy.commit(Durability::None).map(drop).map_err(fault)
+    copy.commit(Durability::None).map(drop).map_err(to_error)
 }
 
 /// Makes a symbolic link in `directory`, in place of one that the project has there.
@@ -139,9 +139,9 @@ pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Error> {
 fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     let path = directory.join(name);
     let parent = path.parent().unwrap_or(directory);
-    let fault = |error| Error::storage("write", &path, &error);
-    fs::create_dir_all(parent).map_err(fault)?;
-    let real = |path: &Path| path.canonicalize().map_err(fault);
+    let to_error = |error| Error::storage("write", &path, &error);
+    fs::create_dir_all(parent).map_err(to_error)?;
+    let real = |path: &Path| path.canonicalize().map_err(to_error);
     if !real(parent)?.starts_with(real(directory)?) {
         return Err(leads_out(name));
     }
@@ -150,8 +150,8 @@ fn make_parent(directory: &Path, name: &str) -> Result<PathBuf, Error> {
 
 /// Removes a file or directory that blocks `path` in a workspace.
 pub fn remove_obstacle(directory: &Path, path: &str) -> Result<(), Error> {
-    let Some(place) = obstacle(directory, path) else { return Ok(()) };
-    remove_all(&place).map_err(|error| Error::storage("remove", &place, &error))
+    let Some(blocker) = obstacle(directory, path) else { return Ok(()) };
+    remove_all(&blocker).map_err(|error| Error::storage("remove", &blocker, &error))
 }
 
 /// A directory at `path`, or a file where `path` needs a directory.

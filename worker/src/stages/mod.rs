@@ -42,7 +42,7 @@ use crate::run_as::RunAs;
 use crate::task::secret_cache::SecretCaches;
 use crate::virtual_environment::ResolvedEnvironment;
 pub use checkpoints::{sent_checkpoint_key, store_local_checkpoint};
-pub use get::{choose, place};
+pub use get::{choose, copy_into};
 use jobs::{Done, Job, serve, thread};
 use overflow::Overflow;
 use project_copy::ProjectCopy;

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_project_serves_no_other_step() {
+    fn a_modified_project_copy_is_not_reused() {
         let scripts = [
             "echo 3 > a/f",
             "cp -p b/f a/f",
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_are_compared_in_memory_that_serves_as_a_disk() {
+    fn contents_are_compared_on_tmpfs() {
         let directory = Path::new("/dev/shm").join(format!("dagmar-copy-{}", std::process::id()));
         if fs::create_dir(&directory).is_ok() {
             let copy = after("true", &directory);

@@ -87,12 +87,12 @@ pub fn take(
     }
     let mut files = Vec::with_capacity(found.len());
     for (path, location) in found {
-        let fault = |error| Error::storage("read", &location, &error);
-        let source = regular::open(&location).map_err(fault)?;
-        let metadata = source.metadata().map_err(fault)?;
+        let to_error = |error| Error::storage("read", &location, &error);
+        let source = regular::open(&location).map_err(to_error)?;
+        let metadata = source.metadata().map_err(to_error)?;
         let is_hash_only = catalog.is_hash_only && !is_object(&path);
         let (blob, size) = if is_hash_only {
-            (hash(source).map_err(fault)?, metadata.len())
+            (hash(source).map_err(to_error)?, metadata.len())
         } else {
             writer.add_open_file(source, &location)?
         };
@@ -166,8 +166,8 @@ pub fn links(patterns: &[String], directory: &Path) -> Result<Vec<(String, Strin
 }
 
 fn search(text: &str, directory: &Path) -> Result<Search, Error> {
-    let fault = |error| Error::storage("read", directory, &error);
-    let root = directory.canonicalize().map_err(fault)?;
+    let to_error = |error| Error::storage("read", directory, &error);
+    let root = directory.canonicalize().map_err(to_error)?;
     let pattern = Pattern::new(text).map_err(|why| Error::new(Code::BadGraph, why))?;
     let base = pattern.base();
     let start = directory.join(base);
@@ -182,14 +182,14 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
             entry => entry.map_err(|error| walk_error(directory, error))?,
         };
         let location = entry.path();
-        let fault = |error| Error::storage("read", location, &error);
+        let to_error = |error| Error::storage("read", location, &error);
         let path = match location.strip_prefix(&start) {
             Ok(inner) if entry.depth() > 0 => Path::new(base).join(inner).display().to_string(),
             _ => base.to_owned(),
         };
         let metadata = match fs::metadata(location) {
             Err(error) if is_gone(&error) => continue,
-            metadata => metadata.map_err(fault)?,
+            metadata => metadata.map_err(to_error)?,
         };
         if metadata.is_dir() {
             if entry.depth() > 0 && entry.path_is_symlink() && pattern.matches(&path) {
@@ -201,7 +201,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
                 let why = "its name holds a control character";
                 return Err(Error::new(Code::BadProject, message).with_detail(why));
             }
-            if !location.canonicalize().map_err(fault)?.starts_with(&root) {
+            if !location.canonicalize().map_err(to_error)?.starts_with(&root) {
                 return Err(leads_out(&path));
             }
             if search.found.len() == FILES_MAX {

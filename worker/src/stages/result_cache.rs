@@ -234,7 +234,7 @@ impl Workspaces {
         run_as::impersonate(|| missing.retain(|file| !now.has(file)));
         // A file without a copy cannot be placed, so it goes first.
         missing.sort_by_key(|file| file.is_stored);
-        missing.iter().try_for_each(|file| get::place(store, file, now.directory()))
+        missing.iter().try_for_each(|file| get::copy_into(store, file, now.directory()))
     }
 
     /// Caches the result of a trial, and adds the reason for its miss to its outputs.
@@ -336,11 +336,11 @@ impl Workspaces {
 
     fn write_entry(&self, name: &str, note: &impl Serialize) -> Result<(), Error> {
         let notes = ResultCache::beside(&self.blobs);
-        let fault = |error: io::Error| Error::storage("write", &notes.path(name), &error);
-        let text = serde_json::to_vec(note).map_err(|error| fault(error.into()))?;
+        let to_error = |error: io::Error| Error::storage("write", &notes.path(name), &error);
+        let text = serde_json::to_vec(note).map_err(|error| to_error(error.into()))?;
         match &self.remote {
             Some(remote) => remote.put_cache_entry(name, text),
-            None => notes.write(name, &text).map_err(fault),
+            None => notes.write(name, &text).map_err(to_error),
         }
     }
 }
@@ -378,8 +378,8 @@ fn latest_of(start: &Start) -> String {
 
 /// Outputs are sorted by name.
 fn add(outputs: &mut Vec<OutputValue>, one: OutputValue) {
-    let place = outputs.partition_point(|other| other.name < one.name);
-    outputs.insert(place, one);
+    let index = outputs.partition_point(|other| other.name < one.name);
+    outputs.insert(index, one);
 }
 
 fn annotation(status: &serde_json::Value) -> OutputValue {

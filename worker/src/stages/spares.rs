@@ -33,8 +33,8 @@ impl Spares {
 
     pub fn take(&self, code: Digest) -> Option<ProjectCopy> {
         let mut all = lock(&self.all);
-        let place = all.iter().rposition(|(copy, _)| copy.code == code)?;
-        Some(all.remove(place).0)
+        let index = all.iter().rposition(|(copy, _)| copy.code == code)?;
+        Some(all.remove(index).0)
     }
 
     fn add(&self, copy: ProjectCopy) {
@@ -84,13 +84,13 @@ impl Workspaces {
     /// Keeps the copy of an ended trial for the next one, or removes it.
     pub fn take_back(&self, mut copy: ProjectCopy) {
         // Root must not write where steps of another user can put links in its way.
-        let is_kept = self.run_as.is_none()
+        let is_reusable = self.run_as.is_none()
             && !self.is_left()
             && copy.restore()
             // The removal of a local run's directory would miss a new name.
             && (self.remote.is_none() || copy.move_to(self.name_for_spare()).is_ok())
             && self.knows(copy.code);
-        if is_kept { self.spares.add(copy) } else { self.remove(&copy.path) }
+        if is_reusable { self.spares.add(copy) } else { self.remove(&copy.path) }
     }
 
     /// Removes one expired copy.

@@ -247,7 +247,7 @@ fn files_go_from_one_worker_to_another() {
 }
 
 #[test]
-fn what_a_step_leaves_behind_is_named_and_what_it_found_is_not() {
+fn unstored_files_are_listed_and_inputs_are_not() {
     let memory = Memory::default();
     let code = Some(project(&memory));
     let mut world = World::isolated(&memory);
@@ -279,7 +279,7 @@ fn what_a_step_leaves_behind_is_named_and_what_it_found_is_not() {
 }
 
 #[test]
-fn a_file_that_nobody_put_is_reported_with_those_that_are_there() {
+fn a_missing_artifact_is_reported_with_the_available_ones() {
     let mut world = World::in_place();
     fs::write(world.directory.path().join("b.csv"), TEXT).unwrap();
     let refused = world.prepared(start(1, &["a.csv"], &[], &[])).unwrap_err();
@@ -335,7 +335,7 @@ fn links_lead_no_file_out_of_its_directory_or_into_it() {
 }
 
 #[test]
-fn a_trial_that_is_given_up_while_it_publishes_has_ended_all_the_same() {
+fn a_trial_abandoned_while_publishing_still_ends() {
     let mut world = World::in_place();
     let writer = start(1, &[], &["a.csv"], &[]);
     let directory = world.directory.path().to_owned();
@@ -349,7 +349,7 @@ fn a_trial_that_is_given_up_while_it_publishes_has_ended_all_the_same() {
 }
 
 #[test]
-fn a_working_directory_lies_in_the_workspace() {
+fn a_working_directory_is_inside_the_workspace() {
     let mut world = World::isolated(&Memory::default());
     let cases = [("a/b", true), ("../1", false), ("/tmp", false), ("a/../..", false)];
     for (fence, (own, is_inside)) in (1..).zip(cases) {

@@ -22,12 +22,14 @@ const NAMED_MAX: usize = 3;
 const VISITED_MAX: usize = 100_000;
 
 /// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
-/// None if there are no such files. Files that match the checkpoint patterns in `kept` are
+/// None if there are no such files. Files that match the checkpoint patterns in `checkpointed` are
 /// excluded.
-pub fn summary(directory: &Path, put: &[DataFile], kept: &[String]) -> Option<OutputValue> {
-    let kept = kept.iter().filter_map(|pattern| find(pattern, directory, false).ok());
-    let kept: Vec<String> = kept.flat_map(|found| found.into_keys()).collect();
-    let put = put.iter().map(|file| &*file.path).chain(kept.iter().map(String::as_str)).collect();
+pub fn summary(directory: &Path, put: &[DataFile], checkpointed: &[String]) -> Option<OutputValue> {
+    let checkpointed =
+        checkpointed.iter().filter_map(|pattern| find(pattern, directory, false).ok());
+    let checkpointed: Vec<String> = checkpointed.flat_map(|found| found.into_keys()).collect();
+    let put =
+        put.iter().map(|file| &*file.path).chain(checkpointed.iter().map(String::as_str)).collect();
     let mut left = search(directory, &put);
     left.sort_unstable_by(|(a, one), (b, other)| (Reverse(a), one).cmp(&(Reverse(b), other)));
     let named = left.iter().take(NAMED_MAX);

@@ -155,7 +155,7 @@ impl Workspaces {
         let read = self.store().and_then(|store| store.text(text));
         match &self.remote {
             None => read,
-            // The next start brings the text again.
+            // The next start fetches the value again.
             Some(_) => read.map_err(|error| Error::new(Code::Busy, error.to_string())),
         }
     }
@@ -259,7 +259,7 @@ impl Workspaces {
             if is_marked {
                 get::remove_obstacle(to, &file.path)?;
             }
-            get::place(self.store()?, &file, to)?;
+            get::copy_into(self.store()?, &file, to)?;
             if is_marked {
                 let path = to.join(&*file.path);
                 let marked = File::open(&path).and_then(|file| mark_as_input(&file));
@@ -302,8 +302,8 @@ impl Workspaces {
             self.remove(&objects);
         }
         let added = files.and_then(|mut files| {
-            let kept = if has_succeeded { &[][..] } else { &ended.task.keep };
-            let behind = || unstored::summary(&ended.directory, &files, kept);
+            let checkpointed = if has_succeeded { &[][..] } else { &ended.task.keep };
+            let behind = || unstored::summary(&ended.directory, &files, checkpointed);
             let mut left = ended.workspace.as_ref().and_then(|_| run_as::impersonate(behind));
             let mut outcome = outcome.clone();
             large_values::take(self.store()?, &mut writer, &mut outcome.outputs)?;

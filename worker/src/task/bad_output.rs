@@ -7,7 +7,7 @@ use dagmar_common::error::shown;
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadOutput {
-    pub place: OutputLocation,
+    pub location: OutputLocation,
     pub reason: String,
 }
 
@@ -23,7 +23,7 @@ pub enum OutputLocation {
 
 impl fmt::Display for BadOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
+        match &self.location {
             OutputLocation::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
             OutputLocation::File => write!(f, "$DAGMAR_OUTPUT: "),
             OutputLocation::Variable(name) => write!(f, "variable {}: ", shown(name)),

@@ -91,7 +91,7 @@ struct Shared {
     budget: usize,
     /// Kept alive because the key holds the addresses of scope and task.
     _keep_alive: (Scope, Option<Arc<Task>>),
-    /// For a handler or a closing step: the steps before it, whose failures lie beside `file`.
+    /// For a handler or a closing step: the steps before it, whose failures are next to `file`.
     before: Option<Arc<Before>>,
 }
 

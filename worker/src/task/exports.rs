@@ -104,9 +104,9 @@ pub fn file(output: &Path) -> PathBuf {
     name.into()
 }
 
-/// Creates a file of the task user in place of whatever lies there. A link from a step is not
+/// Creates a file of the task user in place of whatever is there. A link from a step is not
 /// followed.
-pub fn create_anew(path: &Path) -> io::Result<fs::File> {
+pub fn recreate(path: &Path) -> io::Result<fs::File> {
     let file = match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => fs::File::create_new(path),
@@ -121,7 +121,7 @@ pub fn create_anew(path: &Path) -> io::Result<fs::File> {
 /// Creates the exports file of a script, so that a full disk cannot pass for a script without
 /// exports.
 pub fn create_file(output: &Path) -> io::Result<()> {
-    create_anew(&file(output))?.write_all(UNTOUCHED.as_ref())
+    recreate(&file(output))?.write_all(UNTOUCHED.as_ref())
 }
 
 /// Whether a variable still has the text that the step was given.
@@ -142,7 +142,7 @@ pub fn outputs(
 ) -> Result<BTreeMap<String, OutputValue>, BadOutput> {
     if exports.is_empty() {
         let reason = "could not be written; is the disk full?".to_owned();
-        return Err(BadOutput { place: OutputLocation::Exports, reason });
+        return Err(BadOutput { location: OutputLocation::Exports, reason });
     }
     let mut changed = BTreeMap::new();
     let all = variables(exports, returns)?;
@@ -155,7 +155,7 @@ pub fn outputs(
                 continue;
             }
             let bad = |reason: &str| BadOutput {
-                place: OutputLocation::Variable(variable.clone()),
+                location: OutputLocation::Variable(variable.clone()),
                 reason: reason.to_owned(),
             };
             if !parameter::is_name(&name) {
@@ -180,7 +180,7 @@ pub fn outputs(
         let Some(text) = all.get(name) else { continue };
         let Ok(text) = std::str::from_utf8(text) else {
             let reason = "is not UTF-8; a parameter is text or JSON".to_owned();
-            return Err(BadOutput { place: OutputLocation::Variable(name.clone()), reason });
+            return Err(BadOutput { location: OutputLocation::Variable(name.clone()), reason });
         };
         let value = kinds.read(name, text);
         let output =
@@ -215,7 +215,7 @@ fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<
     for command in Commands::new(exports) {
         let Ok(words) = command else {
             let reason = "cannot be read; write its outputs to $DAGMAR_OUTPUT".to_owned();
-            return Err(BadOutput { place: OutputLocation::Exports, reason });
+            return Err(BadOutput { location: OutputLocation::Exports, reason });
         };
         // `export name=text`, `declare -x name=text`; without `=` it has no value. `declare -ax`
         // is a list of bash, and `-Ax` a table.
@@ -232,8 +232,8 @@ fn variables(exports: &[u8], returns: &[Return]) -> Result<BTreeMap<String, Vec<
             if is_list {
                 let reason = "is an array of the shell; write JSON to $DAGMAR_OUTPUT, such as \
                               `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
-                let place = OutputLocation::Variable(name.to_owned());
-                return Err(BadOutput { place, reason: reason.to_owned() });
+                let location = OutputLocation::Variable(name.to_owned());
+                return Err(BadOutput { location, reason: reason.to_owned() });
             }
             all.insert(name.to_owned(), word[equals + 1..].to_vec());
         }

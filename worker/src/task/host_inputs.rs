@@ -16,7 +16,7 @@ use crate::run_as;
 /// Variables that differ between shells and are irrelevant to steps.
 const VOLATILE: &[&str] = &["OLDPWD", "SHLVL", "_"];
 
-/// The facts for these tasks, such as `variable STAGE`; None stands for a secret that is not known.
+/// The facts for these tasks, such as `variable STAGE`; None means an unknown secret.
 /// The salt keeps anybody from guessing a secret from its hash.
 pub fn facts<'t>(
     tasks: impl IntoIterator<Item = &'t Task>,

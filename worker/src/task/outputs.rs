@@ -50,7 +50,7 @@ pub fn collect(
     let lines = lines?.map_or_else(|| Ok(Vec::new()), |bytes| parse(&bytes, kinds))?;
     let (Some(exported), Some(given)) = (exported.transpose()?, given) else { return Ok(lines) };
     let gone = || BadOutput {
-        place: OutputLocation::Exports,
+        location: OutputLocation::Exports,
         reason: "was deleted before the script ended; keep the directory of $DAGMAR_OUTPUT".into(),
     };
     let exported = exported.ok_or_else(gone)?;
@@ -66,7 +66,7 @@ pub fn collect(
     }
 }
 
-/// Whether the outputs need the catalog: an outcome has room for small values only, and a step may
+/// Whether the outputs need the catalog: an outcome holds only small values, and a step may
 /// have named files while it ran.
 pub fn need_catalog(outputs: &[OutputValue]) -> bool {
     let bytes: usize = outputs.iter().map(|output| output.value.spelled().len()).sum();
@@ -77,10 +77,10 @@ pub fn need_catalog(outputs: &[OutputValue]) -> bool {
 /// None if there is no such file.
 fn read(
     path: &Path,
-    place: OutputLocation,
+    location: OutputLocation,
     max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, BadOutput> {
-    let whole = |reason: String| BadOutput { place: place.clone(), reason };
+    let whole = |reason: String| BadOutput { location: location.clone(), reason };
     // The task may have left a link or a FIFO here: do not follow the one, nor wait for the other.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
@@ -99,7 +99,7 @@ fn read(
         return Err(whole(format!("cannot be read: {error}")));
     }
     if bytes.len() > max_bytes {
-        Err(too_large(place, "holds more", max_bytes))
+        Err(too_large(location, "holds more", max_bytes))
     } else {
         Ok(Some(bytes))
     }
@@ -176,7 +176,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
         }
         let number = lines.number;
         let bad = |reason: &str| BadOutput {
-            place: OutputLocation::Line(number),
+            location: OutputLocation::Line(number),
             reason: reason.to_owned(),
         };
         if let Some(other) = parse_other(line) {
@@ -193,13 +193,13 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             }
             continue;
         }
-        let (place, heredoc) = match (line.find('='), line.find("<<")) {
+        let (location, heredoc) = match (line.find('='), line.find("<<")) {
             (Some(equals), Some(begins)) if begins < equals => (begins, true),
             (None, Some(begins)) => (begins, true),
             (Some(equals), _) => (equals, false),
             (None, None) => return Err(bad("has no `=`; write `name=value`")),
         };
-        let name = line[..place].trim();
+        let name = line[..location].trim();
         if name.is_empty() {
             return Err(bad("has no name before its value; write `name=value`"));
         }
@@ -211,10 +211,10 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<Vec<OutputValue>, B
             )));
         }
         let value = if heredoc {
-            let text = lines.until(line[place + 2..].trim(), number)?;
+            let text = lines.until(line[location + 2..].trim(), number)?;
             kinds.read(name, &text)
         } else {
-            kinds.read(name, &line[place + 1..])
+            kinds.read(name, &line[location + 1..])
         };
         add(name, Precedence::Line, value);
     }
@@ -272,10 +272,10 @@ fn parse_typed<'a>(
     }
 }
 
-fn too_large(place: OutputLocation, what: &str, max_bytes: usize) -> BadOutput {
+fn too_large(location: OutputLocation, what: &str, max_bytes: usize) -> BadOutput {
     let max_bytes = max_bytes >> 20;
     let reason = format!("{what} than {max_bytes} MiB; hand on a file of the catalog instead");
-    BadOutput { place, reason }
+    BadOutput { location, reason }
 }
 
 /// An iterator over lines that end in LF or CRLF, or with the file.
@@ -299,7 +299,7 @@ impl<'a> Lines<'a> {
         match std::str::from_utf8(line) {
             Ok(line) => Ok(Some(line)),
             Err(_) => Err(BadOutput {
-                place: OutputLocation::Line(self.number),
+                location: OutputLocation::Line(self.number),
                 reason: "is not UTF-8; outputs are text, such as `name=value`".to_owned(),
             }),
         }
@@ -307,7 +307,7 @@ impl<'a> Lines<'a> {
 
     /// The lines before `end`, which stands alone in a line.
     fn until(&mut self, end: &str, opened: usize) -> Result<String, BadOutput> {
-        let bad = |reason| BadOutput { place: OutputLocation::Line(opened), reason };
+        let bad = |reason| BadOutput { location: OutputLocation::Line(opened), reason };
         if end.is_empty() {
             return Err(bad("names no end after `<<`; write `name<<END`".to_owned()));
         }
@@ -339,9 +339,9 @@ mod tests {
     }
 
     #[track_caller]
-    fn refused(file: &[u8], place: OutputLocation, reason: &str) {
+    fn refused(file: &[u8], location: OutputLocation, reason: &str) {
         let bad = parse(file, &ParameterKinds::default()).unwrap_err();
-        assert_eq!(bad.place, place, "{bad}");
+        assert_eq!(bad.location, location, "{bad}");
         assert!(bad.reason.contains(reason), "{bad}");
     }
 

@@ -24,7 +24,7 @@ print(sys.version.split()[0])
 print('\\n'.join(path for path in sys.path if path.endswith('-packages')))";
 /// How long a probe is valid: a shim in PATH may switch to another interpreter.
 const PROBE_TTL: Duration = Duration::from_secs(10);
-/// The file in which an installer notes the hash of each file of a package.
+/// The file in which an installer records the hash of each file of a package.
 const RECORD: &str = "RECORD";
 /// Only this much of such a file is hashed. Real ones have a few megabytes at most.
 const RECORD_BYTES_MAX: u64 = 64 << 20;
@@ -47,8 +47,8 @@ pub fn of_interpreter(
     if name.contains('/') || !name.starts_with("python") {
         return None;
     }
-    let variable = |wanted: &str| {
-        environment.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_os_str())
+    let variable = |key: &str| {
+        environment.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_os_str())
     };
     let active = variable("VIRTUAL_ENV").map(|folder| Path::new(folder).join("bin"));
     let others = variable("PATH").into_iter().flat_map(std::env::split_paths);
@@ -131,9 +131,9 @@ pub fn by_content(folders: &[PathBuf]) -> Packages {
             return (inside.components().count() == 1).then(|| format!("{}\n", inside.display()));
         }
         let record = path.ends_with(RECORD).then(|| regular::open(path).ok()).flatten();
-        let noted = record.and_then(|file| hash(file.take(RECORD_BYTES_MAX)).ok());
-        let noted = noted.map(|hash| hash.to_string()).unwrap_or_default();
-        Some(format!("{} {} {noted}\n", inside.display(), found.len()))
+        let recorded = record.and_then(|file| hash(file.take(RECORD_BYTES_MAX)).ok());
+        let recorded = recorded.map(|hash| hash.to_string()).unwrap_or_default();
+        Some(format!("{} {} {recorded}\n", inside.display(), found.len()))
     })
 }
 

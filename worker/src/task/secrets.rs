@@ -88,18 +88,18 @@ fn folder_of_owner(variables: &[(OsString, OsString)]) -> PathBuf {
 }
 
 /// Looks up the secrets of a task. Their files are in its copy of the project, or else in the
-/// project itself: these are the `places`. The error says which secret is missing.
+/// project itself: these are the `roots`. The error says which secret is missing.
 pub fn look_up(
     task: &Task,
     environment: &[(OsString, OsString)],
     secret_cache: &SecretCache,
-    places: [&Path; 2],
+    roots: [&Path; 2],
 ) -> Result<TaskSecrets, String> {
     let (secrets, mut known) = (&task.secrets, TaskSecrets::default());
     if secrets.is_empty() {
         return Ok(known);
     }
-    let source = Source::open(&secrets.source, environment, secret_cache, places);
+    let source = Source::open(&secrets.source, environment, secret_cache, roots);
     for name in &secrets.names {
         let Some(value) = source.find(name) else {
             return Err(format!("its secret `{name}` is missing: {}", source.where_missing(name)));
@@ -115,7 +115,7 @@ pub fn look_up(
     }
     let own = secrets.masked.iter().filter_map(|name| source.find(name));
     let others = secrets.others.iter().flat_map(|(other, names)| {
-        let source = Source::open(other, environment, secret_cache, places);
+        let source = Source::open(other, environment, secret_cache, roots);
         names.iter().filter_map(move |name| source.find(name))
     });
     own.chain(others).for_each(|value| {

@@ -16,7 +16,7 @@ use crate::regular;
 use crate::stages::directory_of;
 use crate::virtual_environment::VirtualEnvironment;
 
-/// The variable with the file in which the first function notes the modules that it has loaded.
+/// The variable with the file in which the first function records the modules that it has loaded.
 const AHEAD: &str = "DAGMAR_AHEAD";
 
 /// Files in which a shim in PATH looks up what `python3` is in a directory.
@@ -33,7 +33,7 @@ pub type Step = (RunNo, String);
 
 impl ColdSteps {
     /// Lets the next spawn of this trial be a fork, if its task is a function that can be one.
-    /// `is_copy` tells that its `project` is a directory for this trial alone.
+    /// `is_copy` means that its `project` is a directory for this trial alone.
     pub fn ask(
         &self,
         (python, environment): (&Python, Option<&VirtualEnvironment>),

@@ -32,7 +32,7 @@ impl LocalPackage {
         let line = line.split(['#', ';']).next()?.split(" --hash").next()?.trim();
         let editable = ["--editable", "-e"].iter().find_map(|flag| line.strip_prefix(flag));
         let name = editable.unwrap_or(line);
-        let name = name.split_once(" @").map_or(name, |(_, place)| place);
+        let name = name.split_once(" @").map_or(name, |(_, location)| location);
         let name = name.split('[').next()?.trim_matches([' ', '=', '"', '\'', '\\']);
         let name = name.trim_start_matches("file://").trim_start_matches("file:");
         let path = project.join(name);

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_taken_back_never_starts_and_blocks_no_other() {
+    fn a_dequeued_job_never_starts_and_blocks_no_other() {
         let mut cpu_queue = with(&[1_000, 2_000, 1_000, 1_000]);
         check(&mut cpu_queue, &[0]);
         assert!(!cpu_queue.is_saturated(), "two rounds wait");

@@ -135,7 +135,7 @@ impl ForkServers {
         all.retain(|(known, state)| {
             let is_old = matches!(state, State::Cold(last) if now > last + COLD_FOR_US);
             if is_old {
-                // Later pipelines can have other packages, which their first task notes.
+                // Later pipelines can have other packages, which their first task records.
                 let _ = known.names().map(rustix::fs::unlink);
             }
             !is_old

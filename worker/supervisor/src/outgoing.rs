@@ -15,7 +15,7 @@ pub struct Outgoing {
     sent: usize,
     /// When buffered events must have been sent; None if there are none.
     due: Option<u64>,
-    /// The socket is full; epoll reports when it has room.
+    /// The socket is full; epoll reports when it is writable.
     blocked: bool,
     /// Output that waits for the next daemon.
     backlog: EventBatch,

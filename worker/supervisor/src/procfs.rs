@@ -96,7 +96,7 @@ impl Orphans {
     }
 
     /// Reaps orphans that have ended and returns the others. `leader` recognises processes that
-    /// were started here: forks whose parent has gone, and all if there is no list.
+    /// were started here: forks whose server is gone, and all if there is no list.
     pub fn roots(&self, leader: impl Fn(u32) -> bool) -> Vec<u32> {
         let roots = match &self.list {
             Some(list) => read_list(list),
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_child_is_shown_with_its_parent_group_and_marks() {
+    fn procfs_reports_the_parent_group_and_marks_of_a_child() {
         let mut child = Command::new("sleep")
             .arg("100")
             .env(MARK_NAME, "here")

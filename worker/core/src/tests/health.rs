@@ -21,7 +21,7 @@ fn sent(desk: &mut Desk, input: AgentInput) -> Vec<FromWorker> {
 }
 
 #[test]
-fn an_unhealthy_worker_gives_back_what_has_not_started() {
+fn an_unhealthy_worker_returns_unstarted_trials() {
     let mut desk = Desk::ready();
     let mut waiting = process(3, "c", 1_000);
     waiting.code = Some(dagmar_common::ids::Digest::of(b""));

@@ -153,8 +153,8 @@ pub(in crate::executor) fn restored(
     let secrets = |start: &Start| {
         let (secret_cache, environment) = (config.secret_caches.of(start), config.for_secrets());
         secret_cache.fetch_missing(&start.task, base, &environment);
-        let places = [base, &config.directory];
-        let known = secrets::look_up(&start.task, &environment, &secret_cache, places);
+        let roots = [base, &config.directory];
+        let known = secrets::look_up(&start.task, &environment, &secret_cache, roots);
         let mut known = known.unwrap_or_default();
         if let Some(pid) = pid {
             known.add_given(&start.task, pid);

@@ -115,7 +115,7 @@ fn a_small_attempt_is_one_chunk_and_a_silent_one_is_nothing() {
 }
 
 #[test]
-fn a_follower_sees_each_byte_once_and_hears_the_end() {
+fn a_follower_sees_each_byte_once_and_detects_the_end() {
     let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     segments.begin(Fence(1));
@@ -256,7 +256,7 @@ fn an_attempt_resumes_where_its_daemon_died() {
     segments.append_at(fence, 2, text(Stream::Stdout, b"e two "));
     segments.append_at(fence, 0, text(Stream::Stdout, b"one "));
     segments.append_at(fence, 8, text(Stream::Stdout, b"three"));
-    // Three bytes were never heard of.
+    // Three bytes were never received.
     segments.append_at(fence, 16, text(Stream::Stdout, b" four"));
     let live = segments.read_live(fence, 0, 1 << 20).unwrap().unwrap();
     assert_eq!(collect(&live.pieces)[0], b"one two three four");
@@ -268,7 +268,7 @@ fn an_attempt_resumes_where_its_daemon_died() {
 }
 
 #[test]
-fn output_of_removed_runs_goes_and_what_is_written_stays() {
+fn output_of_removed_runs_is_deleted_and_active_output_stays() {
     let directory = TempDir::new().unwrap();
     let segments = Segments::open(directory.path()).unwrap();
     let say = |fence, bytes: &[u8]| {

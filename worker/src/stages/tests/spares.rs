@@ -44,14 +44,14 @@ fn spares_after(ending: Ending, run_as: Option<RunAs>) -> usize {
 }
 
 #[test]
-fn only_the_copy_of_a_trial_that_has_succeeded_serves_the_next_one() {
+fn only_the_copy_of_a_successful_trial_is_reused() {
     assert_eq!(spares_after(Ending::Succeeded, None), 1);
     assert_eq!(spares_after(Ending::Failed(ExitReason::TimeLimit), None), 0);
 }
 
 #[test]
-fn a_copy_that_belongs_to_another_user_serves_no_other_trial() {
-    // Only root has tenants. With root as the tenant, the owners of the files stay the same.
+fn a_copy_owned_by_another_user_is_not_reused() {
+    // Only root can have a task user. With root in that role, file owners stay the same.
     if rustix::process::geteuid().is_root() {
         assert_eq!(spares_after(Ending::Succeeded, RunAs::find("0").ok()), 0);
     }

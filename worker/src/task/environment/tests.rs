@@ -274,7 +274,7 @@ fn our_variables_are_never_inherited() {
 }
 
 #[test]
-fn python_finds_the_library_behind_the_folders_of_the_user() {
+fn the_sdk_comes_after_the_users_python_path() {
     let directory = TempDir::new().unwrap();
     #[track_caller]
     fn path_in(entries: &[u8], expected: &str) {
