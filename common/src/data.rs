@@ -164,10 +164,7 @@ impl Pattern {
     /// Says why a text is no pattern. This is cheaper than [`Pattern::new`].
     pub fn check(text: &str) -> Result<(), String> {
         let text = normal(text)?;
-        match text.contains(WILDCARDS) {
-            true => glob(&text).map(|_| ()),
-            false => Ok(()),
-        }
+        if text.contains(WILDCARDS) { glob(&text).map(|_| ()) } else { Ok(()) }
     }
 
     pub fn new(text: &str) -> Result<Pattern, String> {

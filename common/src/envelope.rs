@@ -137,7 +137,7 @@ pub fn open_first(
     let need = HEAD_BYTES.saturating_add(number(8) as usize);
     let expected = number(12);
     let Some(body) = bytes.get(HEAD_BYTES..need) else {
-        return Err(match sum_at_another_length(bytes, expected) {
+        return Err(match checksum_at_other_length(bytes, expected) {
             Some(found) => EnvelopeError::Corrupt { expected, found },
             None => EnvelopeError::Torn { have: bytes.len(), need },
         });
@@ -157,10 +157,10 @@ pub fn open_first(
 
 /// Looks for a length at which the checksum of a seemingly truncated envelope holds. If there is
 /// one, the length field is damaged and the body is complete; returns the checksum as found.
-fn sum_at_another_length(bytes: &[u8], expected: u32) -> Option<u32> {
+fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
     let (head, rest) = (&bytes[..8], &bytes[HEAD_BYTES..]);
     let (mut body_sum, mut summed) = (0, 0);
-    for end in (0..=rest.len()).filter(|end| begins_another(&rest[*end..])) {
+    for end in (0..=rest.len()).filter(|end| is_at_boundary(&rest[*end..])) {
         body_sum = crc32c::crc32c_append(body_sum, &rest[summed..end]);
         summed = end;
         let length = (end as u32).to_le_bytes();
@@ -173,7 +173,7 @@ fn sum_at_another_length(bytes: &[u8], expected: u32) -> Option<u32> {
 }
 
 /// True at the end of the bytes and where another envelope begins, even a truncated one.
-fn begins_another(rest: &[u8]) -> bool {
+fn is_at_boundary(rest: &[u8]) -> bool {
     MAGIC.starts_with(&rest[..rest.len().min(MAGIC.len())])
 }
 
@@ -224,8 +224,8 @@ mod tests {
                 let mut damaged = row[..length].to_vec();
                 damaged[bit / 8] ^= 1 << (bit % 8);
                 let error = read(&damaged).expect_err("it is damaged");
-                let is_told = length < HEAD_BYTES + 3 || !torn(error.clone());
-                assert!(is_told, "bit {bit}, cut at {length}: {error}");
+                let is_detected = length < HEAD_BYTES + 3 || !torn(error.clone());
+                assert!(is_detected, "bit {bit}, cut at {length}: {error}");
             }
         }
         for bit in 0..row.len() * 8 {

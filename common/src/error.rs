@@ -151,9 +151,10 @@ impl Error {
 
     /// The problem of a system call that failed on `path` during `what`.
     pub fn storage(what: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
-        let said = describe_io_error(cause);
-        let error = Error::new(Code::Storage, format!("cannot {what} {}: {said}", path.display()));
-        match help_of_system(cause.kind()) {
+        let description = describe_io_error(cause);
+        let error =
+            Error::new(Code::Storage, format!("cannot {what} {}: {description}", path.display()));
+        match io_error_help(cause.kind()) {
             Some(help) => error.with_help(help),
             None => error,
         }
@@ -219,7 +220,7 @@ pub fn describe_io_error(error: &std::io::Error) -> String {
 }
 
 /// The remedy for an error of the operating system, if there is a plain one.
-fn help_of_system(kind: ErrorKind) -> Option<&'static str> {
+fn io_error_help(kind: ErrorKind) -> Option<&'static str> {
     Some(match kind {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
             "make room on this file system, then the same again"
@@ -240,8 +241,8 @@ impl std::error::Error for Error {}
 
 /// Quotes text from outside for a message: shortened, with control characters made visible.
 pub fn shown(text: &str) -> String {
-    const MOST: usize = 60;
-    match text.char_indices().nth(MOST) {
+    const CHARS_MAX: usize = 60;
+    match text.char_indices().nth(CHARS_MAX) {
         Some((end, _)) => format!("{}…", visible(&text[..end])),
         None => visible(text),
     }
@@ -254,9 +255,10 @@ pub fn visible(text: &str) -> String {
         let is_hidden = symbol.is_control()
             || matches!(symbol, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
                 | '\u{2060}'..='\u{2069}' | '\u{61c}' | '\u{feff}');
-        match is_hidden {
-            true => out.extend(symbol.escape_default()),
-            false => out.push(symbol),
+        if is_hidden {
+            out.extend(symbol.escape_default());
+        } else {
+            out.push(symbol);
         }
     }
     out

@@ -145,7 +145,7 @@ impl fmt::Display for RunId {
 
 /// Checks that a run id can serve as a directory name and in references.
 pub fn check_run_id(text: &str) -> Result<RunId, Error> {
-    let fault = if text.is_empty() {
+    let reason = if text.is_empty() {
         "it is empty".to_owned()
     } else if text.len() > RUN_ID_BYTES_MAX {
         format!("it is longer than {RUN_ID_BYTES_MAX} bytes")
@@ -158,7 +158,7 @@ pub fn check_run_id(text: &str) -> Result<RunId, Error> {
     } else {
         return Ok(RunId::new(text));
     };
-    Err(Error::new(Code::BadRunId, format!("\"{}\" is not a valid run id: {fault}", shown(text)))
+    Err(Error::new(Code::BadRunId, format!("\"{}\" is not a valid run id: {reason}", shown(text)))
         .with_help("letters, digits, `-`, `_` and `.`, such as nightly-2026-11-20"))
 }
 

@@ -40,12 +40,11 @@ pub fn texts_in(value: &Value) -> Vec<Digest> {
 
 /// The blobs of an output: the content of a file, or the texts of a value.
 pub fn blobs_of(name: &str, value: &Value) -> Vec<Digest> {
-    match OutputKind::File.matches(name) {
-        true => {
-            let file = DataFile::read(name, value).filter(|file| file.is_stored);
-            file.into_iter().map(|file| file.blob).collect()
-        }
-        false => texts_in(value),
+    if OutputKind::File.matches(name) {
+        let file = DataFile::read(name, value).filter(|file| file.is_stored);
+        file.into_iter().map(|file| file.blob).collect()
+    } else {
+        texts_in(value)
     }
 }
 

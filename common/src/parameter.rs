@@ -11,7 +11,7 @@ pub const NAME_RULE: &str =
 pub const PREFIXES: [&str; 3] = ["MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_"];
 
 /// The strongest of [`PREFIXES`].
-const OURS: &str = "DAGMAR_PRM_";
+const DAGMAR_PREFIX: &str = "DAGMAR_PRM_";
 
 /// Variables that programs depend on, which a parameter must not replace.
 const HIDDEN: [&str; 11] = [
@@ -29,7 +29,7 @@ const HIDDEN: [&str; 11] = [
 ];
 
 /// The same for all variables with these beginnings.
-const HIDDEN_BEGINNINGS: [&str; 3] = ["LD_", "PYTHON", "DAGMAR_"];
+const HIDDEN_PREFIXES: [&str; 3] = ["LD_", "PYTHON", "DAGMAR_"];
 
 /// True if `name` can be part of an environment variable and holds no invisible characters.
 pub fn is_name(name: &str) -> bool {
@@ -39,7 +39,7 @@ pub fn is_name(name: &str) -> bool {
 
 /// True for a name that tasks see only with a prefix and in the parameters file.
 pub fn is_hidden(name: &str) -> bool {
-    HIDDEN.contains(&name) || HIDDEN_BEGINNINGS.iter().any(|first| name.starts_with(first))
+    HIDDEN.contains(&name) || HIDDEN_PREFIXES.iter().any(|first| name.starts_with(first))
 }
 
 /// True for a variable that a task would read as a parameter.
@@ -49,7 +49,7 @@ pub fn is_variable(variable: &str) -> bool {
 
 /// The variable of a parameter.
 pub fn variable(name: &str) -> String {
-    format!("{OURS}{name}")
+    format!("{DAGMAR_PREFIX}{name}")
 }
 
 /// The name of the parameter in `variable` behind `prefix`, one of [`PREFIXES`]. Behind the
@@ -60,7 +60,7 @@ pub fn name_behind(
     is_known: impl Fn(&str) -> bool,
 ) -> Option<String> {
     let written = variable.strip_prefix(prefix)?;
-    let is_as_written = prefix == OURS || is_known(written);
+    let is_as_written = prefix == DAGMAR_PREFIX || is_known(written);
     Some(if is_as_written { written.to_owned() } else { written.to_lowercase() })
 }
 

@@ -6,21 +6,21 @@ use std::path::Path;
 
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 
-use crate::diagnostic::{Code, Diagnostics, Finding, Report};
+use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Report};
 use crate::source::{Source, Span};
 
 /// Reads the text of a pipeline or parameters file.
 pub fn read_file(path: &Path) -> Result<String, Diagnostics> {
     let name = path.display().to_string();
-    read(path, &name).map_err(|finding| {
+    read(path, &name).map_err(|diagnostic| {
         let source = Source::new(&name, "");
         let mut report = Report::new(&source);
-        report.add(finding.without_place());
+        report.add(diagnostic.without_location());
         report.finish()
     })
 }
 
-fn read(path: &Path, name: &str) -> Result<String, Finding> {
+fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
     let fail = |error: io::Error| {
         let why = match error.kind() {
             io::ErrorKind::NotFound => "there is no such file".to_owned(),
@@ -28,13 +28,13 @@ fn read(path: &Path, name: &str) -> Result<String, Finding> {
             io::ErrorKind::IsADirectory => "it is a directory".to_owned(),
             _ => error.to_string(),
         };
-        finding(format!("cannot read {name}: {why}"))
+        diagnostic(format!("cannot read {name}: {why}"))
     };
     // A device or a pipe does not tell its length, and may have no end.
-    let most = PIPELINE_FILE_BYTES_MAX as u64 + 1;
+    let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(fail)?;
-    file.take(most).read_to_end(&mut bytes).map_err(fail)?;
+    file.take(max).read_to_end(&mut bytes).map_err(fail)?;
     if bytes.len() > PIPELINE_FILE_BYTES_MAX {
         return Err(too_large());
     }
@@ -42,20 +42,20 @@ fn read(path: &Path, name: &str) -> Result<String, Finding> {
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         let looks = if is_utf16 { "it looks like UTF-16; " } else { "" };
-        finding(format!("{name} is not valid UTF-8 at byte {at}"))
+        diagnostic(format!("{name} is not valid UTF-8 at byte {at}"))
             .help(format!("{looks}save it as UTF-8"))
     })
 }
 
-fn finding(message: String) -> Finding {
-    Finding::error(Code::File, Span::default(), message)
+fn diagnostic(message: String) -> PendingDiagnostic {
+    PendingDiagnostic::error(Code::File, Span::default(), message)
 }
 
-pub(crate) fn too_large() -> Finding {
+pub(crate) fn too_large() -> PendingDiagnostic {
     let message = format!("the file is larger than {} MiB", PIPELINE_FILE_BYTES_MAX >> 20);
-    Finding::error(Code::TooLarge, Span::default(), message)
+    PendingDiagnostic::error(Code::TooLarge, Span::default(), message)
         .help("larger pipelines come through the API as a graph")
-        .without_place()
+        .without_location()
 }
 
 #[cfg(test)]

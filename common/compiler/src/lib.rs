@@ -9,7 +9,7 @@ mod configuration;
 mod convert;
 mod diagnostic;
 mod file;
-mod moments;
+mod fire_times;
 mod nesting;
 mod parameters;
 mod reference;
@@ -28,7 +28,7 @@ pub use configuration::{
 pub use convert::{Conversion, Note, convert};
 pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};
 pub use file::read_file;
-pub use moments::{latest_time, next_moment, next_time, stamp};
+pub use fire_times::{latest_time, next_moment, next_time, stamp};
 pub use parameters::{Declarations, Given, Initial, initial_values};
 pub use reference::{Explained, explain};
 pub use schema::schema;
@@ -72,12 +72,12 @@ pub fn compile(source_name: &str, text: &str) -> Compiled {
 pub fn compile_file(
     path: &str,
     text: &str,
-    room: Option<Room>,
+    capacity: Option<Room>,
     configuration: Arc<Configuration>,
 ) -> Compiled {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
-    report.room = room;
+    report.capacity = capacity;
     report.configuration = configuration;
     report.files = Some(nesting::Files::of(path));
     finish(&source, report)
@@ -88,7 +88,7 @@ fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compiled {
     let is_sound = !report.has_errors();
     let (graph, declarations, schedule) = match compiled {
         None => (None, None, None),
-        Some(Whole { graph, places, schedule }) => {
+        Some(CompiledFile { graph, places, schedule }) => {
             let parameters = graph.parameters.clone();
             let declarations = Declarations { parameters, places, are_all: is_sound };
             if is_sound {
@@ -107,14 +107,14 @@ pub fn lint(source_name: &str, text: &str) -> Diagnostics {
 }
 
 /// The result of compiling one file.
-struct Whole {
+struct CompiledFile {
     graph: Graph,
     /// The place of each parameter.
     places: Vec<Place>,
     schedule: Option<Schedule>,
 }
 
-fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Whole> {
+fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<CompiledFile> {
     if source.text.len() > PIPELINE_FILE_BYTES_MAX {
         report.add(file::too_large());
         return None;
@@ -133,7 +133,7 @@ fn compile_into(source: &Source<'_>, report: &mut Report<'_>) -> Option<Whole> {
     let places = places.collect();
     let schedule = spec.schedule.take();
     let graph = compile::compile(spec, report);
-    Some(Whole { graph, places, schedule })
+    Some(CompiledFile { graph, places, schedule })
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use dagmar_common::graph::Graph;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_DEPTH_MAX;
 
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::file::read_file;
 use crate::source::{Source, Spanned};
 
@@ -37,21 +37,21 @@ impl Files {
 pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Graph> {
     let Some(mut files) = report.files.clone() else {
         let message = "other files are not read here";
-        let finding = Finding::error(Code::File, name.span, message);
-        report.add(finding.help("submit the pipeline with `dagmar run`, which reads them"));
+        let diagnostic = PendingDiagnostic::error(Code::File, name.span, message);
+        report.add(diagnostic.help("submit the pipeline with `dagmar run`, which reads them"));
         return None;
     };
     let path = files.find(name.value);
     if files.holds(&path) || files.0.len() > PIPELINE_DEPTH_MAX {
         let message = format!("the pipeline `{}` contains itself", shown(name.value));
-        report.add(Finding::error(Code::Cycle, name.span, message));
+        report.add(PendingDiagnostic::error(Code::Cycle, name.span, message));
         return None;
     }
     let text = match read_file(&path) {
         Ok(text) => text,
         Err(found) => {
             let why = found.iter().next().map(|one| one.message.clone()).unwrap_or_default();
-            report.add(Finding::error(Code::File, name.span, why));
+            report.add(PendingDiagnostic::error(Code::File, name.span, why));
             return None;
         }
     };
@@ -60,7 +60,7 @@ pub(crate) fn compile(name: Spanned<&str>, report: &mut Report<'_>) -> Option<Gr
     let source = Source::new(&file_name, &text);
     report.read.insert(file_name.clone(), Digest::of(text.as_bytes()));
     let mut nested = Report::new(&source);
-    nested.room = report.room.clone();
+    nested.capacity = report.capacity.clone();
     nested.files = Some(files);
     nested.configuration = report.configuration.clone();
     nested.steps_left = report.steps_left;

@@ -24,14 +24,12 @@ pub struct Explained {
 pub fn explain(topic: &str) -> Vec<Explained> {
     let code = topic.trim_start_matches(['e', 'E']);
     let is_code = !code.is_empty() && code.len() <= 4 && code.bytes().all(|it| it.is_ascii_digit());
-    match is_code {
-        true => rows(ERRORS, &format!("E{code:0>4}")),
-        false => {
-            let word = format!("`{topic}`");
-            let own =
-                PAGES.into_iter().map(|page| rows(page, &word)).find(|found| !found.is_empty());
-            own.unwrap_or_else(|| users_of(topic))
-        }
+    if is_code {
+        rows(ERRORS, &format!("E{code:0>4}"))
+    } else {
+        let word = format!("`{topic}`");
+        let own = PAGES.into_iter().map(|page| rows(page, &word)).find(|found| !found.is_empty());
+        own.unwrap_or_else(|| users_of(topic))
     }
 }
 
@@ -147,7 +145,7 @@ mod tests {
 
     #[test]
     fn every_key_is_explained() {
-        let tables = keys::OWNERS.iter().map(|(_, table)| table).chain(keys::ALL_OTHERS);
+        let tables = keys::OWNERS.iter().map(|(_, table)| table).chain(keys::NON_STEP_TABLES);
         let known = tables.flat_map(|table| table.known.iter().chain(table.later));
         let silent: BTreeSet<_> = known.filter(|key| explain(key).is_empty()).collect();
         assert!(silent.is_empty(), "no table of the documentation has these: {silent:?}");

@@ -78,7 +78,7 @@ fn reference(name: &str) -> Json {
 /// A mapping with the keys of one table.
 fn mapping(name: &str, keys: Keys) -> Json {
     let is_step = keys.known.contains(&"next");
-    let foreign = keys::OF_OTHER_EXECUTORS.iter().filter(|_| is_step);
+    let foreign = keys::EXECUTOR_OVERRIDE_KEYS.iter().filter(|_| is_step);
     let properties = keys.known.iter().chain(foreign).map(|key| {
         let mut value = value_of(name, key);
         if let (Some(fields), Some(text)) =
@@ -99,7 +99,7 @@ fn mapping(name: &str, keys: Keys) -> Json {
         "properties": properties.collect::<Map<_, _>>(),
         "required": required,
         "patternProperties": {"^x-": true},
-        "additionalProperties": keys.is_free,
+        "additionalProperties": keys.allows_unknown,
     })
 }
 
@@ -112,11 +112,11 @@ fn value_of(owner: &str, key: &str) -> Json {
     let groups = || json!({"type": "object", "additionalProperties": reference("section")});
     match (owner, key) {
         ("pipeline", "schedule") => either(text(), reference("schedule")),
-        ("pipeline", "secrets") => reference_with_room("source"),
+        ("pipeline", "secrets") => annotatable_reference("source"),
         ("task", "secrets") => texts(),
         ("task", "command") => either(text(), texts()),
-        ("task", "catalog") => reference_with_room("catalog"),
-        ("task", "resources") => reference_with_room("resources"),
+        ("task", "catalog") => annotatable_reference("catalog"),
+        ("task", "resources") => annotatable_reference("resources"),
         ("task", "retry") => either(json!({"type": "integer"}), reference("retry")),
         ("task", "returns") => {
             json!({"type": "array", "items": either(text(), reference("return"))})
@@ -128,8 +128,8 @@ fn value_of(owner: &str, key: &str) -> Json {
         ("return", "kind") => json!({"enum": ["json", "object", "metric"]}),
         ("conditional", "default") => either(reference("section"), json!({"type": "null"})),
         (_, "warm") => either(json!({"type": "boolean"}), texts()),
-        (_, "steps") => reference_with_room("steps"),
-        (_, "branch") => reference_with_room("section"),
+        (_, "steps") => annotatable_reference("steps"),
+        (_, "branch") => annotatable_reference("section"),
         (_, "branches" | "sections") => groups(),
         (_, "env" | "with" | "parameters" | "requires") => json!({"type": "object"}),
         (_, "needs" | "get" | "put" | "varies" | "keep" | "reads") => texts(),
@@ -151,7 +151,7 @@ fn value_of(owner: &str, key: &str) -> Json {
 }
 
 /// A reference that can have a description; beside `$ref` editors ignore it.
-fn reference_with_room(name: &str) -> Json {
+fn annotatable_reference(name: &str) -> Json {
     json!({"allOf": [reference(name)]})
 }
 

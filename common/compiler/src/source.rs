@@ -46,10 +46,8 @@ impl<'a> Source<'a> {
         let line = self.line_of(offset);
         let (start, offset) = (self.line_range(line).start, offset as usize);
         let (known, column) = self.last.get();
-        let (from, column) = match (start..=offset).contains(&known) {
-            true => (known, column),
-            false => (start, 1),
-        };
+        let (from, column) =
+            if (start..=offset).contains(&known) { (known, column) } else { (start, 1) };
         let between = self.text.get(from..offset).unwrap_or_default();
         let column = column + between.chars().count();
         self.last.set((offset, column));

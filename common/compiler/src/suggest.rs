@@ -12,27 +12,27 @@ pub(crate) fn nearest<'k>(word: &str, known: impl IntoIterator<Item = &'k str>) 
     }
     let lower = word.to_lowercase();
     // One third of the letters may differ, in short words one letter.
-    let most = (word.chars().count() / 3).max(1);
+    let max = (word.chars().count() / 3).max(1);
     known
         .into_iter()
-        .filter(|candidate| candidate.len().abs_diff(word.len()) <= 2 * most + 2)
+        .filter(|candidate| candidate.len().abs_diff(word.len()) <= 2 * max + 2)
         .take(CANDIDATES_MAX)
-        .map(|candidate| (distance(&lower, &candidate.to_lowercase(), most), candidate))
+        .map(|candidate| (distance(&lower, &candidate.to_lowercase(), max), candidate))
         .filter(|(distance, candidate)| {
             // Short words without a common letter are not similar: `a` is not a mistyped `b`.
-            *distance <= most && *distance < candidate.chars().count()
+            *distance <= max && *distance < candidate.chars().count()
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
 
-/// The edit distance. If one word is a prefix of the other, the distance is at most `most`.
-fn distance(word: &str, candidate: &str, most: usize) -> usize {
+/// The edit distance. If one word is a prefix of the other, the distance is at most `max`.
+fn distance(word: &str, candidate: &str, max: usize) -> usize {
     let (short, long) =
         if word.len() < candidate.len() { (word, candidate) } else { (candidate, word) };
     let edits = strsim::osa_distance(word, candidate);
     let is_beginning = short.len() >= 3 && long.starts_with(short);
-    if is_beginning { edits.min(most) } else { edits }
+    if is_beginning { edits.min(max) } else { edits }
 }
 
 /// Formats the suggestion: `did you mean `total`?`

@@ -29,7 +29,7 @@ impl Assembly {
     /// Refuses a graph with parts that programs with rules of this level do not know. They refuse
     /// it at the same byte, so ask after each push.
     pub fn check_level(&self, level: u32) -> Result<(), DecodeError> {
-        self.reader.newest.check(level)
+        self.reader.required_level.check(level)
     }
 
     /// Checks up to `units` nodes and edges, after all bytes have arrived. Returns the unused

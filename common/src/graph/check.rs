@@ -20,7 +20,7 @@ pub(super) struct Checks {
     pass: Pass,
     section: usize,
     walk: Walk,
-    here: Here,
+    scratch: SectionScratch,
     tree: Tree,
     table: usize,
     /// The derived columns of the sections checked so far.
@@ -52,7 +52,7 @@ pub(super) struct Derived {
 
 /// Intermediate results for the section being checked.
 #[derive(Debug, Default)]
-struct Here {
+struct SectionScratch {
     incoming: Vec<u32>,
     ranking: Ranking,
     names: Names,
@@ -92,8 +92,8 @@ impl Checks {
                 }
                 Pass::Targets => self.targets(graph, left)?,
                 Pass::Ranks => {
-                    let here = &mut self.here;
-                    here.ranking.work(&graph.sections[self.section], &here.incoming, left)
+                    let scratch = &mut self.scratch;
+                    scratch.ranking.work(&graph.sections[self.section], &scratch.incoming, left)
                 }
                 Pass::Rows => self.rows(graph, left)?,
                 Pass::Names => self.names(graph, left)?,
@@ -124,11 +124,11 @@ impl Checks {
             Pass::Rows => Pass::Names,
             Pass::Names => Pass::Chains,
             Pass::Chains => {
-                let here = std::mem::take(&mut self.here);
+                let scratch = std::mem::take(&mut self.scratch);
                 let parent = self.tree.places[self.section];
                 self.derived.push(Derived {
-                    incoming: here.incoming,
-                    ranks: here.ranking.ranks,
+                    incoming: scratch.incoming,
+                    ranks: scratch.ranking.ranks,
                     parent: parent.filter(|_| self.section > 0).map(|(_, above, at)| (above, at)),
                 });
                 self.section += 1;
@@ -150,17 +150,17 @@ impl Checks {
             self.tree.places = vec![None; sections];
             self.tree.places[0] = Some((0, SectionNo(0), NodeNo(0)));
         }
-        let here = piece(&(self.table..graph.composites.len()), *left);
-        *left -= (here.len() as u64).max(1);
-        for place in here.clone() {
+        let scratch = piece(&(self.table..graph.composites.len()), *left);
+        *left -= (scratch.len() as u64).max(1);
+        for place in scratch.clone() {
             let bodies = graph.composites[place].sections();
             if bodies.iter().any(|body| body.0 as usize >= sections) {
                 let composite = CompositeNo(place as u32);
                 return Err(VerifyError::Composite { composite, rule: "its body is not there" });
             }
         }
-        self.table = here.end;
-        Ok(here.end == graph.composites.len())
+        self.table = scratch.end;
+        Ok(scratch.end == graph.composites.len())
     }
 
     fn begin_section(&mut self, graph: &Graph) -> Result<bool, VerifyError> {
@@ -174,13 +174,13 @@ impl Checks {
             Some(_) => {}
         }
         let nodes = rows.kinds.len();
-        self.here = Here {
+        self.scratch = SectionScratch {
             incoming: vec![0; nodes],
             ranking: Ranking::new(nodes),
             names: Names::new(nodes),
             order: vec![0; nodes],
             chains: vec![0; nodes],
-            ..Here::default()
+            ..SectionScratch::default()
         };
         Ok(true)
     }
@@ -208,7 +208,7 @@ impl Checks {
                 }
                 Step::Edges(node, edges) => {
                     for target in &rows.targets[edges] {
-                        match self.here.incoming.get_mut(target.0 as usize) {
+                        match self.scratch.incoming.get_mut(target.0 as usize) {
                             Some(count) => *count += 1,
                             None => return broken(node, NodeFault::Target),
                         }
@@ -224,16 +224,18 @@ impl Checks {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
         loop {
-            let fault = |node| move |broken| VerifyError::Node { section, node, broken };
+            let violation = |node| move |broken| VerifyError::Node { section, node, broken };
             match self.walk.next(rows, None, left) {
                 Step::Node(node) => {
-                    self.here.row(rows, node).map_err(fault(node))?;
-                    self.here.names.add(rows, node);
-                    self.tree.hang(graph, section, node)?;
+                    self.scratch.row(rows, node).map_err(violation(node))?;
+                    self.scratch.names.add(rows, node);
+                    self.tree.attach(graph, section, node)?;
                 }
-                Step::Edges(node, edges) => verify_edges(rows, node, edges).map_err(fault(node))?,
+                Step::Edges(node, edges) => {
+                    verify_edges(rows, node, edges).map_err(violation(node))?
+                }
                 Step::Pause => return Ok(false),
-                Step::End if self.here.successes > 1 || self.here.fails > 1 => {
+                Step::End if self.scratch.successes > 1 || self.scratch.fails > 1 => {
                     return Err(VerifyError::Terminals(section));
                 }
                 Step::End => return Ok(true),
@@ -245,31 +247,31 @@ impl Checks {
     /// it does not depend on the order of buckets.
     fn names(&mut self, graph: &Graph, left: &mut u64) -> Result<bool, VerifyError> {
         let rows = &graph.sections[self.section];
-        let here = piece(&(self.table..rows.kinds.len()), *left);
-        *left -= here.len() as u64;
-        self.table = here.end;
-        self.here.names.compare(rows, here.end.div_ceil(BUCKET_NAMES));
-        if here.end < rows.kinds.len() {
+        let scratch = piece(&(self.table..rows.kinds.len()), *left);
+        *left -= scratch.len() as u64;
+        self.table = scratch.end;
+        self.scratch.names.compare(rows, scratch.end.div_ceil(BUCKET_NAMES));
+        if scratch.end < rows.kinds.len() {
             return Ok(false);
         }
         let (section, broken) = (SectionNo(self.section as u32), NodeFault::DuplicateName);
-        let fault = |node| Err(VerifyError::Node { section, node, broken });
-        self.here.names.twice().map_or(Ok(true), fault)
+        let violation = |node| Err(VerifyError::Node { section, node, broken });
+        self.scratch.names.first_duplicate().map_or(Ok(true), violation)
     }
 
     /// Follows the chains in order of rank, which an acyclic section has.
     fn chains(&mut self, graph: &Graph, left: &mut u64) -> Result<bool, VerifyError> {
         let section = SectionNo(self.section as u32);
         let rows = &graph.sections[self.section];
-        let here = &mut self.here;
+        let scratch = &mut self.scratch;
         loop {
-            match self.walk.next(rows, Some(&here.order), left) {
+            match self.walk.next(rows, Some(&scratch.order), left) {
                 Step::Node(node) => {
                     if rows.is_head(node) {
-                        here.chains[node.0 as usize] = node.0 + 1;
+                        scratch.chains[node.0 as usize] = node.0 + 1;
                     }
                 }
-                Step::Edges(node, edges) => follow(rows, &mut here.chains, node, edges)
+                Step::Edges(node, edges) => follow(rows, &mut scratch.chains, node, edges)
                     .map_err(|(node, broken)| VerifyError::Node { section, node, broken })?,
                 Step::Pause => return Ok(false),
                 Step::End => return Ok(true),
@@ -278,14 +280,14 @@ impl Checks {
     }
 
     fn tasks(&mut self, graph: &Graph, left: &mut u64) -> Result<bool, VerifyError> {
-        let here = piece(&(self.table..graph.tasks.len()), *left);
-        *left -= (here.len() as u64).max(1);
-        for place in here.clone() {
+        let scratch = piece(&(self.table..graph.tasks.len()), *left);
+        *left -= (scratch.len() as u64).max(1);
+        for place in scratch.clone() {
             let task = TaskNo(place as u32);
             verify_task(&graph.tasks[place]).map_err(|rule| VerifyError::Task { task, rule })?;
         }
-        self.table = here.end;
-        if here.end < graph.tasks.len() {
+        self.table = scratch.end;
+        if scratch.end < graph.tasks.len() {
             return Ok(false);
         }
         match self.tree.uses.iter().position(|uses| *uses != 1) {
@@ -295,7 +297,7 @@ impl Checks {
     }
 }
 
-impl Here {
+impl SectionScratch {
     fn row(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeFault> {
         check_step_name(rows.name(node)).map_err(|_| NodeFault::Name)?;
         // Ranks count from 1; a node that kept 0 lies on a cycle.
@@ -304,7 +306,7 @@ impl Here {
         };
         self.order[place as usize] = node.0;
         let kind = rows.kind(node);
-        if kind.is_terminal() && (rows.is_head(node) || !rows.edge_places(node).is_empty()) {
+        if kind.is_terminal() && (rows.is_head(node) || !rows.edge_range(node).is_empty()) {
             return Err(NodeFault::Terminal);
         }
         self.successes += u32::from(kind == NodeKind::Success);
@@ -315,7 +317,7 @@ impl Here {
 
 impl Tree {
     /// Every section but the root hangs under exactly one node, and every composite is used once.
-    fn hang(&mut self, graph: &Graph, above: SectionNo, at: NodeNo) -> Result<(), VerifyError> {
+    fn attach(&mut self, graph: &Graph, above: SectionNo, at: NodeNo) -> Result<(), VerifyError> {
         let NodeKind::Composite(composite) = graph.section(above).kind(at) else { return Ok(()) };
         self.uses[composite.0 as usize] += 1;
         let depth = self.places[above.0 as usize].map_or(0, |(depth, ..)| depth + 1);
@@ -331,14 +333,14 @@ impl Tree {
 
 /// Checks that the edges of one node are sorted, with at most one `next` and one `on_failure`.
 fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeFault> {
-    let first = rows.edge_places(node).start;
+    let first = rows.edge_range(node).start;
     let edge = |place: usize| (rows.edge_kinds[place], rows.targets[place]);
     for place in edges.start.max(first + 1)..edges.end {
-        let (before, here) = (edge(place - 1), edge(place));
-        if before >= here {
+        let (before, scratch) = (edge(place - 1), edge(place));
+        if before >= scratch {
             return Err(NodeFault::EdgeOrder);
         }
-        if before.0 == here.0 && here.0 < EdgeKind::Needs {
+        if before.0 == scratch.0 && scratch.0 < EdgeKind::Needs {
             return Err(NodeFault::TwoWays);
         }
     }
@@ -426,17 +428,17 @@ impl Walk {
             return Step::Pause;
         }
         if !self.edges.is_empty() {
-            let here = piece(&self.edges, *left);
-            self.edges.start = here.end;
-            *left -= here.len() as u64;
-            return Step::Edges(self.node, here);
+            let scratch = piece(&self.edges, *left);
+            self.edges.start = scratch.end;
+            *left -= scratch.len() as u64;
+            return Step::Edges(self.node, scratch);
         }
         if self.next == rows.len() {
             return Step::End;
         }
         *left -= 1;
         self.node = NodeNo(order.map_or(self.next, |order| order[self.next as usize]));
-        self.edges = rows.edge_places(self.node);
+        self.edges = rows.edge_range(self.node);
         self.next += 1;
         Step::Node(self.node)
     }

@@ -3,8 +3,8 @@
 use prost::Message as _;
 use thiserror::Error;
 
+use super::composite_codec::composite_to_wire;
 use super::condition::condition_to_wire;
-use super::modes::composite_to_wire;
 use super::secrets;
 use super::verify::VerifyError;
 use super::{

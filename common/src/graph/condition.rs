@@ -41,32 +41,32 @@ impl Graph {
     }
 
     pub(super) fn verify_conditions(&self) -> Result<(), VerifyError> {
-        let fault = |place: usize, rule| Err(VerifyError::Condition { place, rule });
+        let violation = |place: usize, rule| Err(VerifyError::Condition { place, rule });
         for (place, condition) in self.conditions.iter().enumerate() {
             let before = place.checked_sub(1).map(|before| self.conditions[before].place());
             if before.is_some_and(|before| before >= condition.place()) {
-                return fault(place, "is not in order");
+                return violation(place, "is not in order");
             }
             let section = self.sections.get(condition.section.0 as usize);
             let Some(section) = section.filter(|rows| condition.node.0 < rows.len()) else {
-                return fault(place, "belongs to no node");
+                return violation(place, "belongs to no node");
             };
             if section.kind(condition.node).is_terminal() {
-                return fault(place, "belongs to a terminal");
+                return violation(place, "belongs to a terminal");
             }
             let length = condition.when.as_ref().map_or(1, String::len);
             if !(1..=CONDITION_BYTES_MAX).contains(&length) {
-                return fault(place, "is empty or too long");
+                return violation(place, "is empty or too long");
             }
             let is_approval = matches!(section.kind(condition.node), NodeKind::Approval(_));
             if is_approval && condition.closing.is_some() {
-                return fault(place, "makes an approval a closing step");
+                return violation(place, "makes an approval a closing step");
             }
             let names_states = |name: &NodeNo| name.0 < section.len();
             if !condition.states.is_sorted_by(|one, next| one < next)
                 || !condition.states.iter().all(names_states)
             {
-                return fault(place, "names states of steps that do not exist, or twice");
+                return violation(place, "names states of steps that do not exist, or twice");
             }
         }
         if self.approvals.iter().any(|message| message.len() > CONDITION_BYTES_MAX) {

@@ -5,17 +5,17 @@ mod build;
 mod check;
 mod codec;
 mod composite;
+mod composite_codec;
 mod condition;
 mod graft;
-mod modes;
 mod names;
-mod newer;
 mod node;
 mod parameter;
 mod path;
 mod placement;
 mod rank;
 mod read;
+mod required_level;
 mod secrets;
 mod section;
 mod shared;
@@ -28,7 +28,6 @@ pub use codec::{
 };
 pub use composite::{Branch, Composite, CompositeMode, Given, WrittenSection};
 pub use condition::{Closing, Condition};
-pub use newer::TEST_LEVEL_MUTEX;
 pub use node::{
     Backoff, Care, Catalog, Environment, Function, NodeKind, Notebook, PythonEnvironment,
     PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
@@ -39,6 +38,7 @@ pub use placement::{
     ANY, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, Room, STAY, SecretPlace, amount_of,
     is_resource_name, is_value, label_of, parse_bytes,
 };
+pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, Section};
 pub use shared::share;
 pub use verify::{

@@ -8,7 +8,7 @@ use crate::ids::NodeNo;
 /// Approximate number of names in one bucket, small enough to be compared within the cpu's cache.
 pub(super) const BUCKET_NAMES: usize = 4_096;
 /// Capacity of a bucket, with room for an uneven distribution.
-const BUCKET_ROOM: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
+const BUCKET_CAPACITY: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
 
 /// Hashes of names in buckets: eight bytes a node, where a set of names takes forty and misses the
 /// cache at every lookup. The hash is seeded, so that nobody can construct collisions; the result
@@ -17,13 +17,13 @@ const BUCKET_ROOM: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
 pub(super) struct Names {
     buckets: Vec<Vec<(u32, NodeNo)>>,
     compared: usize,
-    twice: Option<NodeNo>,
+    first_duplicate: Option<NodeNo>,
     hash: RandomState,
 }
 
 impl Names {
     pub fn new(nodes: usize) -> Self {
-        let bucket = || Vec::with_capacity(nodes.min(BUCKET_ROOM));
+        let bucket = || Vec::with_capacity(nodes.min(BUCKET_CAPACITY));
         let buckets = (0..nodes.div_ceil(BUCKET_NAMES)).map(|_| bucket()).collect();
         Names { buckets, ..Names::default() }
     }
@@ -38,20 +38,20 @@ impl Names {
     pub fn compare(&mut self, section: &Section, buckets: usize) {
         let until = buckets.min(self.buckets.len());
         for bucket in &mut self.buckets[self.compared.min(until)..until] {
-            let found = first_again(section, std::mem::take(bucket));
-            self.twice = self.twice.into_iter().chain(found).min();
+            let found = duplicate_in(section, std::mem::take(bucket));
+            self.first_duplicate = self.first_duplicate.into_iter().chain(found).min();
         }
         self.compared = self.compared.max(until);
     }
 
     /// The first node, in order of declaration, whose name is a duplicate, among the buckets
     /// compared.
-    pub fn twice(&self) -> Option<NodeNo> {
-        self.twice
+    pub fn first_duplicate(&self) -> Option<NodeNo> {
+        self.first_duplicate
     }
 }
 
-fn first_again(section: &Section, mut bucket: Vec<(u32, NodeNo)>) -> Option<NodeNo> {
+fn duplicate_in(section: &Section, mut bucket: Vec<(u32, NodeNo)>) -> Option<NodeNo> {
     bucket.sort_unstable();
     let alike = bucket.chunk_by(|one, next| one.0 == next.0);
     let again = alike.filter_map(|alike| {

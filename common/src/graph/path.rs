@@ -33,10 +33,10 @@ impl Graph {
     /// means every item.
     pub fn path(&self, section: SectionNo, node: NodeNo, indices: &[u32]) -> String {
         let mut around = Vec::new();
-        let mut here = section;
-        while let Some((above, composite)) = self.section(here).parent() {
-            around.push((above, composite, here));
-            here = above;
+        let mut scratch = section;
+        while let Some((above, composite)) = self.section(scratch).parent() {
+            around.push((above, composite, scratch));
+            scratch = above;
         }
         let mut path = String::new();
         for (depth, (above, composite, body)) in around.iter().rev().enumerate() {

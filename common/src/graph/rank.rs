@@ -32,10 +32,10 @@ impl Ranking {
     /// Processes up to `left` nodes and edges; true once every node has its rank.
     pub fn work(&mut self, section: &Section, incoming: &[u32], left: &mut u64) -> bool {
         while *left > 0 {
-            let here = piece(&self.edges, *left);
-            self.edges.start = here.end;
-            *left -= here.len() as u64;
-            for target in &section.targets[here] {
+            let scratch = piece(&self.edges, *left);
+            self.edges.start = scratch.end;
+            *left -= scratch.len() as u64;
+            for target in &section.targets[scratch] {
                 let arrived = &mut self.arrived[target.0 as usize];
                 *arrived += 1;
                 if *arrived == incoming[target.0 as usize] {
@@ -53,7 +53,7 @@ impl Ranking {
             let Some(node) = self.next(incoming.len()) else { return true };
             self.taken += 1;
             self.ranks[node.0 as usize] = self.taken;
-            self.edges = section.edge_places(node);
+            self.edges = section.edge_range(node);
         }
         false
     }

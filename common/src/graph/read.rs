@@ -6,9 +6,9 @@ use prost::Message;
 use sha2::Digest as _;
 
 use super::codec::{self, DecodeError, malformed, wire};
+use super::composite_codec::composite_from_wire;
 use super::condition::condition_from_wire;
-use super::modes::composite_from_wire;
-use super::newer::Newest;
+use super::required_level::RequiredLevel;
 use super::{EdgeKind, Graph, NodeKind, Section};
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::SECTION_NODES_MAX;
@@ -31,7 +31,7 @@ pub(super) struct Reader {
     field: u64,
     section: Option<OpenSection>,
     /// The newest part that was read.
-    pub newest: Newest,
+    pub required_level: RequiredLevel,
 }
 
 /// A section that is being read.
@@ -75,17 +75,17 @@ impl Reader {
         let mut used = 0;
         loop {
             let rest = &bytes[used..];
-            let here = match &mut self.section {
+            let scratch = match &mut self.section {
                 Some(open) if open.column_left > 0 => open.column(rest)?,
                 Some(open) => open.begin_column(rest)?,
                 None => self.begin_field(rest)?,
             };
-            used += here;
+            used += scratch;
             let is_whole = |open: &mut OpenSection| open.left == 0 && open.column_left == 0;
             if let Some(open) = self.section.take_if(is_whole) {
                 self.graph.sections.push(open.finish()?);
             }
-            if here == 0 {
+            if scratch == 0 {
                 return Ok(used);
             }
         }
@@ -138,7 +138,7 @@ impl Reader {
             4 => self.graph.parameters.push(codec::parameter_from_wire(message(body)?)?),
             5 => {
                 let task = codec::task_from_wire(message(body)?)?;
-                self.newest = self.newest.max(Newest::of_task(&task));
+                self.required_level = self.required_level.max(RequiredLevel::of_task(&task));
                 self.graph.tasks.push(task);
             }
             11 if body.is_empty() => self.graph.approvals.push(String::new()),
@@ -212,7 +212,7 @@ impl OpenSection {
         let rows = &mut self.rows;
         let used = match self.field {
             1 => {
-                let text = whole_text(bytes, is_all)?;
+                let text = utf8_prefix(bytes, is_all)?;
                 rows.names.push_str(text);
                 text.len()
             }
@@ -329,7 +329,7 @@ fn numbers(
 }
 
 /// The part of `bytes` that ends at a character boundary.
-fn whole_text(bytes: &[u8], is_all: bool) -> Result<&str, DecodeError> {
+fn utf8_prefix(bytes: &[u8], is_all: bool) -> Result<&str, DecodeError> {
     let whole = match std::str::from_utf8(bytes) {
         Ok(text) => return Ok(text),
         Err(error) if error.error_len().is_none() && !is_all => &bytes[..error.valid_up_to()],
@@ -362,8 +362,5 @@ fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
 /// Decodes a message of a table, and refuses it if it would be encoded differently.
 fn message<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError> {
     let message = M::decode(body).map_err(|error| DecodeError::Malformed(error.to_string()))?;
-    match message.encode_to_vec() == body {
-        true => Ok(message),
-        false => Err(DecodeError::NotCanonical),
-    }
+    if message.encode_to_vec() == body { Ok(message) } else { Err(DecodeError::NotCanonical) }
 }

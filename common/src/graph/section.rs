@@ -80,7 +80,7 @@ impl Section {
 
     /// Replaces the kind of every node, when the section moves to another graph.
     pub fn refer(&mut self, kind: impl Fn(NodeKind) -> NodeKind) {
-        self.kinds.iter_mut().for_each(|here| *here = kind(*here));
+        self.kinds.iter_mut().for_each(|scratch| *scratch = kind(*scratch));
     }
 
     /// True if the node starts a chain: by its `needs`, or with its frame.
@@ -89,12 +89,12 @@ impl Section {
     }
 
     pub fn edges(&self, node: NodeNo) -> Edges<'_> {
-        let range = self.edge_places(node);
+        let range = self.edge_range(node);
         Edges { kinds: &self.edge_kinds[range.clone()], targets: &self.targets[range] }
     }
 
     /// The range of the node's outgoing edges in the section's columns.
-    pub(super) fn edge_places(&self, node: NodeNo) -> Range<usize> {
+    pub(super) fn edge_range(&self, node: NodeNo) -> Range<usize> {
         let place = node.0 as usize;
         let start = if place == 0 { 0 } else { self.edge_ends[place - 1] as usize };
         start..self.edge_ends[place] as usize

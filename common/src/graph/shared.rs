@@ -8,11 +8,11 @@ use crate::data;
 
 /// Lets each task mask the secrets of all others, and get their objects if it is a function.
 pub fn share(tasks: &mut [Task]) {
-    mask_everywhere(tasks);
-    hand_on_objects(tasks);
+    mask_all_secrets(tasks);
+    share_objects(tasks);
 }
 
-fn hand_on_objects(tasks: &mut [Task]) {
+fn share_objects(tasks: &mut [Task]) {
     for task in tasks {
         let function = &task.function;
         if matches!(function, Function::Process(TaskCommand::Python(_) | TaskCommand::Notebook(_)))
@@ -24,7 +24,7 @@ fn hand_on_objects(tasks: &mut [Task]) {
 }
 
 /// Secrets of others may stand in a task's environment or in files.
-fn mask_everywhere(tasks: &mut [Task]) {
+fn mask_all_secrets(tasks: &mut [Task]) {
     let mut all: Vec<(SecretSource, BTreeSet<String>)> = Vec::new();
     for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {
         match all.iter_mut().find(|(known, _)| known == source) {

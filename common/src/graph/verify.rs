@@ -171,7 +171,7 @@ pub(super) fn verify_task(task: &Task) -> Result<(), &'static str> {
     if let Function::Process(command) = &task.function {
         verify_command(command)?;
     }
-    verify_surroundings(&task.surroundings)?;
+    verify_environment(&task.surroundings)?;
     secrets::verify(&task.secrets)?;
     if !task.returns.iter().all(|one| parameter::is_name(&one.name)) {
         return Err("a name that it returns is not allowed");
@@ -254,7 +254,7 @@ fn verify_words(words: &[String]) -> Result<(), &'static str> {
     if is_long { Err("its command is too long") } else { Ok(()) }
 }
 
-fn verify_surroundings(surroundings: &Environment) -> Result<(), &'static str> {
+fn verify_environment(surroundings: &Environment) -> Result<(), &'static str> {
     let Environment { env, working_dir, container, python, executor: _ } = surroundings;
     let is_allowed = |(name, value): &(String, String)| is_env_name(name) && !value.contains('\0');
     if !env.iter().all(is_allowed) || !env.is_sorted_by(|one, next| one.0 < next.0) {
@@ -281,7 +281,7 @@ fn verify_surroundings(surroundings: &Environment) -> Result<(), &'static str> {
 }
 
 /// Variables that describe an attempt, in the words of Magnus and runnable.
-const DESCRIBING: [&str; 7] = [
+const ATTEMPT_VARIABLES: [&str; 7] = [
     "MAGNUS_RUN_ID",
     "MAGNUS_RUN_TAG",
     "MAGNUS_STEP_ATTEMPT",
@@ -298,7 +298,7 @@ const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 /// sources.
 pub fn is_env_name(name: &str) -> bool {
     let is_ours = name.starts_with("DAGMAR_") && name != PYTHON_PATH;
-    let is_reserved = is_ours || DESCRIBING.contains(&name) || parameter::is_variable(name);
+    let is_reserved = is_ours || ATTEMPT_VARIABLES.contains(&name) || parameter::is_variable(name);
     !name.is_empty() && !name.contains(['=', '\0']) && !is_reserved
 }
 

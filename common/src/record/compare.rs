@@ -9,7 +9,7 @@ use crate::graph::{Graph, NodeKind};
 use crate::output::OutputKind;
 use crate::value::Value;
 
-use super::described::{self, KIND, ORDER, Parts};
+use super::description::{self, KIND, ORDER, Parts};
 use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, words};
 
 /// The beginning of [`Difference::what`] for a parameter.
@@ -94,13 +94,13 @@ pub fn compare(one: &Side, other: &Side) -> Comparison {
     pipelines([&one.graph, &other.graph], first.unwrap_or_default(), &mut given);
     let mut around = Vec::new();
     changes([code(one), code(other)], &mut around);
-    surroundings(&pairs, first, &mut around);
+    compare_environments(&pairs, first, &mut around);
     Comparison { given, around, steps }
 }
 
 /// Adds the keys whose texts differ, those of the step `first` before others.
 fn pipelines(graphs: [&Graph; 2], first: &str, found: &mut Vec<Difference>) {
-    let [one, other] = graphs.map(described::describe);
+    let [one, other] = graphs.map(description::describe);
     let first = general(first);
     let mut paths: Vec<&String> = one.keys().chain(other.keys()).collect();
     // The order of all steps changes also with what one of them needs.
@@ -144,7 +144,7 @@ pub fn general(path: &str) -> String {
 
 /// Adds other packages and images of the steps up to the first one with another result, and its
 /// worker.
-fn surroundings(pairs: &[Pair<'_>], first: Option<&str>, found: &mut Vec<Difference>) {
+fn compare_environments(pairs: &[Pair<'_>], first: Option<&str>, found: &mut Vec<Difference>) {
     let mut seen = BTreeSet::new();
     for (path, pair) in pairs {
         let [Some(one), Some(other)] = pair else { continue };
@@ -303,8 +303,8 @@ mod tests {
         let mut one = side("eu", &[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
         let other = side("us", &[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
         let found = compare(&one, &other);
-        let told: Vec<&str> = found.given.iter().map(|change| &*change.what).collect();
-        assert_eq!(told, ["parameter region"]);
+        let names: Vec<&str> = found.given.iter().map(|change| &*change.what).collect();
+        assert_eq!(names, ["parameter region"]);
         let steps: Vec<&str> = found.steps.iter().map(|(path, _)| &**path).collect();
         assert_eq!(steps, ["load", "a"]);
         let texts = [Some("\"120\"".to_owned()), Some("\"118\"".to_owned())];

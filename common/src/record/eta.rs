@@ -6,7 +6,7 @@ use crate::time::{Span, WallTime};
 /// Fewer runs tell nothing.
 const RUNS_MIN: usize = 3;
 /// The shortest and the longest tenth of the earlier runs do not count.
-const LEFT_OUT: usize = 10;
+const TRIM_DIVISOR: usize = 10;
 
 /// Runs that are looked at, the newest ones.
 pub const RUNS: usize = 30;
@@ -39,7 +39,7 @@ pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Et
     let longest = *lengths.last()?;
     let past = now.since(run.submitted);
     lengths.retain(|length| *length > past);
-    let cut = lengths.len() / LEFT_OUT;
+    let cut = lengths.len() / TRIM_DIVISOR;
     Some(match (lengths.get(cut), lengths.iter().nth_back(cut)) {
         (Some(shortest), Some(longest)) => Eta::Between {
             earliest: run.submitted.plus(*shortest),
@@ -68,7 +68,7 @@ mod tests {
         }
     }
 
-    fn told(lengths: &[i64], past: i64) -> Option<(i64, i64)> {
+    fn estimate(lengths: &[i64], past: i64) -> Option<(i64, i64)> {
         let done =
             |(number, it): (usize, &i64)| run(number as i64, RunStatus::Succeeded, Some(*it));
         let mut earlier: Vec<RunSummary> = lengths.iter().enumerate().map(done).collect();
@@ -83,12 +83,12 @@ mod tests {
 
     #[test]
     fn earlier_runs_that_took_longer_than_this_one_so_far_say_when_it_ends() {
-        assert_eq!(told(&[100, 120], 0), None);
-        assert_eq!(told(&[100, 120, 300], 0), Some((100, 300)));
-        assert_eq!(told(&[100, 120, 300], 110), Some((120, 300)));
-        assert_eq!(told(&[100, 120, 300], 301), Some((300, 0)));
+        assert_eq!(estimate(&[100, 120], 0), None);
+        assert_eq!(estimate(&[100, 120, 300], 0), Some((100, 300)));
+        assert_eq!(estimate(&[100, 120, 300], 110), Some((120, 300)));
+        assert_eq!(estimate(&[100, 120, 300], 301), Some((300, 0)));
         let mut many: Vec<i64> = (100..120).collect();
         many.extend([3, 4, 9_000, 9_001]);
-        assert_eq!(told(&many, 0), Some((100, 119)));
+        assert_eq!(estimate(&many, 0), Some((100, 119)));
     }
 }

@@ -171,26 +171,26 @@ pub enum Stream {
     Stderr,
 }
 
-/// Selects the `most` important of `steps`, in their original order, and counts the others.
+/// Selects the `limit` important of `steps`, in their original order, and counts the others.
 ///
 /// Failed steps come first, then running ones, then the last that ended, then the first that wait.
-pub fn choose(steps: impl Iterator<Item = StepProgress>, most: usize) -> (Vec<StepProgress>, u64) {
-    let mut kept: BTreeMap<(u8, i64), (i64, StepProgress)> = BTreeMap::new();
+pub fn choose(steps: impl Iterator<Item = StepProgress>, limit: usize) -> (Vec<StepProgress>, u64) {
+    let mut selected: BTreeMap<(u8, i64), (i64, StepProgress)> = BTreeMap::new();
     let mut left_out = 0;
     for (place, step) in (0_i64..).zip(steps) {
-        kept.insert(interest(&step, place), (place, step));
-        if kept.len() > most {
-            kept.pop_last();
+        selected.insert(sort_key(&step, place), (place, step));
+        if selected.len() > limit {
+            selected.pop_last();
             left_out += 1;
         }
     }
-    let mut chosen: Vec<_> = kept.into_values().collect();
+    let mut chosen: Vec<_> = selected.into_values().collect();
     chosen.sort_unstable_by_key(|(place, _)| *place);
     (chosen.into_iter().map(|(_, step)| step).collect(), left_out)
 }
 
 /// A sort key: smaller is more important. The second part makes it unique.
-fn interest(step: &StepProgress, place: i64) -> (u8, i64) {
+fn sort_key(step: &StepProgress, place: i64) -> (u8, i64) {
     match step.status {
         NodeStatus::Failed => (0, place),
         NodeStatus::Leased => (1, place),
@@ -231,9 +231,9 @@ mod tests {
             ("e", Waiting),
             ("f", Waiting),
         ];
-        let check = |most, expected: &str, left| {
+        let check = |limit, expected: &str, left| {
             let all = steps.iter().map(|(name, status)| step(name, *status));
-            let (chosen, left_out) = choose(all, most);
+            let (chosen, left_out) = choose(all, limit);
             let names: String = chosen.iter().map(|step| &*step.name).collect();
             assert_eq!((names.as_str(), left_out), (expected, left));
         };

@@ -2,7 +2,7 @@
 
 mod approval;
 pub mod compare;
-mod described;
+mod description;
 pub mod eta;
 #[cfg(test)]
 mod fixture;
@@ -203,9 +203,10 @@ impl NodeRecord {
 
     /// The way in which the node wrote an output.
     pub fn way_of(&self, output: &str) -> OutputWay {
-        match self.exported.iter().any(|name| **name == *output) {
-            true => OutputWay::Variable,
-            false => OutputWay::File,
+        if self.exported.iter().any(|name| **name == *output) {
+            OutputWay::Variable
+        } else {
+            OutputWay::File
         }
     }
 

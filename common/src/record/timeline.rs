@@ -382,8 +382,8 @@ fn of_node(node: NodeRecord, since: WallTime) -> Row {
 fn began(node: &NodeRecord, since: WallTime) -> Option<WallTime> {
     let ours = node.attempts.iter().find(|attempt| attempt.began >= since);
     let has_result = matches!(node.status, NodeStatus::Succeeded | NodeStatus::Failed);
-    let kept = node.attempts.first().filter(|_| has_result);
-    ours.or(kept).map(|first| first.began)
+    let reused = node.attempts.first().filter(|_| has_result);
+    ours.or(reused).map(|first| first.began)
 }
 
 fn end(node: &NodeRecord) -> Option<WallTime> {

@@ -281,8 +281,8 @@ mod tests {
 
     #[test]
     fn sizes_read_as_people_say_them() {
-        let said = [1, 999, 1_000, 32_949_999, 2_500_000_000].map(format_bytes);
-        assert_eq!(said, ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]);
+        let formatted = [1, 999, 1_000, 32_949_999, 2_500_000_000].map(format_bytes);
+        assert_eq!(formatted, ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use super::cycle;
 use super::links::{self, Link, Links};
 use super::names::Names;
 use super::{node_at, writers};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{SectionSpec, StepSpec};
 
@@ -30,7 +30,7 @@ pub(super) fn plan<'t>(
     let start = spec.start_at.map(|start| (start, find_start(spec, start, names, report)));
     let steps = &spec.steps;
     let mut reached: Vec<Option<Link>> = vec![None; names.count()];
-    for link in links.all().iter().filter(|link| is_way(link)) {
+    for link in links.all().iter().filter(|link| is_chain_link(link)) {
         reached[link.to.0 as usize].get_or_insert(*link);
     }
     let heads: Vec<bool> = steps
@@ -52,7 +52,7 @@ pub(super) fn plan<'t>(
     // A `start_at` on a cycle is reached, too, but the cycle was already reported.
     let free_start = start.filter(|start| order.contains(start));
     report_reached_heads(steps, free_start, &links, report);
-    closing::check(steps, &links, report);
+    finalizers::check(steps, &links, report);
     let chains = chains(steps, &heads, &links, &order, report);
     let unreachable = if spec.start_at.is_none() || start.is_some() {
         report_unreached(steps, &chains, &links, &order, report)
@@ -60,7 +60,7 @@ pub(super) fn plan<'t>(
         vec![false; links.nodes()]
     };
     let excludes = |one: NodeNo, other: NodeNo| chains[one.0 as usize] == chains[other.0 as usize];
-    writers::check(steps, &links, &order, excludes, report);
+    output_conflicts::check(steps, &links, &order, excludes, report);
     let edges = links.all().iter().map(|link| (link.from, link.kind, link.to)).collect();
     Plan { heads, unreachable, edges }
 }
@@ -79,19 +79,19 @@ fn find_start(
     };
     if steps[place].kind.is_terminal() {
         let message = format!("`start_at` names the terminal `{}`", shown(start.value));
-        let finding = Finding::error(Code::StartAt, start.span, message);
-        report.add(finding.help("nothing would run; name the first step"));
+        let diagnostic = PendingDiagnostic::error(Code::StartAt, start.span, message);
+        report.add(diagnostic.help("nothing would run; name the first step"));
         return None;
     }
     if steps[place].closes() {
         let message = format!("`{}` runs at the end and cannot be `start_at`", shown(start.value));
-        report.add(Finding::error(Code::Closing, start.span, message));
+        report.add(PendingDiagnostic::error(Code::Closing, start.span, message));
         return None;
     }
     if let Some(needs) = &steps[place].needs {
         let message = format!("`{}` is `start_at` and cannot have `needs`", shown(start.value));
-        let finding = Finding::error(Code::StartAt, needs.key, message);
-        report.add(finding.note(start.span, "it starts the section"));
+        let diagnostic = PendingDiagnostic::error(Code::StartAt, needs.key, message);
+        report.add(diagnostic.note(start.span, "it starts the section"));
     }
     Some(node_at(place))
 }
@@ -104,7 +104,7 @@ fn report_reached_heads(
     links: &Links,
     report: &mut Report<'_>,
 ) {
-    for link in links.all().iter().filter(|link| is_way(link)) {
+    for link in links.all().iter().filter(|link| is_chain_link(link)) {
         let Some(step) = steps.get(link.to.0 as usize) else { continue };
         if step.closes() {
             continue;
@@ -114,12 +114,12 @@ fn report_reached_heads(
         if let Some(needs) = &step.needs {
             let message =
                 format!("`{name}` has `needs` and is reached by `{way}` of `{from}`, too");
-            let finding = Finding::error(Code::NeedsAndNext, link.span, message);
+            let diagnostic = PendingDiagnostic::error(Code::NeedsAndNext, link.span, message);
             let help = format!("leave out `{way}`, and let `{name}` need `{from}`");
-            report.add(finding.note(needs.key, "its needs").help(help));
+            report.add(diagnostic.note(needs.key, "its needs").help(help));
         } else if start == Some(link.to) && link.from != link.to {
             let message = format!("`{name}` is `start_at` and cannot be reached by `{way}`");
-            report.add(Finding::error(Code::StartAt, link.span, message));
+            report.add(PendingDiagnostic::error(Code::StartAt, link.span, message));
         }
     }
 }
@@ -152,7 +152,7 @@ fn chains(
             chains[place] = Chain::Of(*node);
         }
         let chain = chains[place];
-        for link in links.of(*node).iter().filter(|link| is_way(link)) {
+        for link in links.of(*node).iter().filter(|link| is_chain_link(link)) {
             let target = link.to.0 as usize;
             let Some(step) = steps.get(target).filter(|step| !step.kind.is_terminal()) else {
                 continue;
@@ -184,14 +184,14 @@ fn report_two_chains(
     let name_of = |link: Link| shown(steps[link.from.0 as usize].name.value);
     let (a, b, step) = (name_of(first), name_of(second), shown(step.name.value));
     let message = format!("`{step}` is reached from `{a}` and `{b}`, which can both run");
-    let finding = Finding::error(Code::TwoChains, second.span, message);
+    let diagnostic = PendingDiagnostic::error(Code::TwoChains, second.span, message);
     let help = match (first.kind, second.kind) {
         (EdgeKind::OnFailure, EdgeKind::OnFailure) => {
             format!("write `when: failure()` in `{step}`, and leave out both `on_failure`")
         }
         _ => format!("use `needs: [{a}, {b}]` in `{step}` instead"),
     };
-    report.add(finding.note(first.span, "and from here").help(help));
+    report.add(diagnostic.note(first.span, "and from here").help(help));
 }
 
 /// Finds the nodes that can never run, and warns of each.
@@ -229,7 +229,7 @@ fn report_unreached(
             None => "nothing reaches it from `start_at`".to_owned(),
         };
         let message = format!("`{}` never runs: {why}", shown(step.name.value));
-        report.add(Finding::warning(Code::Unreached, step.name.span, message));
+        report.add(PendingDiagnostic::warning(Code::Unreached, step.name.span, message));
         for link in links.of(*node) {
             blocked_by[link.to.0 as usize].get_or_insert(*node);
         }
@@ -238,7 +238,7 @@ fn report_unreached(
 }
 
 /// True for the links that make chains: `next` and `on_failure`.
-pub(super) fn is_way(link: &Link) -> bool {
+pub(super) fn is_chain_link(link: &Link) -> bool {
     matches!(link.kind, EdgeKind::Next | EdgeKind::OnFailure)
 }
 

@@ -4,11 +4,11 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::StepSpec;
 
 /// The most steps of a cycle that a message lists; of a longer cycle it names the ends.
-const NAMED_MAX: usize = 10;
+const LISTED_NAMES_MAX: usize = 10;
 
 /// Returns all nodes that are neither on a cycle nor behind one, predecessors first.
 pub(super) fn order(links: &Links) -> Vec<NodeNo> {
@@ -48,7 +48,7 @@ pub(super) fn report(
     for place in 0..links.nodes() {
         if state[place] == State::New {
             search(node_at(place), links, &mut state, &mut |cycle| {
-                report.add(finding(steps, links, cycle));
+                report.add(diagnostic(steps, links, cycle));
             });
         }
     }
@@ -101,16 +101,16 @@ fn search(start: NodeNo, links: &Links, state: &mut [State], found: &mut dyn FnM
 }
 
 /// The message for a cycle: `a → b → a`, starting with the step that is declared first.
-fn finding(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> Finding {
+fn diagnostic(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> PendingDiagnostic {
     let first = cycle.iter().enumerate().min_by_key(|(_, node)| **node);
     let mut cycle = cycle.to_vec();
     cycle.rotate_left(first.map_or(0, |(place, _)| place));
     let name = |node: &NodeNo| shown(steps[node.0 as usize].name.value);
     let mut names: Vec<String> = cycle.iter().map(name).collect();
-    if names.len() > NAMED_MAX {
-        let left_out = names.len() - NAMED_MAX + 1;
+    if names.len() > LISTED_NAMES_MAX {
+        let left_out = names.len() - LISTED_NAMES_MAX + 1;
         let last = names.len() - 1;
-        names.splice(NAMED_MAX - 1..last, [format!("… {left_out} more …")]);
+        names.splice(LISTED_NAMES_MAX - 1..last, [format!("… {left_out} more …")]);
     }
     names.push(name(&cycle[0]));
     let message = format!("cycle: {}", names.join(" → "));
@@ -118,7 +118,7 @@ fn finding(steps: &[StepSpec<'_>], links: &Links, cycle: &[NodeNo]) -> Finding {
         links.of(*last).iter().find(|link| link.to == cycle[0]).map(|link| link.span)
     });
     let start = steps[cycle[0].0 as usize].name.span;
-    Finding::error(Code::Cycle, start, message)
+    PendingDiagnostic::error(Code::Cycle, start, message)
         .note(closing.unwrap_or(start), "this closes it")
         .help("leave out one of these references")
 }

@@ -5,7 +5,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::names::Names;
 use super::node_at;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::spec::{SectionSpec, StepSpec};
 
@@ -95,13 +95,15 @@ fn resolve_needs<'t>(
         let from = if is_terminal_word { None } else { names.find(need.value) };
         if let Some(first) = seen.insert(need.value, span) {
             let message = format!("step `{name}` needs `{}` twice", shown(need.value));
-            report.add(Finding::error(Code::Needs, span, message).note(first, "first here"));
+            report.add(
+                PendingDiagnostic::error(Code::Needs, span, message).note(first, "first here"),
+            );
             continue;
         }
         match from {
             Some(from) if from == node => {
                 let message = format!("step `{name}` needs itself");
-                report.add(Finding::error(Code::Needs, span, message));
+                report.add(PendingDiagnostic::error(Code::Needs, span, message));
             }
             Some(from)
                 if spec.steps.get(from.0 as usize).is_none_or(|step| step.kind.is_terminal()) =>
@@ -140,7 +142,7 @@ fn resolve_states<'t>(
             None => names.report_unknown(&what, Spanned { value: name, span }, report),
             Some(from) if from == node => {
                 let message = format!("{what} its own state");
-                report.add(Finding::error(Code::Condition, span, message));
+                report.add(PendingDiagnostic::error(Code::Condition, span, message));
             }
             Some(from) => {
                 // A closing step may need it as well.
@@ -156,6 +158,6 @@ fn resolve_states<'t>(
 
 fn report_needed_terminal(step: &str, need: Spanned<&str>, report: &mut Report<'_>) {
     let message = format!("step `{step}` needs the terminal `{}`", shown(need.value));
-    let finding = Finding::error(Code::Needs, need.span, message);
-    report.add(finding.help("a terminal ends the section; name the step before it"));
+    let diagnostic = PendingDiagnostic::error(Code::Needs, need.span, message);
+    report.add(diagnostic.help("a terminal ends the section; name the step before it"));
 }

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use dagmar_common::graph::ParameterKind;
 
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
-use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, kind_word};
+use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
 /// Warns of maps over a parameter whose declared type is not a list.
 pub(super) fn lists<'s>(
@@ -44,9 +44,9 @@ fn check_list(
     if matches!(declared.kind, ParameterKind::List | ParameterKind::Any) {
         return;
     }
-    let (shown, kind) = (shown(name.value), kind_word(declared.kind));
+    let (shown, kind) = (shown(name.value), describe_kind(declared.kind));
     let message = format!("`iterate_on` wants a list, and `{shown}` is {kind}");
-    let finding = Finding::warning(Code::NoList, name.span, message);
+    let diagnostic = PendingDiagnostic::warning(Code::NoList, name.span, message);
     let help = "unless a step before writes a list under this name, the map fails";
-    report.add(finding.note(declared.name.span, "declared here").help(help));
+    report.add(diagnostic.note(declared.name.span, "declared here").help(help));
 }

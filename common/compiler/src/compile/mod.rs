@@ -1,12 +1,12 @@
 //! The compiler: from a typed pipeline to a graph.
 
 mod chains;
-mod closing;
 mod cycle;
+mod finalizers;
 mod links;
 mod lint;
 mod names;
-mod writers;
+mod output_conflicts;
 
 use std::collections::HashMap;
 
@@ -16,7 +16,7 @@ use dagmar_common::graph::{
 };
 use dagmar_common::ids::{ApprovalNo, CompositeNo, NodeNo, SectionNo, TaskNo};
 
-use crate::diagnostic::{Code, Finding, Report};
+use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::spec::{
     BodySpec, CompositeSpec, ConditionSpec, ModeSpec, PipelineSpec, SectionSpec, StepKind, StepSpec,
 };
@@ -64,13 +64,13 @@ impl Lowering {
         }
         if spec.steps.iter().all(|step| step.kind.is_terminal()) {
             let message = "there is nothing to run: every step here is a terminal";
-            report.add(Finding::error(Code::Empty, spec.span, message));
+            report.add(PendingDiagnostic::error(Code::Empty, spec.span, message));
         }
         let mut names = Names::of(&spec.steps, report);
         let plan = chains::plan(&spec, &mut names, report);
-        let conditions = spec.steps.iter().enumerate().filter_map(|(place, step)| {
-            let mut condition = condition(number, node_at(place), step, &names)?;
-            if plan.unreachable[place] {
+        let conditions = spec.steps.iter().enumerate().filter_map(|(index, step)| {
+            let mut condition = condition(number, node_at(index), step, &names)?;
+            if plan.unreachable[index] {
                 // With states the condition would decide alone. Without, the join skips the step.
                 condition.states.clear();
             }
@@ -110,7 +110,7 @@ impl Lowering {
     }
 
     fn task(&mut self, task: Task) -> TaskNo {
-        place(&mut self.tasks, &mut self.graph.tasks, task)
+        index(&mut self.tasks, &mut self.graph.tasks, task)
     }
 
     /// Takes over a pipeline from another file, and returns the number of its root here. Its
@@ -121,12 +121,12 @@ impl Lowering {
                 self.graph.parameters.push(parameter);
             }
         }
-        self.graph.graft(graph, |tasks, task| place(&mut self.tasks, tasks, task))
+        self.graph.graft(graph, |tasks, task| index(&mut self.tasks, tasks, task))
     }
 
     /// Composites are numbered before those inside of them.
     fn composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
-        writers::check_branches(&spec, report);
+        output_conflicts::check_branches(&spec, report);
         let number = CompositeNo(self.graph.composites.len() as u32);
         let placeholder = CompositeMode::Parallel { branches: Vec::new(), max_parallel: None };
         self.graph.composites.push(Composite::new(placeholder));
@@ -144,7 +144,7 @@ impl Lowering {
     }
 }
 
-fn place(known: &mut HashMap<Task, TaskNo>, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
+fn index(known: &mut HashMap<Task, TaskNo>, tasks: &mut Vec<Task>, task: Task) -> TaskNo {
     *known.entry(task).or_insert_with_key(|task| {
         tasks.push(task.clone());
         TaskNo(tasks.len() as u32 - 1)
@@ -194,6 +194,6 @@ fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
 }
 
 /// Converts an index in the list of steps to a node number.
-fn node_at(place: usize) -> NodeNo {
-    NodeNo(place as u32)
+fn node_at(index: usize) -> NodeNo {
+    NodeNo(index as u32)
 }

@@ -6,7 +6,7 @@ use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::NodeNo;
 
 use super::node_at;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{StepKind, StepSpec};
 use crate::suggest::did_you_mean;
@@ -53,8 +53,9 @@ impl<'t> Names<'t> {
             let word = ["success", "fail"][way];
             if let Some(first) = declared[way] {
                 let message = format!("a second step of `type: {word}` in one section");
-                let finding = Finding::error(Code::Terminal, step.name.span, message);
-                report.add(finding.note(first.span, "the first").help("lead both to one of them"));
+                let diagnostic = PendingDiagnostic::error(Code::Terminal, step.name.span, message);
+                report
+                    .add(diagnostic.note(first.span, "the first").help("lead both to one of them"));
                 continue;
             }
             declared[way] = Some(step.name);
@@ -95,7 +96,7 @@ impl<'t> Names<'t> {
     pub fn report_unknown(&self, what: &str, reference: Spanned<&str>, report: &mut Report<'_>) {
         let name = reference.value;
         if report.is_full() {
-            report.add(Finding::error(Code::UnknownStep, reference.span, ""));
+            report.add(PendingDiagnostic::error(Code::UnknownStep, reference.span, ""));
             return;
         }
         let message = format!("{what} `{}`, which does not exist", shown(name));
@@ -117,7 +118,9 @@ impl<'t> Names<'t> {
         } else {
             None
         };
-        report.add(Finding::error(Code::UnknownStep, reference.span, message).help_if(help));
+        report.add(
+            PendingDiagnostic::error(Code::UnknownStep, reference.span, message).help_if(help),
+        );
     }
 
     /// The terminals that were created by a reference; they stand behind all declared steps.
@@ -142,7 +145,7 @@ fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
     };
     if !is_kept {
         let message = format!("a step named `{name}` must be of `type: {name}`");
-        let finding = Finding::error(Code::Terminal, step.name.span, message);
-        report.add(finding.help("give it another name"));
+        let diagnostic = PendingDiagnostic::error(Code::Terminal, step.name.span, message);
+        report.add(diagnostic.help("give it another name"));
     }
 }

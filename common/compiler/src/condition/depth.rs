@@ -98,7 +98,7 @@ mod tests {
         format!("{}{core}{}", before.repeat(levels), behind.repeat(levels))
     }
 
-    fn most_levels((before, core, behind): (&str, &str, &str)) -> usize {
+    fn max_levels((before, core, behind): (&str, &str, &str)) -> usize {
         (CONDITION_BYTES_MAX - core.len()) / (before.len() + behind.len())
     }
 
@@ -111,9 +111,9 @@ mod tests {
     fn every_kind_of_nesting_is_bounded() {
         with_small_stack(|| {
             for nesting in NESTINGS {
-                for levels in [usize::from(DEPTH_MAX) + 2, most_levels(nesting)] {
-                    let refusal = parse(&nested(nesting, levels)).err();
-                    assert_eq!(refusal, Some(too_deep()), "{levels} of {nesting:?}");
+                for levels in [usize::from(DEPTH_MAX) + 2, max_levels(nesting)] {
+                    let describe_errors = parse(&nested(nesting, levels)).err();
+                    assert_eq!(describe_errors, Some(too_deep()), "{levels} of {nesting:?}");
                 }
             }
             // The worst case: the longest chain inside the most brackets.
@@ -128,9 +128,9 @@ mod tests {
         with_small_stack(|| {
             for nesting in NESTINGS {
                 let levels: Vec<usize> = (1..=usize::from(DEPTH_MAX) + 2).collect();
-                let most = levels.partition_point(|it| parse(&nested(nesting, *it)).is_ok());
-                assert!(most >= 30, "{most} of {nesting:?}");
-                let decided = Conditions::default().decide(&nested(nesting, most), &bindings);
+                let max = levels.partition_point(|it| parse(&nested(nesting, *it)).is_ok());
+                assert!(max >= 30, "{max} of {nesting:?}");
+                let decided = Conditions::default().decide(&nested(nesting, max), &bindings);
                 assert_ne!(decided, Err(too_deep()), "{nesting:?}");
             }
             // The value is much deeper than the expression.

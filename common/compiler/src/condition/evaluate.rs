@@ -11,9 +11,9 @@ use dagmar_common::view::Scope;
 use super::{PARAMETERS, Parsed, STEPS, depth, numbers, parse};
 
 /// Parsed expressions that are kept.
-const PROGRAMS_KEPT: usize = 1_024;
+const PROGRAM_CACHE_SIZE: usize = 1_024;
 /// The most names that a message lists.
-const NAMED_MAX: usize = 8;
+const LISTED_NAMES_MAX: usize = 8;
 
 /// Everything that an expression can look at.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl Conditions {
     /// The value of an expression, or why it has none.
     pub fn decide(&mut self, when: &str, bindings: &Bindings<'_>) -> Result<bool, String> {
         if !self.programs.contains_key(when) {
-            if self.programs.len() == PROGRAMS_KEPT {
+            if self.programs.len() == PROGRAM_CACHE_SIZE {
                 self.programs.clear();
             }
             self.programs.insert(when.to_owned(), parse(when)?);
@@ -81,7 +81,7 @@ fn evaluate(
     let fails = bindings.fails;
     let added = context.add_function("failure", move || fails);
     let added = added.and_then(|()| context.add_function("always", || true));
-    let added = added.and_then(|()| numbers::add_functions(&mut context));
+    let added = added.and_then(|()| operators::add_functions(&mut context));
     added.map_err(|error| error.to_string())?;
     match context.resolve(&parsed.expression) {
         Ok(Value::Bool(holds)) => Ok(holds),
@@ -111,13 +111,14 @@ fn word(status: NodeStatus) -> &'static str {
 fn no_parameter(name: &str, parameters: &Scope) -> String {
     let all = parameters.flatten();
     let mut names: Vec<String> =
-        all.keys().take(NAMED_MAX).map(|name| format!("`{name}`")).collect();
-    if all.len() > NAMED_MAX {
+        all.keys().take(LISTED_NAMES_MAX).map(|name| format!("`{name}`")).collect();
+    if all.len() > LISTED_NAMES_MAX {
         names.push("…".to_owned());
     }
-    match names.is_empty() {
-        true => format!("no parameter `{name}`, and no other either"),
-        false => format!("no parameter `{name}`; there are {}", names.join(", ")),
+    if names.is_empty() {
+        format!("no parameter `{name}`, and no other either")
+    } else {
+        format!("no parameter `{name}`; there are {}", names.join(", "))
     }
 }
 
@@ -225,8 +226,8 @@ mod tests {
         let doubled = |pair: &str| format!("size([params.text]{}) == 1", pair.repeat(40));
         let repeated = "size(params.xs.map(x, params.text)) > 0".to_owned();
         for bomb in [doubled(".map(x, [x, x])"), doubled(".map(x, {1: x, 2: x})"), repeated] {
-            let refusal = "it would copy more than 64 MiB of values".to_owned();
-            assert_eq!(decide(&bomb), Err(refusal), "{bomb}");
+            let describe_errors = "it would copy more than 64 MiB of values".to_owned();
+            assert_eq!(decide(&bomb), Err(describe_errors), "{bomb}");
         }
         assert_eq!(decide("params.xs.all(x, type(x) in [int, double])"), Ok(true));
     }

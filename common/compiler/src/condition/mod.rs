@@ -2,7 +2,7 @@
 
 mod depth;
 mod evaluate;
-mod numbers;
+mod operators;
 mod syntax;
 
 pub use depth::CONDITION_THREAD_STACK_BYTES;
@@ -60,7 +60,7 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
     }
     depth::with_stack(|| {
         let parser = Parser::new().max_recursion_depth(depth::DEPTH_MAX);
-        let expression = parser.parse(text).map_err(|errors| refusal(text, &errors))?;
+        let expression = parser.parse(text).map_err(|errors| describe_errors(text, &errors))?;
         depth::check(&expression)?;
         let mut search = Search { references: References::default(), bound: Vec::new() };
         search.walk(&expression)?;
@@ -69,17 +69,17 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
             Expr::Literal(_) => return Err("its value is never true or false".to_owned()),
             _ => {}
         }
-        Ok(Parsed { references: search.references, expression: numbers::mixed(&expression) })
+        Ok(Parsed { references: search.references, expression: operators::rewrite(&expression) })
     })
 }
 
-fn refusal(text: &str, errors: &ParseErrors) -> String {
+fn describe_errors(text: &str, errors: &ParseErrors) -> String {
     // The parser has no type for this error. Only the wording of the refusal depends on the text.
     if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
         return depth::too_deep();
     }
     let places = errors.errors.iter().map(|error| error.pos);
-    syntax::fault(text, places.filter(|place| place.0 > 0).min().unwrap_or((1, 1)))
+    syntax::describe_error(text, places.filter(|place| place.0 > 0).min().unwrap_or((1, 1)))
 }
 
 struct Search<'a> {
@@ -234,7 +234,7 @@ mod tests {
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let found = match parse(text) {
-            Err(fault) => fault,
+            Err(error) => error,
             Ok(Parsed { references, .. }) => {
                 let steps = references.steps.iter().map(|name| format!("step {name}"));
                 let names = references.parameters.iter().map(|name| format!("parameter {name}"));

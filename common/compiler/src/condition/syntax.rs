@@ -1,7 +1,7 @@
 //! The mistakes of expressions that cannot be parsed, in words for people.
 
 /// Words and signs of other languages, and what CEL writes instead.
-const WRITTEN: [(&str, &str); 7] = [
+const CEL_EQUIVALENTS: [(&str, &str); 7] = [
     ("and", "&&"),
     ("or", "||"),
     ("not", "!"),
@@ -15,7 +15,7 @@ const WRITTEN: [(&str, &str); 7] = [
 const SHOWN_MAX: usize = 30;
 
 /// Says why an expression cannot be read. The parser gave up at this line and column, from 1.
-pub(super) fn fault(text: &str, (line, column): (isize, isize)) -> String {
+pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> String {
     let before: usize =
         text.split_inclusive('\n').take(line as usize - 1).map(|line| line.chars().count()).sum();
     let place = text.char_indices().nth(before + column as usize - 1);
@@ -23,7 +23,7 @@ pub(super) fn fault(text: &str, (line, column): (isize, isize)) -> String {
     let rest = rest.trim();
     // The parser accepts `not` as a name, and stumbles over the word behind it.
     let around = [first_word(rest), read.split_whitespace().next_back().unwrap_or_default()];
-    if let Some((word, sign)) = WRITTEN.iter().find(|(word, _)| around.contains(word)) {
+    if let Some((word, sign)) = CEL_EQUIVALENTS.iter().find(|(word, _)| around.contains(word)) {
         return format!("`{word}` is written `{sign}`");
     }
     if rest.starts_with(['\'', '"']) {
@@ -34,9 +34,10 @@ pub(super) fn fault(text: &str, (line, column): (isize, isize)) -> String {
         return format!("it cannot be read from `{shown}` on");
     }
     let count = |symbols: [char; 3]| text.matches(symbols).count();
-    match count(['(', '[', '{']) > count([')', ']', '}']) {
-        true => "a bracket in it is not closed".to_owned(),
-        false => "it ends too early".to_owned(),
+    if count(['(', '[', '{']) > count([')', ']', '}']) {
+        "a bracket in it is not closed".to_owned()
+    } else {
+        "it ends too early".to_owned()
     }
 }
 

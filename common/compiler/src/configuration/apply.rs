@@ -9,7 +9,7 @@ use dagmar_common::graph::{
 use dagmar_common::plugin::Plugin;
 
 use super::{Configuration, DO_NOTHING, Executor, ExportTarget, Local, Patch, PatchCommand};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Span;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{ModeSpec, StepKind};
@@ -56,8 +56,9 @@ impl Configuration {
                 shown(name)
             );
             let help = did_you_mean(name, tasks.iter().copied());
-            let finding = Finding::warning(Code::UnusedPatch, Span::default(), message);
-            report.add(finding.help_if(help).without_place());
+            let diagnostic =
+                PendingDiagnostic::warning(Code::UnusedPatch, Span::default(), message);
+            report.add(diagnostic.help_if(help).without_location());
         }
     }
 
@@ -84,7 +85,7 @@ impl Configuration {
                     argo.choose(&mut task.surroundings, fields.get("overrides"), report);
                 }
                 // Steps on a cluster share no folder, so their files have to travel.
-                let is_local = report.room.is_some();
+                let is_local = report.capacity.is_some();
                 if is_local && self.catalog.as_ref().is_some_and(|store| store.kind == DO_NOTHING) {
                     task.catalog.is_optional = true;
                     task.catalog.is_hash_only = true;
@@ -111,13 +112,13 @@ impl Configuration {
 impl Local {
     /// Whether the branches of a step run at the same time; its own choice comes first.
     fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
-        let own = choice_of(field, "local", &self.overrides, report);
+        let own = selected_override(field, "local", &self.overrides, report);
         own.and_then(|(_, own)| *own).or(self.enable_parallel)
     }
 }
 
 /// The override of an executor that a step names in its `overrides`.
-pub(super) fn choice_of<'a, T>(
+pub(super) fn selected_override<'a, T>(
     field: Option<Field<'_>>,
     executor: &str,
     overrides: &'a BTreeMap<String, T>,
@@ -132,11 +133,12 @@ pub(super) fn choice_of<'a, T>(
     if found.is_none() {
         let message = format!("the configuration has no override `{}`", shown(choice.value));
         let known: Vec<&str> = overrides.keys().map(String::as_str).collect();
-        let help = match known.is_empty() {
-            true => "write it under `overrides` in the `config` of the executor".to_owned(),
-            false => format!("there are: {}", known.join(", ")),
+        let help = if known.is_empty() {
+            "write it under `overrides` in the `config` of the executor".to_owned()
+        } else {
+            format!("there are: {}", known.join(", "))
         };
-        report.add(Finding::error(Code::Service, choice.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Service, choice.span, message).help(help));
     }
     found
 }
@@ -148,7 +150,7 @@ fn mock(task: &mut Task, patch: Option<&Patch>) {
         return;
     };
     if let Function::Process(command) = &mut task.function {
-        *command = patch.command.in_place_of(command);
+        *command = patch.command.replacing(command);
     }
     if let Some(returns) = &patch.returns {
         task.returns = returns.clone();
@@ -159,7 +161,7 @@ fn mock(task: &mut Task, patch: Option<&Patch>) {
 
 impl PatchCommand {
     /// The command of the same type, if the text can be one.
-    fn in_place_of(&self, old: &TaskCommand) -> TaskCommand {
+    fn replacing(&self, old: &TaskCommand) -> TaskCommand {
         let text = match self {
             PatchCommand::Words(words) => return TaskCommand::Words(words.clone()),
             PatchCommand::Text(text) => text.clone(),

@@ -6,10 +6,10 @@ use dagmar_common::context::ExecutorConfig;
 use dagmar_common::graph::{Environment, Task};
 use serde_json::{Map as Members, Value as Json};
 
-use super::apply::choice_of;
+use super::apply::selected_override;
 use super::kubernetes;
 use super::services::Service;
-use crate::diagnostic::{Code, Finding, Report};
+use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 use crate::yaml::Map;
@@ -20,7 +20,7 @@ const OUTPUT_FILE: &str = "argo-pipeline.yaml";
 const DAGMAR_IMAGE: &str = concat!("dagmar-worker:", env!("CARGO_PKG_VERSION"));
 
 /// The variable of a step that names its settings. It does no harm to runs of the graph elsewhere.
-const CHOSEN: &str = "ARGO_OVERRIDE";
+const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
 
 /// Settings for workflows of Argo.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,13 +75,13 @@ const SPEC: [(&str, &str); 5] = [
 const CONTAINER: [(&str, &str); 2] =
     [("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
 
-const OWN_TEMPLATE: [(&str, &str); 3] = [
+const OVERRIDE_TEMPLATE: [(&str, &str); 3] = [
     ("service_account_name", "serviceAccountName"),
     ("node_selector", "nodeSelector"),
     ("tolerations", "tolerations"),
 ];
 
-const OWN_CONTAINER: [(&str, &str); 3] =
+const OVERRIDE_CONTAINER: [(&str, &str); 3] =
     [("image", "image"), ("image_pull_policy", "imagePullPolicy"), ("resources", "resources")];
 
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Argo> {
@@ -92,8 +92,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     };
     let Some(image) = get("image") else {
         let message = "`type: argo` needs the `image` in which steps run";
-        let finding = Finding::error(Code::MissingKey, service.kind.span, message);
-        report.add(finding.help("such as `image: python:3.12`"));
+        let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+        report.add(diagnostic.help("such as `image: python:3.12`"));
         return None;
     };
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
@@ -117,8 +117,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         }
         let fields = Fields::read(own.map(report)?, keys::ARGO_OVERRIDE, "an override", report);
         let get = |name: &str| fields.get(name).filter(|field| !field.is_empty());
-        let template = members(&get, &OWN_TEMPLATE, report);
-        let container = members(&get, &OWN_CONTAINER, report);
+        let template = members(&get, &OVERRIDE_TEMPLATE, report);
+        let container = members(&get, &OVERRIDE_CONTAINER, report);
         Some((key.value.to_owned(), Override { template, container }))
     });
     let overrides = overrides.collect();
@@ -171,7 +171,7 @@ fn rows<const N: usize>(
         for name in keys.known {
             let Some(found) = fields.get(name) else {
                 let message = format!("an entry of `{}` has no `{name}`", field.key.value);
-                report.add(Finding::error(Code::MissingKey, own.place(), message));
+                report.add(PendingDiagnostic::error(Code::MissingKey, own.place(), message));
                 return None;
             };
             texts.push(found.text(report)?.value.to_owned());
@@ -189,15 +189,15 @@ impl Argo {
         field: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {
-        if let Some((name, _)) = choice_of(field, "argo", &self.overrides, report) {
-            surroundings.env.push((CHOSEN.to_owned(), name.clone()));
+        if let Some((name, _)) = selected_override(field, "argo", &self.overrides, report) {
+            surroundings.env.push((OVERRIDE_VARIABLE.to_owned(), name.clone()));
             surroundings.env.sort();
         }
     }
 
     /// The settings that a task has chosen.
     pub fn chosen_by(&self, task: &Task) -> Option<&Override> {
-        let (_, name) = task.surroundings.env.iter().find(|(name, _)| name == CHOSEN)?;
+        let (_, name) = task.surroundings.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
     }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use dagmar_common::graph::{Environment, is_env_name, is_image};
 
 use super::Local;
-use super::apply::choice_of;
+use super::apply::selected_override;
 use super::services::{Service, is_parallel};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 
@@ -32,8 +32,8 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Loc
     let own = own.unwrap_or_default();
     if own.image.is_none() && own.run_in_local != Some(true) {
         let message = format!("`type: {NAME}` has no `docker_image`");
-        let finding = Finding::error(Code::MissingKey, service.kind.span, message);
-        report.add(finding.help("such as `docker_image: python:3.12-slim`"));
+        let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+        report.add(diagnostic.help("such as `docker_image: python:3.12-slim`"));
         return None;
     }
     Some(Local { enable_parallel, containers: Some(Box::new(own)), ..Local::default() })
@@ -46,7 +46,7 @@ impl Containers {
             let is_name = is_image(image.value);
             if !is_name {
                 let message = format!("`{}` cannot be the name of an image", shown(image.value));
-                report.add(Finding::error(Code::Command, image.span, message));
+                report.add(PendingDiagnostic::error(Code::Command, image.span, message));
             }
             is_name
         });
@@ -84,7 +84,7 @@ impl Containers {
         overrides: Option<Field<'_>>,
         report: &mut Report<'_>,
     ) {
-        let own = choice_of(overrides, NAME, &self.overrides, report).map(|(_, own)| own);
+        let own = selected_override(overrides, NAME, &self.overrides, report).map(|(_, own)| own);
         let run_in_local = own.and_then(|own| own.run_in_local).or(self.run_in_local);
         if run_in_local == Some(true) {
             return;

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::fields::{Field, found};
 use crate::yaml::to_value;
 
@@ -42,8 +42,8 @@ pub fn quantity(amount: &Json) -> Option<f64> {
 /// Reads an option by its name.
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     match field.key.value {
-        "parallelism" => field.whole(0, NUMBER_MAX, report).map(Json::from),
-        "max_workflow_duration_in_seconds" => field.whole(1, NUMBER_MAX, report).map(Json::from),
+        "parallelism" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
+        "max_workflow_duration_in_seconds" => field.unsigned(1, NUMBER_MAX, report).map(Json::from),
         "labels" | "annotations" | "node_selector" => labels(field, report),
         "resources" => mapping(field, resources, report),
         "tolerations" => {
@@ -79,7 +79,7 @@ fn text(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
 
 fn toleration(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     match known(field, &TOLERATION, report)? {
-        "tolerationSeconds" => field.whole(0, NUMBER_MAX, report).map(Json::from),
+        "tolerationSeconds" => field.unsigned(0, NUMBER_MAX, report).map(Json::from),
         _ => text(field, report),
     }
 }
@@ -98,8 +98,8 @@ fn amount(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     }
     let (name, found) = (shown(field.key.value), found(field.value));
     let message = format!("`{name}` wants an amount as Kubernetes writes it, found {found}");
-    let finding = Finding::error(Code::Number, field.place(), message);
-    report.add(finding.help("such as `cpu: 250m` or `memory: 2Gi`"));
+    let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
+    report.add(diagnostic.help("such as `cpu: 250m` or `memory: 2Gi`"));
     None
 }
 
@@ -109,7 +109,7 @@ fn known<'t>(field: Field<'t>, keys: &[&str], report: &mut Report<'_>) -> Option
         return Some(field.key.value);
     }
     let message = format!("Kubernetes has no key `{}` here", shown(field.key.value));
-    let finding = Finding::error(Code::UnknownKey, field.key.span, message);
-    report.add(finding.help(format!("keys: {}", keys.join(", "))));
+    let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
+    report.add(diagnostic.help(format!("keys: {}", keys.join(", "))));
     None
 }

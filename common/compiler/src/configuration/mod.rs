@@ -136,7 +136,7 @@ enum Tracker {
 struct Notifier {
     way: ServiceAddress,
     /// Successes are not told.
-    is_for_failures: bool,
+    failures_only: bool,
 }
 
 /// Reads configuration files, each with its name and text. A service is taken from the first file
@@ -327,21 +327,18 @@ impl Tracker {
 
 impl Notifier {
     fn record(&self) -> NotifierConfig {
-        NotifierConfig {
-            target: Some(self.way.clone().into()),
-            failures_only: self.is_for_failures,
-        }
+        NotifierConfig { target: Some(self.way.clone().into()), failures_only: self.failures_only }
     }
 
     fn explain(&self) -> String {
-        let told = match &self.way {
+        let text = match &self.way {
             ServiceAddress::Name(name) => format!("the cluster's notifier `{name}`"),
             ServiceAddress::Url(url) => url.clone(),
             ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
             ServiceAddress::Plugin(plugin) => plugin.clone(),
         };
-        let what = if self.is_for_failures { "has failed" } else { "has ended" };
-        format!("{told} is told when a run {what}")
+        let what = if self.failures_only { "has failed" } else { "has ended" };
+        format!("{text} is told when a run {what}")
     }
 }
 

@@ -8,7 +8,7 @@ use super::{
     Local, Notifier, Patch, PatchCommand, ServiceAddress, Store, Tracker, argo, containers,
     step_functions,
 };
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::fields::{Field, Fields};
 use crate::spec::{keys, plugin, returns, secrets};
@@ -16,7 +16,7 @@ use crate::suggest::did_you_mean;
 use crate::yaml::{self, Map, View};
 
 /// Types of services that Dagmar replaces by something else.
-const ELSEWHERE: [(&[&str], &str); 4] = [
+const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (
         &["kfp", "k8s-job", "mini-k8s-job", "slurm", "slurm-job"],
         "use `type: local`, and send the run to a cluster of Dagmar with `dagmar run --on ADDRESS`",
@@ -59,8 +59,8 @@ pub(super) fn read(
         View::Broken => return,
         View::List(_) | View::Scalar(_) => {
             let message = format!("a configuration is a mapping, found {}", root.kind());
-            let finding = Finding::error(Code::WrongType, root.span(), message);
-            report.add(finding.help("such as `catalog: {type: file-system}`"));
+            let diagnostic = PendingDiagnostic::error(Code::WrongType, root.span(), message);
+            report.add(diagnostic.help("such as `catalog: {type: file-system}`"));
             return;
         }
     };
@@ -118,8 +118,8 @@ impl<'t> Service<'t> {
                 return Some(Service { kind, options: Some(block), block });
             }
             let message = format!("`{}` has no `type`", block.key.value);
-            let finding = Finding::error(Code::MissingKey, block.key.span, message);
-            report.add(finding.help("such as `type: file-system`"));
+            let diagnostic = PendingDiagnostic::error(Code::MissingKey, block.key.span, message);
+            report.add(diagnostic.help("such as `type: file-system`"));
             return None;
         };
         let config = fields.get("config").filter(|config| !config.is_empty());
@@ -137,7 +137,7 @@ impl<'t> Service<'t> {
             return Some(*known);
         }
         let (service, kind) = (self.block.key.value, shown(self.kind.value));
-        let elsewhere = ELSEWHERE.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
+        let elsewhere = REPLACED_TYPES.iter().find(|(kinds, _)| kinds.contains(&self.kind.value));
         let (message, help) = match elsewhere {
             Some((_, help)) => {
                 (format!("Dagmar has no {service} of `type: {kind}`"), (*help).to_owned())
@@ -148,7 +148,7 @@ impl<'t> Service<'t> {
                 (format!("unknown type `{kind}` of {service}"), help)
             }
         };
-        report.add(Finding::error(Code::Service, self.kind.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Service, self.kind.span, message).help(help));
         None
     }
 }
@@ -207,7 +207,7 @@ fn patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
     let fields = Fields::read(field.map(report)?, keys::PATCH, "a patch", report);
     let Some(command) = fields.get("command") else {
         let message = format!("the patch of `{}` has no `command`", shown(field.key.value));
-        report.add(Finding::error(Code::MissingKey, field.key.span, message));
+        report.add(PendingDiagnostic::error(Code::MissingKey, field.key.span, message));
         return None;
     };
     let command = match command.value.view() {
@@ -279,16 +279,16 @@ fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAdd
                 return Some(ServiceAddress::Url(url.value.to_owned()));
             }
             let message = format!("`{}` is no address of a database", shown(url.value));
-            let finding = Finding::error(Code::Service, url.span, message);
-            report.add(finding.help("`url: sqlite:runs.db` or `url: postgres://HOST/NAME`"));
+            let diagnostic = PendingDiagnostic::error(Code::Service, url.span, message);
+            report.add(diagnostic.help("`url: sqlite:runs.db` or `url: postgres://HOST/NAME`"));
             None
         }
         (None, None) => {
             let message = "the database has no `url`";
-            let finding = Finding::error(Code::MissingKey, service.kind.span, message);
+            let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
             let help = "`url: sqlite:runs.db`, or `url_variable: NAME`, which keeps a password out \
                         of the run log";
-            report.add(finding.help(help));
+            report.add(diagnostic.help(help));
             None
         }
     }
@@ -312,11 +312,11 @@ fn tracker(service: &Service<'_>, report: &mut Report<'_>) -> Option<Tracker> {
     }
     let Some(url) = options.as_ref().and_then(|options| options.get("server_url")) else {
         let message = "the experiment tracker has no `server_url`";
-        let finding = Finding::error(Code::MissingKey, service.kind.span, message);
-        report.add(finding.help("such as `server_url: http://127.0.0.1:5000`"));
+        let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
+        report.add(diagnostic.help("such as `server_url: http://127.0.0.1:5000`"));
         return None;
     };
-    let url = web_address(url.text(report)?, "MLflow", report)?;
+    let url = http_url(url.text(report)?, "MLflow", report)?;
     let autolog = options.and_then(|options| options.get("autolog"));
     let is_automatic = autolog.and_then(|autolog| autolog.boolean(report)) == Some(true);
     Some(Tracker::Server { url, is_automatic })
@@ -327,7 +327,7 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
         let options = plugin::options(service.block, report);
         let when = options.iter().copied().rfind(|option| option.key.value == "when");
         let way = ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
-        return Some(Notifier { way, is_for_failures: is_for_failures(when, report)? });
+        return Some(Notifier { way, failures_only: failures_only(when, report)? });
     }
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
@@ -335,32 +335,32 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     let options = service.options(keys::NOTIFIER, report);
     let mut text = |key: &str| options.as_ref()?.get(key)?.text(report);
     let (url, variable) = (text("url"), text("url_variable"));
-    let is_for_failures = is_for_failures(options.and_then(|it| it.get("when")), report)?;
+    let failures_only = failures_only(options.and_then(|it| it.get("when")), report)?;
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
-        return Some(Notifier { way: ServiceAddress::Name(name), is_for_failures });
+        return Some(Notifier { way: ServiceAddress::Name(name), failures_only });
     }
     let way = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
-        (Some(url), None) => ServiceAddress::Url(web_address(url, "a webhook", report)?),
+        (Some(url), None) => ServiceAddress::Url(http_url(url, "a webhook", report)?),
         (None, None) => {
             let message = "the notifier has no `url`";
-            let finding = Finding::error(Code::MissingKey, service.kind.span, message);
+            let diagnostic = PendingDiagnostic::error(Code::MissingKey, service.kind.span, message);
             let help = "`url_variable: NAME` reads it from the environment when a run ends, so \
                         that it is in no run log";
-            report.add(finding.help(help));
+            report.add(diagnostic.help(help));
             return None;
         }
     };
-    Some(Notifier { way, is_for_failures })
+    Some(Notifier { way, failures_only })
 }
 
-fn is_for_failures(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
+fn failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
     let Some(when) = when else { return Some(false) };
     let when = when.text(report)?;
     if !["always", "failure"].contains(&when.value) {
         let message = format!("`when: {}` is unknown", shown(when.value));
-        let finding = Finding::error(Code::Service, when.span, message);
-        report.add(finding.help("`when: failure` or `when: always`"));
+        let diagnostic = PendingDiagnostic::error(Code::Service, when.span, message);
+        report.add(diagnostic.help("`when: failure` or `when: always`"));
         return None;
     }
     Some(when.value == "failure")
@@ -372,14 +372,14 @@ fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) 
     let name = options.get("name")?.text(report)?;
     for other in others.iter().filter_map(|other| options.get(other)) {
         let message = format!("`{}` cannot be combined with `name`", other.key.value);
-        let finding = Finding::error(Code::Service, other.key.span, message);
-        report.add(finding.help("`name` selects a service that the cluster's operator defines"));
+        let diagnostic = PendingDiagnostic::error(Code::Service, other.key.span, message);
+        report.add(diagnostic.help("`name` selects a service that the cluster's operator defines"));
     }
     Some(name.value.to_owned())
 }
 
 /// Checks that a text is the address of a server.
-fn web_address(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<String> {
+fn http_url(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<String> {
     let help = if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
         // The two parsers that the HTTP client applies, in its order.
         match url::Url::parse(url.value).map(|parsed| parsed.as_str().parse::<http::Uri>()) {
@@ -391,7 +391,7 @@ fn web_address(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<
         "it begins with http:// or https://".to_owned()
     };
     let message = format!("`{}` is no address of {of}", shown(url.value));
-    report.add(Finding::error(Code::Service, url.span, message).help(help));
+    report.add(PendingDiagnostic::error(Code::Service, url.span, message).help(help));
     None
 }
 
@@ -408,11 +408,11 @@ fn bucket(service: &Service<'_>, kind: &str, report: &mut Report<'_>) -> Option<
     if let Some(url) = given.and_then(|field| field.text(report))
         && first_name(url.value).is_none()
     {
-        web_address(url, "an object store", report)?;
+        http_url(url, "an object store", report)?;
     }
     let Some(name) = name else {
         let message = format!("`type: {kind}` needs a `bucket`");
-        report.add(Finding::error(Code::MissingKey, service.kind.span, message));
+        report.add(PendingDiagnostic::error(Code::MissingKey, service.kind.span, message));
         return None;
     };
     let prefix = prefix.map(|prefix| format!("/{}", prefix.trim_matches('/')));
@@ -425,7 +425,7 @@ fn read_folder(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if let Some(name) = first_name(folder.value) {
         let message = format!("`${name}` has no value");
         let help = format!("export DAGMAR_VAR_{name}=…");
-        report.add(Finding::error(Code::Template, folder.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Template, folder.span, message).help(help));
         return None;
     }
     let folder = folder.value.trim_end_matches('/');

@@ -4,7 +4,7 @@ use dagmar_common::context::ExecutorConfig;
 use serde_json::{Map as Members, Value as Json};
 
 use super::services::Service;
-use crate::diagnostic::{Code, Finding, Report};
+use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::spec::fields::Field;
 use crate::spec::keys;
 use crate::yaml::View;
@@ -35,7 +35,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Ste
         None if !default.is_empty() => Some(default.to_owned()),
         None => {
             let message = format!("`type: step-functions` needs a `{name}`");
-            report.add(Finding::error(Code::MissingKey, service.kind.span, message));
+            report.add(PendingDiagnostic::error(Code::MissingKey, service.kind.span, message));
             None
         }
     };

@@ -24,8 +24,8 @@ fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
 
 fn graph(configuration: &str, pipeline: &str) -> Graph {
     let configuration = read(&[configuration]).expect("it is sound");
-    let room = Some(Room::default());
-    let compiled = compile_file("p.yaml", pipeline, room, Arc::new(configuration));
+    let capacity = Some(Room::default());
+    let compiled = compile_file("p.yaml", pipeline, capacity, Arc::new(configuration));
     compiled.graph.unwrap_or_else(|| panic!("{}", compiled.diagnostics.render(false)))
 }
 

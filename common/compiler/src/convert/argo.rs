@@ -1,7 +1,7 @@
 //! The options that Magnus and runnable have for workflows of Argo, and that Dagmar has elsewhere.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
-use super::files::{find, map_of, maps_in, mistakes, text_of, walk, with_root};
+use super::files::{find, map_of, maps_in, syntax_errors, text_of, walk, with_root};
 use super::{Conversion, Note};
 use crate::diagnostic::Report;
 use crate::source::{Source, Spanned};
@@ -58,7 +58,7 @@ pub fn translate(conversion: &mut Conversion) {
             conversion.translated.push(Note { lines: Vec::new(), text });
         }
     }
-    set_aside(conversion, &original);
+    comment_out_unsupported(conversion, &original);
 }
 
 /// Writes `node_selector` for `nodeSelector`, and so on.
@@ -81,23 +81,23 @@ fn respell_overrides(conversion: &mut Conversion) {
 }
 
 /// Makes comments of the options that a person has to replace, and says what does the same here.
-fn set_aside(conversion: &mut Conversion, original: &str) {
-    let (old, before) = (&conversion.text, strays(original));
-    let left = strays(old);
+fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
+    let (old, before) = (&conversion.text, unsupported_options(original));
+    let left = unsupported_options(old);
     let mut edits: Vec<_> = left.iter().filter_map(|it| comment_out(old, it.entry)).collect();
     // An alias can lead into a group, which becomes a comment as a whole.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
     // An alias may need an anchor in these lines.
-    let is_readable = mistakes("", &new).is_none();
-    for stray in left {
-        let name = stray.path.rsplit('.').next().unwrap_or_default();
+    let is_readable = syntax_errors("", &new).is_none();
+    for unsupported in left {
+        let name = unsupported.path.rsplit('.').next().unwrap_or_default();
         let replaced = REPLACED.iter().find(|it| is_same(it.0, name));
         let how = replaced.map_or("docs/argo.md lists the settings", |it| it.1);
-        let is_comment = is_readable && comment_out(old, stray.entry).is_some();
+        let is_comment = is_readable && comment_out(old, unsupported.entry).is_some();
         let done = if is_comment { ", and is a comment now" } else { "" };
-        let places = before.iter().filter(|it| it.path == stray.path);
+        let places = before.iter().filter(|it| it.path == unsupported.path);
         let lines = places.map(|it| Source::new("", original).place(it.key).0).collect();
         let text = format!("`{name}` is no option here{done}: {how}");
         conversion.left.push(Note { lines, text });
@@ -108,7 +108,7 @@ fn set_aside(conversion: &mut Conversion, original: &str) {
 }
 
 /// An option that means nothing here, at least in its place.
-struct Stray {
+struct UnsupportedOption {
     path: String,
     /// The offset of its key.
     key: u32,
@@ -116,31 +116,36 @@ struct Stray {
     entry: usize,
 }
 
-fn strays(text: &str) -> Vec<Stray> {
+fn unsupported_options(text: &str) -> Vec<UnsupportedOption> {
     let mut found = Vec::new();
     with_root(text, |root| {
         let Some(options) = options(root) else { return };
-        strays_in(options, "", None, &mut found);
+        collect_unsupported(options, "", None, &mut found);
         // The whole workflow can have a `parallelism`.
-        found.retain(|stray| stray.path != ".parallelism");
+        found.retain(|unsupported| unsupported.path != ".parallelism");
         let overrides = find(options, "overrides").and_then(|(_, all)| map_of(all));
         for (name, own) in overrides.into_iter().flat_map(Map::iter) {
             let Some(own) = map_of(own) else { continue };
-            strays_in(own, name.value, None, &mut found);
+            collect_unsupported(own, name.value, None, &mut found);
         }
     });
     found
 }
 
-fn strays_in(map: Map<'_>, path: &str, group: Option<usize>, found: &mut Vec<Stray>) {
+fn collect_unsupported(
+    map: Map<'_>,
+    path: &str,
+    group: Option<usize>,
+    found: &mut Vec<UnsupportedOption>,
+) {
     for (key, value) in map.iter() {
         let path = format!("{path}.{}", key.value);
         let entry = group.unwrap_or(key.span.start as usize);
         let is_group = GROUPS.iter().any(|name| is_same(name, key.value));
         if let Some(inner) = map_of(value).filter(|_| is_group) {
-            strays_in(inner, &path, Some(entry), found);
+            collect_unsupported(inner, &path, Some(entry), found);
         } else if group.is_some() || REPLACED.iter().any(|it| is_same(it.0, key.value)) {
-            found.push(Stray { path, key: key.span.start, entry });
+            found.push(UnsupportedOption { path, key: key.span.start, entry });
         }
     }
 }

@@ -14,32 +14,32 @@ use crate::yaml::{self, Map, View, Yaml};
 
 /// A step of a conversion: what it says, and the edits that it wants.
 struct Rule {
-    says: &'static str,
+    summary: &'static str,
     edits: fn(&str, Map<'_>) -> Vec<Edit>,
 }
 
 const PIPELINES: [Rule; 8] = [
-    Rule { says: "`as-is` is called `stub`", edits: stubs },
-    Rule { says: "a function has `command_type: python`", edits: functions },
-    Rule { says: "`dag:` is not needed, and its keys stand at the top", edits: without_dag },
+    Rule { summary: "`as-is` is called `stub`", edits: stubs },
+    Rule { summary: "a function has `command_type: python`", edits: functions },
+    Rule { summary: "`dag:` is not needed, and its keys stand at the top", edits: without_dag },
     Rule {
-        says: "`dag:` is not needed, and its keys stand at the top; with `import_as`, functions \
+        summary: "`dag:` is not needed, and its keys stand at the top; with `import_as`, functions \
                find the API under its old names, until they import `dagmar`",
         edits: with_import_as,
     },
-    Rule { says: "`max_attempts` is called `retry`", edits: attempts },
-    Rule { says: "`max_time` of a step is called `timeout`", edits: timeouts },
-    Rule { says: "`max_time` of a pipeline or a branch is called `time_limit`", edits: limits },
-    Rule { says: "`type: task` is the default", edits: tasks },
+    Rule { summary: "`max_attempts` is called `retry`", edits: attempts },
+    Rule { summary: "`max_time` of a step is called `timeout`", edits: timeouts },
+    Rule { summary: "`max_time` of a pipeline or a branch is called `time_limit`", edits: limits },
+    Rule { summary: "`type: task` is the default", edits: tasks },
 ];
 
 const CONFIGURATIONS: [Rule; 2] = [
-    Rule { says: "services have names with `_`, and all executors are one", edits: services },
-    Rule { says: "secrets come from `type: env`", edits: secrets },
+    Rule { summary: "services have names with `_`, and all executors are one", edits: services },
+    Rule { summary: "secrets come from `type: env`", edits: secrets },
 ];
 
 /// Options that Dagmar accepts and does not need.
-const IDLE: [(&str, &str); 3] = [
+const IGNORED_OPTIONS: [(&str, &str); 3] = [
     ("auto_remove_container", "containers are always removed"),
     ("object_serialisation", "objects are always pickled"),
     ("pickler", "objects are always pickled"),
@@ -55,7 +55,7 @@ pub fn has_key(text: &str, names: &[&str]) -> bool {
 }
 
 /// The mistakes in a text that is no YAML.
-pub fn mistakes(path: &str, text: &str) -> Option<Vec<Note>> {
+pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<Note>> {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
     yaml::load(text, &mut report);
@@ -96,7 +96,7 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
     let unchanged = Conversion { text: text.to_owned(), ..Conversion::default() };
     let mut conversion = unchanged.clone();
     argo::translate(&mut conversion);
-    if mistakes(path, &conversion.text).is_some() {
+    if syntax_errors(path, &conversion.text).is_some() {
         conversion = unchanged;
     }
     let (before, found) = read(&conversion.text);
@@ -113,7 +113,7 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
     if before.elsewhere().is_some() && before.shared_store().is_none() {
         argo::ask_for_store(&mut conversion);
     }
-    for (option, why) in IDLE {
+    for (option, why) in IGNORED_OPTIONS {
         let mut lines = Vec::new();
         with_root(text, |root| {
             walk(root, &mut |map| lines.extend(find(map, option).map(|(key, _)| key.span.start)));
@@ -143,7 +143,7 @@ impl Conversion {
             let new = apply(&self.text, edits);
             if is_same(&new) {
                 self.text = new;
-                self.translated.push(Note { lines: Vec::new(), text: rule.says.to_owned() });
+                self.translated.push(Note { lines: Vec::new(), text: rule.summary.to_owned() });
             }
         }
     }

@@ -10,7 +10,7 @@ mod tests;
 
 use std::path::Path;
 
-use files::{configuration, has_key, mistakes, pipeline};
+use files::{configuration, has_key, pipeline, syntax_errors};
 use programs::program;
 
 use crate::spec::keys;
@@ -24,11 +24,11 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
         pipeline(&name, text)
     } else if has_key(text, keys::CONFIGURATION.known) || has_key(text, &["defaults"]) {
         configuration(&name, text)
-    } else if let Some(left) = mistakes(&name, text) {
+    } else if let Some(left) = syntax_errors(&name, text) {
         Conversion { text: text.to_owned(), left, is_unreadable: true, ..Conversion::default() }
     } else {
-        let says = "no pipeline and no configuration; a file of parameters works as it is";
-        let left = vec![Note { lines: Vec::new(), text: says.to_owned() }];
+        let summary = "no pipeline and no configuration; a file of parameters works as it is";
+        let left = vec![Note { lines: Vec::new(), text: summary.to_owned() }];
         Conversion { text: text.to_owned(), left, ..Conversion::default() }
     }
 }

@@ -6,7 +6,7 @@ use super::edits::{Edit, apply};
 use super::{Conversion, Note};
 
 const INTERFACE: &str = include_str!("../../../../sdk/python/src/dagmar/__init__.py");
-const OLD: [&str; 2] = ["magnus", "runnable"];
+const LEGACY_PACKAGES: [&str; 2] = ["magnus", "runnable"];
 /// The package with the plugins of runnable.
 const PLUGINS: &str = "extensions";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
@@ -31,7 +31,7 @@ pub fn program(text: &str) -> Conversion {
             "from" | "import" if is_in(module, PLUGINS) => {
                 leave(format!("if `{module}` is a part of runnable: `dagmar` has no such module"));
             }
-            "from" if OLD.iter().any(|old| is_in(module, old)) => {
+            "from" if LEGACY_PACKAGES.iter().any(|old| is_in(module, old)) => {
                 place += rest.len() - rest.trim_start().len();
                 let names = Names::after(&code[place + module.len()..]);
                 if !names.unknown.is_empty() {
@@ -77,7 +77,9 @@ fn import<'a>(
     packages: &mut Vec<&'a str>,
 ) -> Result<Option<Edit>, String> {
     let (module, name) = (first_word(part), part.split_whitespace().nth(2));
-    let Some(old) = OLD.into_iter().find(|old| is_in(module, old)) else { return Ok(None) };
+    let Some(old) = LEGACY_PACKAGES.into_iter().find(|old| is_in(module, old)) else {
+        return Ok(None);
+    };
     let new = match (&module[old.len()..], name) {
         (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
         // The rest of the program knows the module by its old name.
@@ -100,7 +102,7 @@ fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
     let dotted = words.filter_map(|word| word.split_once('.'));
     let ours = dotted.filter(|(package, _)| packages.contains(package));
     let names = ours.filter_map(|(_, rest)| rest.split('.').find(|name| *name != "sdk"));
-    names.filter(|name| !name.starts_with("__") && !is_offered(name)).collect()
+    names.filter(|name| !name.starts_with("__") && !is_exported(name)).collect()
 }
 
 /// The text with blanks for strings, comments and a byte order mark. All else keeps its place.
@@ -160,15 +162,16 @@ impl Names {
         // Each line that goes on behind a backslash keeps its length.
         let before = rest.len() - names.len();
         let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
-        let end = match names.starts_with('(') {
-            true => names.find(')').map_or(names.len(), |bracket| bracket + 1),
-            false => names.split(['\n', ';']).next().unwrap_or_default().trim_end().len(),
+        let end = if names.starts_with('(') {
+            names.find(')').map_or(names.len(), |bracket| bracket + 1)
+        } else {
+            names.split(['\n', ';']).next().unwrap_or_default().trim_end().len()
         };
         let names = names[..end].trim_matches(['(', ')']).split(',');
         let names = names.map(|name| name.split_whitespace().collect::<Vec<_>>().join(" "));
         let names = names.filter(|name| !name.is_empty());
         let (offered, unknown) =
-            names.partition(|name| name == "*" || is_offered(first_word(name)));
+            names.partition(|name| name == "*" || is_exported(first_word(name)));
         Names { offered, unknown, length: before + end }
     }
 
@@ -191,7 +194,7 @@ fn first_word(name: &str) -> &str {
 }
 
 /// Whether the package has this name: in its `__all__`, or as the module `names`.
-fn is_offered(name: &str) -> bool {
+fn is_exported(name: &str) -> bool {
     let all = INTERFACE.split_once("__all__ = [").map_or("", |(_, rest)| rest);
     let all = all.split(']').next().unwrap_or_default();
     name == "names" || all.split(',').any(|one| one.trim().trim_matches('"') == name)

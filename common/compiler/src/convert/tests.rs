@@ -6,7 +6,7 @@ use super::files::{configuration, pipeline};
 use super::programs::program;
 use super::{Conversion, Note, convert};
 
-fn told(notes: &[Note]) -> Vec<&str> {
+fn note_texts(notes: &[Note]) -> Vec<&str> {
     notes.iter().map(|note| &*note.text).collect()
 }
 
@@ -78,7 +78,7 @@ steps:
 fn a_pipeline_keeps_its_comments_and_its_meaning() {
     let Conversion { text, translated, left, .. } = pipeline("p.yaml", PIPELINE);
     assert_eq!(text, CONVERTED);
-    assert_eq!((translated.len(), told(&left)), (7, vec![]));
+    assert_eq!((translated.len(), note_texts(&left)), (7, vec![]));
     assert_eq!(pipeline("p.yaml", CONVERTED).text, CONVERTED);
 }
 
@@ -93,7 +93,7 @@ dag:
 ";
     let conversion = pipeline("p.yaml", text);
     assert_eq!(conversion.text, text.replace("type: task, ", ""));
-    assert_eq!(told(&conversion.left), ["`dag:` stays, since other keys stand beside it"]);
+    assert_eq!(note_texts(&conversion.left), ["`dag:` stays, since other keys stand beside it"]);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn a_pipeline_with_mistakes_stays_as_it_is() {
         "dag:\n  start_at: a\n  steps:\n    a: {type: as-is}\n    b: {type: task, comand: c}\n";
     let conversion = pipeline("p.yaml", text);
     assert_eq!((&*conversion.text, &conversion.translated[..]), (text, &[][..]));
-    assert!(told(&conversion.left)[0].contains("comand"), "{:?}", conversion.left);
+    assert!(note_texts(&conversion.left)[0].contains("comand"), "{:?}", conversion.left);
     assert_eq!(conversion.left[0].lines, [5]);
 }
 
@@ -127,7 +127,7 @@ pickler: {type: pickle}
 ";
     assert_eq!(text, expected);
     assert_eq!(translated.len(), 2);
-    let left = told(&left);
+    let left = note_texts(&left);
     assert!(left.iter().any(|it| it.contains("dagmar run --on")), "{left:?}");
     assert!(left.contains(&"`pickler` has no effect: objects are always pickled"), "{left:?}");
 }
@@ -139,7 +139,7 @@ fn a_file_that_is_no_yaml_is_not_taken_for_parameters() {
     assert_eq!(conversion.left[0].lines, [1], "{conversion:?}");
     let parameters = convert(Path::new("parameters.yaml"), "x: 1\n");
     assert!(!parameters.is_unreadable);
-    assert!(told(&parameters.left)[0].contains("a file of parameters"), "{parameters:?}");
+    assert!(note_texts(&parameters.left)[0].contains("a file of parameters"), "{parameters:?}");
 }
 
 #[test]

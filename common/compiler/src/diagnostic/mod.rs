@@ -18,7 +18,7 @@ use dagmar_common::limits::PIPELINE_STEPS_MAX;
 use crate::configuration::Configuration;
 use crate::nesting::Files;
 use crate::source::{Source, Span};
-use crate::spec::asked::Asked;
+use crate::spec::implicit::ImplicitRequests;
 use origin::Origins;
 
 /// The most diagnostics kept for one text; further ones are only counted.
@@ -76,7 +76,7 @@ struct Mark {
 pub struct Diagnostics {
     found: Vec<Diagnostic>,
     /// The number of errors and warnings beyond [`DIAGNOSTICS_MAX`].
-    uncounted: [usize; 2],
+    omitted: [usize; 2],
 }
 
 impl Diagnostics {
@@ -94,15 +94,17 @@ impl Diagnostics {
 
     /// Counts the diagnostics, including those that were not kept.
     pub fn count(&self, severity: Severity) -> usize {
-        let kept = self.iter().filter(|diagnostic| diagnostic.severity == severity).count();
-        kept + self.uncounted[severity as usize]
+        let retained = self.iter().filter(|diagnostic| diagnostic.severity == severity).count();
+        retained + self.omitted[severity as usize]
     }
 
     /// A mistake in a file that is no text.
     pub fn of_file(code: Code, message: String, help: &str) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
-        report.add(Finding::error(code, Span::default(), message).help(help).without_place());
+        report.add(
+            PendingDiagnostic::error(code, Span::default(), message).help(help).without_location(),
+        );
         report.finish()
     }
 
@@ -110,7 +112,7 @@ impl Diagnostics {
     #[must_use]
     pub fn and(mut self, other: Diagnostics) -> Diagnostics {
         self.found.extend(other.found);
-        for (mine, theirs) in self.uncounted.iter_mut().zip(other.uncounted) {
+        for (mine, theirs) in self.omitted.iter_mut().zip(other.omitted) {
             *mine += theirs;
         }
         self.found.sort_by_key(|diagnostic| diagnostic.severity);
@@ -129,7 +131,7 @@ impl<'a> IntoIterator for &'a Diagnostics {
 
 /// A diagnostic whose line and column are not known yet.
 #[derive(Debug)]
-pub(crate) struct Finding {
+pub(crate) struct PendingDiagnostic {
     severity: Severity,
     code: Code,
     message: String,
@@ -138,9 +140,9 @@ pub(crate) struct Finding {
     help: Option<String>,
 }
 
-impl Finding {
+impl PendingDiagnostic {
     pub fn error(code: Code, span: Span, message: impl Into<String>) -> Self {
-        Finding {
+        PendingDiagnostic {
             severity: Severity::Error,
             code,
             message: message.into(),
@@ -151,11 +153,14 @@ impl Finding {
     }
 
     pub fn warning(code: Code, span: Span, message: impl Into<String>) -> Self {
-        Finding { severity: Severity::Warning, ..Finding::error(code, span, message) }
+        PendingDiagnostic {
+            severity: Severity::Warning,
+            ..PendingDiagnostic::error(code, span, message)
+        }
     }
 
     /// Creates a diagnostic about something outside of any text.
-    pub fn without_place(mut self) -> Self {
+    pub fn without_location(mut self) -> Self {
         self.span = None;
         self
     }
@@ -182,7 +187,7 @@ impl Finding {
 pub(crate) struct Report<'a> {
     pub source: &'a Source<'a>,
     /// The resources of the worker that will run the pipeline, if there is only one.
-    pub room: Option<Room>,
+    pub capacity: Option<Room>,
     /// The file that is compiled, and those that led to it; None if other files are not read.
     pub files: Option<Files>,
     /// The text is a section that a step wrote.
@@ -198,9 +203,9 @@ pub(crate) struct Report<'a> {
     /// The nested files that were read, with the digest of each.
     pub read: BTreeMap<String, Digest>,
     /// The secrets and files for which modules ask, by the file of each.
-    pub asked: BTreeMap<PathBuf, Asked>,
+    pub asked: BTreeMap<PathBuf, ImplicitRequests>,
     found: Vec<(u32, Diagnostic)>,
-    uncounted: [usize; 2],
+    omitted: [usize; 2],
     /// Diagnostics reported so far. The content of an anchor is read again for each alias, but its
     /// mistakes are reported once.
     seen: HashSet<(Code, Option<Span>, String)>,
@@ -211,7 +216,7 @@ impl<'a> Report<'a> {
         let (found, seen) = (Vec::new(), HashSet::new());
         Report {
             source,
-            room: None,
+            capacity: None,
             files: None,
             is_written: false,
             configuration: Arc::default(),
@@ -221,32 +226,32 @@ impl<'a> Report<'a> {
             read: BTreeMap::new(),
             asked: BTreeMap::new(),
             found,
-            uncounted: [0; 2],
+            omitted: [0; 2],
             seen,
         }
     }
 
-    pub fn add(&mut self, finding: Finding) {
+    pub fn add(&mut self, pending: PendingDiagnostic) {
         if self.is_full() {
-            self.uncounted[finding.severity as usize] += 1;
+            self.omitted[pending.severity as usize] += 1;
             return;
         }
-        if !self.seen.insert((finding.code, finding.span, finding.message.clone())) {
+        if !self.seen.insert((pending.code, pending.span, pending.message.clone())) {
             return;
         }
         let mut marks = Vec::new();
-        marks.extend(finding.span.map(|span| (span, None, true)));
-        marks.extend(finding.notes.into_iter().map(|(span, label)| (span, Some(label), false)));
-        let (place, excerpts) = self.locate(finding.span, marks);
+        marks.extend(pending.span.map(|span| (span, None, true)));
+        marks.extend(pending.notes.into_iter().map(|(span, label)| (span, Some(label), false)));
+        let (place, excerpts) = self.locate(pending.span, marks);
         let diagnostic = Diagnostic {
-            severity: finding.severity,
-            code: finding.code,
-            message: finding.message,
+            severity: pending.severity,
+            code: pending.code,
+            message: pending.message,
             place,
-            help: finding.help,
+            help: pending.help,
             excerpts,
         };
-        self.found.push((finding.span.map_or(0, |span| span.start), diagnostic));
+        self.found.push((pending.span.map_or(0, |span| span.start), diagnostic));
     }
 
     /// The place of a span, in the program that has written the text if there is one.
@@ -283,7 +288,7 @@ impl<'a> Report<'a> {
     }
 
     pub fn has_errors(&self) -> bool {
-        self.uncounted[Severity::Error as usize] > 0
+        self.omitted[Severity::Error as usize] > 0
             || self.nested.has_errors()
             || self.found.iter().any(|(_, diagnostic)| diagnostic.severity == Severity::Error)
     }
@@ -291,7 +296,7 @@ impl<'a> Report<'a> {
     pub fn finish(mut self) -> Diagnostics {
         self.found.sort_by_key(|(offset, diagnostic)| (diagnostic.severity, *offset));
         let found = self.found.into_iter().map(|(_, diagnostic)| diagnostic).collect();
-        Diagnostics { found, uncounted: self.uncounted }.and(self.nested)
+        Diagnostics { found, omitted: self.omitted }.and(self.nested)
     }
 }
 
@@ -362,7 +367,11 @@ mod tests {
         let source = Source::new("f", "a\n");
         let mut report = Report::new(&source);
         for place in 0..DIAGNOSTICS_MAX + 5 {
-            report.add(Finding::error(Code::Syntax, Span::default(), format!("no {place}")));
+            report.add(PendingDiagnostic::error(
+                Code::Syntax,
+                Span::default(),
+                format!("no {place}"),
+            ));
         }
         let diagnostics = report.finish();
         assert_eq!(diagnostics.iter().count(), DIAGNOSTICS_MAX);

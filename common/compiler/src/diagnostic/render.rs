@@ -88,9 +88,10 @@ impl Diagnostic {
                     .line_start(excerpt.first_line)
                     .path(visible(&place.file));
                 for mark in &excerpt.marks {
-                    let kind = match mark.is_primary {
-                        true => AnnotationKind::Primary,
-                        false => AnnotationKind::Context,
+                    let kind = if mark.is_primary {
+                        AnnotationKind::Primary
+                    } else {
+                        AnnotationKind::Context
                     };
                     let annotation = kind.span(mark.range.clone()).label(mark.label.as_deref());
                     snippet = snippet.annotation(annotation);

@@ -11,9 +11,9 @@ use dagmar_common::graph::{Parameter, ParameterKind};
 use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
-use crate::diagnostic::{Code, Diagnostics, Finding, Place, Report, shown};
+use crate::diagnostic::{Code, Diagnostics, PendingDiagnostic, Place, Report, shown};
 use crate::source::{Source, Span};
-use crate::spec::kind_word;
+use crate::spec::describe_kind;
 use crate::suggest::did_you_mean;
 
 /// The declared parameters of a pipeline.
@@ -77,8 +77,9 @@ pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial
             let name = &parameter.name;
             let message = format!("parameter {name} has no value{}", declared.place_of(name));
             let help = format!("give it with `-p {name}=…`, or declare a default");
-            let finding = Finding::error(Code::ParameterMissing, Span::default(), message);
-            report.add(finding.without_place().help(help));
+            let diagnostic =
+                PendingDiagnostic::error(Code::ParameterMissing, Span::default(), message);
+            report.add(diagnostic.without_location().help(help));
         }
     }
     let is_sound = !report.has_errors();
@@ -107,8 +108,9 @@ impl<'a> Declared<'a> {
         if self.are_all && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
             let message = format!("the pipeline declares no parameter {name}");
-            let finding = Finding::warning(Code::UndeclaredParameter, Span::default(), message);
-            report.add(finding.without_place().help_if(did_you_mean(name, names)));
+            let diagnostic =
+                PendingDiagnostic::warning(Code::UndeclaredParameter, Span::default(), message);
+            report.add(diagnostic.without_location().help_if(did_you_mean(name, names)));
         }
     }
 
@@ -125,7 +127,7 @@ impl<'a> Declared<'a> {
 
     /// The message `parameter n wants an integer, got "abc" (declared pipeline.yaml:4, default 4)`
     fn mismatch(&self, name: &str, found: &str) -> String {
-        let (wanted, place) = (kind_word(self.kind_of(name)), self.place_of(name));
-        format!("parameter {name} wants {wanted}, got {found}{place}")
+        let (expected, place) = (describe_kind(self.kind_of(name)), self.place_of(name));
+        format!("parameter {name} wants {expected}, got {found}{place}")
     }
 }

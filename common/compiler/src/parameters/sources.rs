@@ -8,7 +8,7 @@ use dagmar_common::value::Value;
 use serde_json::{Map, Value as Json};
 
 use super::Declared;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Source, Span};
 use crate::spec::read_typed;
 use crate::yaml::{self, View, to_value};
@@ -31,7 +31,7 @@ pub(super) fn from_file(
         View::List(_) | View::Scalar(_) => {
             let found = root.kind();
             let message = format!("a parameters file is a mapping from names, found {found}");
-            report.add(Finding::error(Code::WrongType, root.span(), message));
+            report.add(PendingDiagnostic::error(Code::WrongType, root.span(), message));
             return;
         }
     };
@@ -40,7 +40,7 @@ pub(super) fn from_file(
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
             let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
-            report.add(Finding::error(Code::Declaration, name.span, message));
+            report.add(PendingDiagnostic::error(Code::Declaration, name.span, message));
             continue;
         }
         let exact = json.get(name.value).map(Value::from_json);
@@ -50,7 +50,7 @@ pub(super) fn from_file(
             values.insert(name.value.into(), typed);
         } else {
             let message = declared.mismatch(name.value, &shown(found.spelled()));
-            report.add(Finding::error(Code::ParameterType, value.span(), message));
+            report.add(PendingDiagnostic::error(Code::ParameterType, value.span(), message));
         }
     }
 }
@@ -150,6 +150,6 @@ pub(super) fn from_program(
 }
 
 fn report_argument(code: Code, message: String, help: Option<String>, report: &mut Report<'_>) {
-    let finding = Finding::error(code, Span::default(), message);
-    report.add(finding.without_place().help_if(help));
+    let diagnostic = PendingDiagnostic::error(code, Span::default(), message);
+    report.add(diagnostic.without_location().help_if(help));
 }

@@ -10,18 +10,18 @@ use crate::source::Source;
 use crate::yaml;
 
 /// Finds the first fault of a value, for the keywords that [`schema`] uses.
-fn fault(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<String> {
+fn violation(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<String> {
     let Some(schema) = schema.as_object() else {
         return (schema == &json!(false)).then(|| format!("{place} is not allowed"));
     };
-    let holds = |schema: &Json| fault(root, schema, value, place).is_none();
+    let holds = |schema: &Json| violation(root, schema, value, place).is_none();
     let is_of = |name: &Json| is_of(value, name.as_str().unwrap_or_default());
     for (keyword, rule) in schema {
         let found = match keyword.as_str() {
             "$ref" => {
                 let path = rule.as_str().and_then(|path| path.strip_prefix('#'));
                 let target = path.and_then(|path| root.pointer(path)).expect("it is defined");
-                fault(root, target, value, place)
+                violation(root, target, value, place)
             }
             "type" => {
                 let is_one =
@@ -45,17 +45,19 @@ fn fault(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<String
                 let key = keys.find(|key| !fields.contains_key(*key))?;
                 Some(format!("{place} has no {key}"))
             }),
-            "allOf" => rule.as_array()?.iter().find_map(|schema| fault(root, schema, value, place)),
+            "allOf" => {
+                rule.as_array()?.iter().find_map(|schema| violation(root, schema, value, place))
+            }
             "anyOf" => {
                 let is_any = rule.as_array().is_some_and(|all| all.iter().any(holds));
                 (!is_any).then(|| format!("{place} fits nothing"))
             }
             "if" => {
                 let branch = if holds(rule) { schema.get("then") } else { schema.get("else") };
-                branch.and_then(|branch| fault(root, branch, value, place))
+                branch.and_then(|branch| violation(root, branch, value, place))
             }
             "items" => value.as_array().and_then(|items| {
-                items.iter().find_map(|item| fault(root, rule, item, &format!("{place}[]")))
+                items.iter().find_map(|item| violation(root, rule, item, &format!("{place}[]")))
             }),
             "properties" => properties(root, schema, value, place),
             "then"
@@ -73,8 +75,9 @@ fn fault(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<String
         }
     }
     // A mapping from names of the user has no `properties`.
-    let is_free = !schema.contains_key("properties") && schema.contains_key("additionalProperties");
-    if is_free { properties(root, schema, value, place) } else { None }
+    let allows_unknown =
+        !schema.contains_key("properties") && schema.contains_key("additionalProperties");
+    if allows_unknown { properties(root, schema, value, place) } else { None }
 }
 
 fn is_of(value: &Json, name: &str) -> bool {
@@ -103,7 +106,7 @@ fn properties(
             None if key.starts_with("x-") => return None,
             None => schema.get("additionalProperties")?,
         };
-        fault(root, rule, value, &format!("{place}.{key}"))
+        violation(root, rule, value, &format!("{place}.{key}"))
     })
 }
 
@@ -113,7 +116,7 @@ fn check(text: &str) -> Option<String> {
     let tree = yaml::load(text, &mut report).expect("it is YAML");
     let value = yaml::to_value(tree.root(), &mut report).expect("it is a value").to_json();
     let schema = schema();
-    fault(&schema, &schema, &value, "file")
+    violation(&schema, &schema, &value, "file")
 }
 
 #[test]

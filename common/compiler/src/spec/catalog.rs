@@ -5,14 +5,14 @@ use dagmar_common::graph::Catalog;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
 pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Catalog {
     if let View::List(_) = field.value.view() {
         let message = "`catalog` wants a mapping, found a list";
         let help = "`put: [a.csv]` in it hands files on to later steps, `get: [a.csv]` takes them";
-        report.add(Finding::error(Code::WrongType, field.place(), message).help(help));
+        report.add(PendingDiagnostic::error(Code::WrongType, field.place(), message).help(help));
         return Catalog::default();
     }
     let Some(map) = field.map(report) else { return Catalog::default() };
@@ -43,10 +43,10 @@ pub(crate) fn patterns(field: Field<'_>, report: &mut Report<'_>) -> Vec<String>
 fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>) -> Vec<String> {
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`{}` wants a list, found {}", field.key.value, scalar.kind());
-        let finding = Finding::error(Code::WrongType, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.place(), message);
         let example = if scalar.is_null() { "data/*.csv" } else { scalar.text };
         let help = format!("write `{}: [\"{}\"]`", field.key.value, shown(example));
-        report.add(finding.help(help));
+        report.add(diagnostic.help(help));
         return Vec::new();
     }
     let Some(list) = field.list(report) else { return Vec::new() };
@@ -66,7 +66,9 @@ fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>
                 let message = format!("`{}` chooses no files: {why}", shown(&pattern));
                 let help = "names of files and folders, such as `data/*.csv`, `models` or \
                             `**/*.json`, below the directory in which the step runs";
-                report.add(Finding::error(Code::CatalogPath, text.span, message).help(help));
+                report.add(
+                    PendingDiagnostic::error(Code::CatalogPath, text.span, message).help(help),
+                );
             }
         }
     }

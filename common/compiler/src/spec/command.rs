@@ -3,11 +3,11 @@
 use dagmar_common::graph::{Function, PythonFunction, Shell, TaskCommand};
 use dagmar_common::limits::{COMMAND_BYTES_MAX, COMMAND_WORD_BYTES_MAX, SCRIPT_BYTES_MAX};
 
+use super::defaults::{Defaults, names_interpreter};
 use super::fields::{Field, Fields};
 use super::keys;
 use super::notebook;
-use super::surroundings::{Defaults, names_interpreter};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -22,8 +22,12 @@ pub(crate) fn read(
     let kind = kind.map(|kind| read_type(kind, report));
     let Some(field) = step.get("command") else {
         let message = format!("step `{}` has no `command`", shown(name.value));
-        let finding = Finding::error(Code::MissingKey, name.span, message);
-        step.lack("command", finding.help("a step that does nothing is `type: stub`"), report);
+        let diagnostic = PendingDiagnostic::error(Code::MissingKey, name.span, message);
+        step.report_missing(
+            "command",
+            diagnostic.help("a step that does nothing is `type: stub`"),
+            report,
+        );
         return None;
     };
     if kind == Some(Some(CommandType::Notebook)) {
@@ -34,7 +38,7 @@ pub(crate) fn read(
             return read_function(field, kind, step, defaults, report);
         }
         // Files of Magnus and runnable mean Python where they say nothing.
-        None if defaults.is_magnus && names_function(field) => {
+        None if defaults.is_magnus && is_function_path(field) => {
             return read_function(field, CommandType::Python, step, defaults, report);
         }
         _ => {}
@@ -45,17 +49,19 @@ pub(crate) fn read(
             "`{}` belongs to a Python function, and this is a command for a shell",
             key.key.value
         );
-        let finding = Finding::error(Code::TwoKeys, key.key.span, message);
-        report.add(finding.help("add `command_type: python`, or write the program into `command`"));
+        let diagnostic = PendingDiagnostic::error(Code::TwoKeys, key.key.span, message);
+        report.add(
+            diagnostic.help("add `command_type: python`, or write the program into `command`"),
+        );
     }
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Words(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "a `command` that is a list runs without a shell";
-        let finding = Finding::error(Code::TwoKeys, shell.key.span, message);
-        report.add(finding.note(field.key.span, "the list").help("write the command as text"));
+        let diagnostic = PendingDiagnostic::error(Code::TwoKeys, shell.key.span, message);
+        report.add(diagnostic.note(field.key.span, "the list").help("write the command as text"));
     }
-    let is_refused = kind == Some(None);
-    (!is_refused).then_some(Function::Process(command))
+    let is_rejected = kind == Some(None);
+    (!is_rejected).then_some(Function::Process(command))
 }
 
 const COMMAND_TYPES: [&str; 4] = ["shell", "python", "notebook", "python-lambda"];
@@ -80,21 +86,21 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
         "notebook" => return Some(CommandType::Notebook),
         _ => {}
     }
-    if keys::COMMAND_TYPES_LATER.contains(&name) {
+    if keys::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
-        let finding = Finding::error(Code::NotBuilt, kind.span, message);
-        report.add(finding.help("there are `shell`, `python` and `notebook`"));
+        let diagnostic = PendingDiagnostic::error(Code::NotBuilt, kind.span, message);
+        report.add(diagnostic.help("there are `shell`, `python` and `notebook`"));
         return None;
     }
     let message = format!("unknown command type `{}`", shown(name));
-    let known = keys::COMMAND_TYPES_LATER.iter().copied().chain(COMMAND_TYPES);
+    let known = keys::PLANNED_COMMAND_TYPES.iter().copied().chain(COMMAND_TYPES);
     let help = did_you_mean(name, known).unwrap_or("write `command_type: shell`".to_owned());
-    report.add(Finding::error(Code::UnknownType, kind.span, message).help(help));
+    report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
     None
 }
 
 /// Whether the command is `package.module.function`, which is not the name of a program.
-fn names_function(field: Field<'_>) -> bool {
+fn is_function_path(field: Field<'_>) -> bool {
     let View::Scalar(scalar) = field.value.view() else { return false };
     PythonFunction::is_path(scalar.text.trim())
 }
@@ -111,7 +117,7 @@ pub(super) fn read_reducer(
     if !(is_function || is_lambda(path)) || path.len() > COMMAND_WORD_BYTES_MAX {
         let message = format!("`{}` names no Python function", shown(path));
         let help = "write `max`, `statistics.mean`, `module.function` or `\"lambda *x: sum(x)\"`";
-        report.add(Finding::error(Code::Command, text.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Command, text.span, message).help(help));
         return None;
     }
     Some(python(path, defaults, true))
@@ -150,30 +156,30 @@ fn read_function(
     };
     if !is_function || path.len() > COMMAND_WORD_BYTES_MAX {
         let message = format!("`{}` names no Python function", shown(path));
-        report.add(Finding::error(Code::Command, text.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Command, text.span, message).help(help));
         return None;
     }
     if let Some(shell) = step.get("shell") {
         let message = "a Python function runs without a shell";
-        report.add(Finding::error(Code::TwoKeys, shell.key.span, message));
+        report.add(PendingDiagnostic::error(Code::TwoKeys, shell.key.span, message));
     }
     Some(python(path, defaults, false))
 }
 
 fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Option<TaskCommand> {
-    let refuse = |span: Span, message: String, report: &mut Report<'_>| {
-        report.add(Finding::error(Code::Command, span, message));
+    let reject = |span: Span, message: String, report: &mut Report<'_>| {
+        report.add(PendingDiagnostic::error(Code::Command, span, message));
     };
     match field.value.view() {
         View::Broken => None,
-        View::Map(_) => field.refuse("text for a shell or a list of words", report),
+        View::Map(_) => field.reject("text for a shell or a list of words", report),
         View::Scalar(scalar) if scalar.is_null() || scalar.text.trim().is_empty() => {
-            refuse(field.place(), "`command` must not be empty".to_owned(), report);
+            reject(field.place(), "`command` must not be empty".to_owned(), report);
             None
         }
         View::Scalar(scalar) => {
-            if let Some(fault) = fault_of("`command`", scalar.text, SCRIPT_BYTES_MAX) {
-                refuse(scalar.span, fault, report);
+            if let Some(error) = validate_text("`command`", scalar.text, SCRIPT_BYTES_MAX) {
+                reject(scalar.span, error, report);
                 return None;
             }
             Some(TaskCommand::Script { text: scalar.text.to_owned(), shell: shell.clone() })
@@ -182,30 +188,30 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
             let mut words = Vec::new();
             let mut is_whole = true;
             for (place, word) in list.iter().enumerate() {
-                let fault = match word.view() {
+                let error = match word.view() {
                     View::Scalar(scalar) if !scalar.is_null() => {
                         words.push(scalar.text.to_owned());
                         let what = format!("word {} of `command`", place + 1);
-                        fault_of(&what, scalar.text, COMMAND_WORD_BYTES_MAX)
+                        validate_text(&what, scalar.text, COMMAND_WORD_BYTES_MAX)
                     }
                     View::Broken => Some(String::new()),
                     _ => Some(format!("words of `command` are text, found {}", word.kind())),
                 };
-                if let Some(fault) = fault {
+                if let Some(error) = error {
                     is_whole = false;
-                    if !fault.is_empty() {
-                        refuse(word.span(), fault, report);
+                    if !error.is_empty() {
+                        reject(word.span(), error, report);
                     }
                 }
             }
             if list.is_empty() || is_whole && words[0].is_empty() {
-                refuse(field.place(), "`command` must name a program".to_owned(), report);
+                reject(field.place(), "`command` must name a program".to_owned(), report);
                 return None;
             }
             let bytes: usize = words.iter().map(String::len).sum();
             if bytes > COMMAND_BYTES_MAX {
                 let message = format!("`command` is {bytes} bytes long; limit {COMMAND_BYTES_MAX}");
-                refuse(field.key.span, message, report);
+                reject(field.key.span, message, report);
                 return None;
             }
             is_whole.then_some(TaskCommand::Words(words))
@@ -213,10 +219,10 @@ fn read_command(field: Field<'_>, shell: &Shell, report: &mut Report<'_>) -> Opt
     }
 }
 
-fn fault_of(what: &str, text: &str, most: usize) -> Option<String> {
+fn validate_text(what: &str, text: &str, max: usize) -> Option<String> {
     if text.contains('\0') {
         return Some(format!("{what} holds a NUL character"));
     }
     let bytes = text.len();
-    (bytes > most).then(|| format!("{what} is {bytes} bytes long; limit {most}"))
+    (bytes > max).then(|| format!("{what} is {bytes} bytes long; limit {max}"))
 }

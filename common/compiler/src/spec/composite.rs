@@ -7,21 +7,21 @@ use dagmar_common::limits::LOOP_ITERATIONS_MAX;
 use dagmar_common::parameter;
 use dagmar_common::value::Value;
 
+use super::defaults::{Defaults, shorter};
 use super::fields::{Field, Fields};
 use super::keys;
-use super::surroundings::{Defaults, shorter};
 use super::{
     BodySpec, BranchSpec, CompositeSpec, ModeSpec, SectionSpec, StepKind, StepSpec, command,
     pipeline,
 };
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::nesting;
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::to_value;
 
 /// A composite step that is being read.
-pub(super) struct Reading<'r, 't> {
+pub(super) struct CompositeReader<'r, 't> {
     pub name: Spanned<&'t str>,
     /// The `type` of the step.
     pub kind: &'static str,
@@ -30,7 +30,7 @@ pub(super) struct Reading<'r, 't> {
 }
 
 /// Reads a step of a type that holds sections.
-pub(super) fn read<'t>(step: &Reading<'_, 't>, report: &mut Report<'_>) -> StepKind<'t> {
+pub(super) fn read<'t>(step: &CompositeReader<'_, 't>, report: &mut Report<'_>) -> StepKind<'t> {
     let read = match step.kind {
         "map" => step.map(report),
         "parallel" => step.parallel(report),
@@ -51,7 +51,7 @@ pub(super) fn read<'t>(step: &Reading<'_, 't>, report: &mut Report<'_>) -> StepK
 
 type Read<'t> = Option<(ModeSpec<'t>, Vec<BranchSpec<'t>>)>;
 
-impl<'t> Reading<'_, 't> {
+impl<'t> CompositeReader<'_, 't> {
     fn map(&self, report: &mut Report<'_>) -> Read<'t> {
         let on = self.required("iterate_on", report);
         let item = self.required("iterate_as", report);
@@ -64,8 +64,8 @@ impl<'t> Reading<'_, 't> {
             && item.value == index.value
         {
             let message = format!("`iterate_as` and `index_as` both name `{}`", shown(item.value));
-            let finding = Finding::error(Code::Declaration, index.span, message);
-            report.add(finding.note(item.span, "the other one").help("give one another name"));
+            let diagnostic = PendingDiagnostic::error(Code::Declaration, index.span, message);
+            report.add(diagnostic.note(item.span, "the other one").help("give one another name"));
         }
         let max_parallel = self.max_parallel(report);
         let reducer = self.fields.get("reducer").and_then(|field| self.reducer(field, report));
@@ -116,8 +116,9 @@ impl<'t> Reading<'_, 't> {
             let with = self.with(report);
             if let Some(name) = self.fields.get("use") {
                 let message = "`use` and `from` both name a section";
-                let finding = Finding::error(Code::TwoKeys, from.key.span, message);
-                report.add(finding.note(name.key.span, "the other one").help("keep one of them"));
+                let diagnostic = PendingDiagnostic::error(Code::TwoKeys, from.key.span, message);
+                report
+                    .add(diagnostic.note(name.key.span, "the other one").help("keep one of them"));
                 return None;
             }
             let parameter = read_parameter_name(from, report)?.value.to_owned();
@@ -136,17 +137,18 @@ impl<'t> Reading<'_, 't> {
             let known = sections.into_iter().flat_map(|all| all.iter().map(|(key, _)| key.value));
             let help = did_you_mean(name.value, known)
                 .unwrap_or("write it under `sections` at the top of the file".to_owned());
-            report.add(Finding::error(Code::UnknownStep, name.span, message).help(help));
+            report.add(PendingDiagnostic::error(Code::UnknownStep, name.span, message).help(help));
             return None;
         };
         if self.defaults.using.contains(&key.value) {
             let message = format!("the section `{}` uses itself", shown(key.value));
-            report.add(Finding::error(Code::Cycle, name.span, message));
+            report.add(PendingDiagnostic::error(Code::Cycle, name.span, message));
             return None;
         }
         let mut defaults = self.defaults.clone();
         defaults.using.push(key.value);
-        let body = Reading { defaults: &defaults, ..*self }.body(Field { key, value }, report)?;
+        let body =
+            CompositeReader { defaults: &defaults, ..*self }.body(Field { key, value }, report)?;
         Some((ModeSpec::Nested { with }, vec![BranchSpec { name: "", body }]))
     }
 
@@ -157,7 +159,7 @@ impl<'t> Reading<'_, 't> {
         let default = self.fields.get("default").filter(|field| !field.is_empty());
         let default = default.map(|field| self.body(field, report));
         let (parameter, mut branches) = (parameter?.value.to_owned(), branches?);
-        refuse_alike(&branches, self.fields, report);
+        reject_ambiguous_branches(&branches, self.fields, report);
         let has_default = default.is_some();
         if let Some(body) = default {
             branches.push(BranchSpec { name: "default", body: body? });
@@ -166,8 +168,8 @@ impl<'t> Reading<'_, 't> {
     }
 
     fn repeated(&self, report: &mut Report<'_>) -> Read<'t> {
-        let most = self.required("max_iterations", report);
-        let most = most.and_then(|field| field.whole(1, LOOP_ITERATIONS_MAX.into(), report));
+        let max = self.required("max_iterations", report);
+        let max = max.and_then(|field| field.unsigned(1, LOOP_ITERATIONS_MAX.into(), report));
         let body = self.required("branch", report).and_then(|field| self.body(field, report));
         let mut parameter = |key: &str| {
             let field = self.fields.get(key).filter(|field| !field.is_empty());
@@ -175,7 +177,7 @@ impl<'t> Reading<'_, 't> {
         };
         let (break_on, index_as) = (parameter("break_on"), parameter("index_as"));
         let mode = ModeSpec::Loop {
-            max_iterations: most? as u32,
+            max_iterations: max? as u32,
             break_on: break_on.map(|name| name.value.to_owned()),
             index_as: index_as.map(|name| name.value.to_owned()),
         };
@@ -187,15 +189,15 @@ impl<'t> Reading<'_, 't> {
         if field.is_none() {
             let (kind, name) = (self.kind, shown(self.name.value));
             let message = format!("the {kind} `{name}` has no `{key}`");
-            let finding = Finding::error(Code::MissingKey, self.name.span, message);
-            self.fields.lack(key, finding, report);
+            let diagnostic = PendingDiagnostic::error(Code::MissingKey, self.name.span, message);
+            self.fields.report_missing(key, diagnostic, report);
         }
         field
     }
 
     fn max_parallel(&self, report: &mut Report<'_>) -> Option<u32> {
         let field = self.fields.get("max_parallel")?;
-        field.whole(1, u64::from(u32::MAX), report).map(|most| most as u32)
+        field.unsigned(1, u64::from(u32::MAX), report).map(|max| max as u32)
     }
 
     /// Reads the graph under a key such as `branch`.
@@ -211,7 +213,11 @@ impl<'t> Reading<'_, 't> {
         let field = self.required("branches", report)?;
         let map = field.map(report)?;
         if map.is_empty() {
-            report.add(Finding::error(Code::Empty, field.key.span, "`branches` is empty"));
+            report.add(PendingDiagnostic::error(
+                Code::Empty,
+                field.key.span,
+                "`branches` is empty",
+            ));
             return None;
         }
         let mut branches = Some(Vec::with_capacity(map.len()));
@@ -219,7 +225,7 @@ impl<'t> Reading<'_, 't> {
             if check_step_name(name.value).is_err() {
                 let message = format!("`{}` cannot be the name of a branch", shown(name.value));
                 let help = "names of branches have no `.`, no `%` and no control characters";
-                report.add(Finding::error(Code::StepName, name.span, message).help(help));
+                report.add(PendingDiagnostic::error(Code::StepName, name.span, message).help(help));
             }
             match (self.body(Field { key: name, value }, report), &mut branches) {
                 (Some(body), Some(all)) => all.push(BranchSpec { name: name.value, body }),
@@ -263,8 +269,8 @@ fn check_parameter_name(name: Spanned<&str>, report: &mut Report<'_>) -> bool {
     let is_name = parameter::is_name(name.value);
     if !is_name {
         let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
-        let finding = Finding::error(Code::Declaration, name.span, message);
-        report.add(finding.help(parameter::NAME_RULE));
+        let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+        report.add(diagnostic.help(parameter::NAME_RULE));
     }
     is_name
 }
@@ -276,7 +282,11 @@ fn is_reference(name: &str) -> bool {
 }
 
 /// Refuses two branches that one value can mean, such as `True` and `true`.
-fn refuse_alike(branches: &[BranchSpec<'_>], fields: &Fields<'_>, report: &mut Report<'_>) {
+fn reject_ambiguous_branches(
+    branches: &[BranchSpec<'_>],
+    fields: &Fields<'_>,
+    report: &mut Report<'_>,
+) {
     let map = fields.get("branches").and_then(|field| field.map(report));
     let mut firsts: HashMap<String, Spanned<&str>> = HashMap::new();
     for (name, _) in map.into_iter().flat_map(|map| map.iter()) {
@@ -287,8 +297,8 @@ fn refuse_alike(branches: &[BranchSpec<'_>], fields: &Fields<'_>, report: &mut R
         }
         let (one, other) = (shown(first.value), shown(name.value));
         let message = format!("one value can mean both `{one}` and `{other}`");
-        let finding = Finding::error(Code::DuplicateKey, name.span, message);
-        report.add(finding.note(first.span, "the first").help("keep one of them"));
+        let diagnostic = PendingDiagnostic::error(Code::DuplicateKey, name.span, message);
+        report.add(diagnostic.note(first.span, "the first").help("keep one of them"));
     }
 }
 

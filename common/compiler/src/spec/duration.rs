@@ -4,7 +4,7 @@ use dagmar_common::limits::TIME_LIMIT_MAX;
 use dagmar_common::time::Span;
 
 use super::fields::{Field, found};
-use crate::diagnostic::{Code, Finding, Report};
+use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::yaml::View;
 
 const DAY_MICROS: u64 = 24 * 3_600_000_000;
@@ -28,7 +28,7 @@ impl Field<'_> {
             None => format!("`{key}` wants a length of time, found {}", found(self.value)),
         };
         report.add(
-            Finding::error(Code::Duration, self.place(), message)
+            PendingDiagnostic::error(Code::Duration, self.place(), message)
                 .help("write `90s`, `5m`, `2h`, `1d` or `500ms`; a bare number is seconds"),
         );
         None

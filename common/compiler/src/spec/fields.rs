@@ -1,7 +1,7 @@
 //! Reading of mappings whose keys are checked against a table.
 
 use super::keys::{self, Keys};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{List, Map, View, Yaml};
@@ -21,31 +21,36 @@ pub(crate) struct Field<'t> {
 }
 
 /// Whether a key is an error: keys of users and of other engines are none.
-fn is_refused(key: &str, keys: Keys) -> bool {
-    let is_foreign = keys.known.contains(&"next") && keys::OF_OTHER_EXECUTORS.contains(&key);
+fn is_rejected(key: &str, keys: Keys) -> bool {
+    let is_foreign = keys.known.contains(&"next") && keys::EXECUTOR_OVERRIDE_KEYS.contains(&key);
     !key.starts_with("x-") && !is_foreign && !keys.known.contains(&key)
 }
 
 impl<'t> Fields<'t> {
     /// Reports all keys that are not allowed in `owner`.
     pub fn read(map: Map<'t>, keys: Keys, owner: &str, report: &mut Report<'_>) -> Self {
-        for (key, _) in map.iter().filter(|(key, _)| is_refused(key.value, keys)) {
-            refuse_key(key, keys, owner, report);
+        for (key, _) in map.iter().filter(|(key, _)| is_rejected(key.value, keys)) {
+            reject_key(key, keys, owner, report);
         }
         Fields { map, keys }
     }
 
     /// True if an unknown key was reported with the suggestion `name`.
-    pub fn misspells(&self, name: &str) -> bool {
+    pub fn has_misspelling_of(&self, name: &str) -> bool {
         let meant = |key: &str| nearest(key, self.keys.known.iter().copied());
-        let mut refused = self.map.iter().filter(|(key, _)| is_refused(key.value, self.keys));
+        let mut refused = self.map.iter().filter(|(key, _)| is_rejected(key.value, self.keys));
         refused.any(|(key, _)| meant(key.value) == Some(name))
     }
 
     /// Reports that `name` is missing, unless it is misspelt, which was reported already.
-    pub fn lack(&self, name: &str, finding: Finding, report: &mut Report<'_>) {
-        if !self.misspells(name) {
-            report.add(finding);
+    pub fn report_missing(
+        &self,
+        name: &str,
+        diagnostic: PendingDiagnostic,
+        report: &mut Report<'_>,
+    ) {
+        if !self.has_misspelling_of(name) {
+            report.add(diagnostic);
         }
     }
 
@@ -63,13 +68,14 @@ impl<'t> Fields<'t> {
     pub fn either(&self, one: &str, other: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         match (self.get(one), self.get(other)) {
             (Some(first), Some(second)) => {
-                let (first, second) = match first.key.span < second.key.span {
-                    true => (first, second),
-                    false => (second, first),
+                let (first, second) = if first.key.span < second.key.span {
+                    (first, second)
+                } else {
+                    (second, first)
                 };
                 let message = format!("`{one}` and `{other}` mean the same");
-                let finding = Finding::error(Code::TwoKeys, second.key.span, message);
-                report.add(finding.note(first.key.span, "and here").help("keep one of them"));
+                let diagnostic = PendingDiagnostic::error(Code::TwoKeys, second.key.span, message);
+                report.add(diagnostic.note(first.key.span, "and here").help("keep one of them"));
                 Some(first)
             }
             (first, second) => first.or(second),
@@ -87,14 +93,14 @@ impl<'t> Field<'t> {
             }
             View::Broken => None,
             View::Scalar(_) => {
-                report.add(Finding::error(
+                report.add(PendingDiagnostic::error(
                     Code::WrongType,
                     self.key.span,
                     format!("`{key}` has no value"),
                 ));
                 None
             }
-            View::List(_) | View::Map(_) => self.refuse("text", report),
+            View::List(_) | View::Map(_) => self.reject("text", report),
         }
     }
 
@@ -106,14 +112,14 @@ impl<'t> Field<'t> {
     pub fn list(self, report: &mut Report<'_>) -> Option<List<'t>> {
         match self.value.view() {
             View::List(list) => Some(list),
-            _ => self.refuse("a list", report),
+            _ => self.reject("a list", report),
         }
     }
 
     pub fn map(self, report: &mut Report<'_>) -> Option<Map<'t>> {
         match self.value.view() {
             View::Map(map) => Some(map),
-            _ => self.refuse("a mapping", report),
+            _ => self.reject("a mapping", report),
         }
     }
 
@@ -121,37 +127,37 @@ impl<'t> Field<'t> {
         match self.value.view() {
             View::Scalar(scalar) => match scalar.boolean() {
                 Some(flag) => Some(flag),
-                None => self.refuse("true or false", report),
+                None => self.reject("true or false", report),
             },
-            _ => self.refuse("true or false", report),
+            _ => self.reject("true or false", report),
         }
     }
 
     /// Reads a whole number within these bounds.
-    pub fn whole(self, least: u64, most: u64, report: &mut Report<'_>) -> Option<u64> {
+    pub fn unsigned(self, min: u64, max: u64, report: &mut Report<'_>) -> Option<u64> {
         let number = match self.value.view() {
             View::Broken => return None,
-            View::Scalar(scalar) => scalar.whole(),
+            View::Scalar(scalar) => scalar.unsigned(),
             View::List(_) | View::Map(_) => None,
         };
-        if let Some(number) = number.filter(|number| (least..=most).contains(number)) {
+        if let Some(number) = number.filter(|number| (min..=max).contains(number)) {
             return Some(number);
         }
         let message = format!(
-            "`{}` wants a whole number from {least} to {most}, found {}",
+            "`{}` wants a whole number from {min} to {max}, found {}",
             self.key.value,
             found(self.value)
         );
-        report.add(Finding::error(Code::Number, self.value.span(), message));
+        report.add(PendingDiagnostic::error(Code::Number, self.value.span(), message));
         None
     }
 
     /// Reports what is expected here, unless the value itself was reported before.
-    pub fn refuse<T>(self, wanted: &str, report: &mut Report<'_>) -> Option<T> {
+    pub fn reject<T>(self, expected: &str, report: &mut Report<'_>) -> Option<T> {
         if !matches!(self.value.view(), View::Broken) {
             let found = self.value.kind();
-            let message = format!("`{}` wants {wanted}, found {found}", self.key.value);
-            report.add(Finding::error(Code::WrongType, self.place(), message));
+            let message = format!("`{}` wants {expected}, found {found}", self.key.value);
+            report.add(PendingDiagnostic::error(Code::WrongType, self.place(), message));
         }
         None
     }
@@ -173,21 +179,21 @@ pub(crate) fn found(value: Yaml<'_>) -> String {
     }
 }
 
-fn refuse_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'_>) {
+fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'_>) {
     let name = key.value;
     if keys.later.contains(&name) {
         let message = format!("`{name}` is not supported yet");
-        report.add(Finding::error(Code::NotBuilt, key.span, message));
+        report.add(PendingDiagnostic::error(Code::NotBuilt, key.span, message));
         return;
     }
-    if keys.is_free {
+    if keys.allows_unknown {
         return;
     }
     let message = format!("unknown key `{}` in {owner}", shown(name));
-    let finding = Finding::error(Code::UnknownKey, key.span, message);
+    let diagnostic = PendingDiagnostic::error(Code::UnknownKey, key.span, message);
     let known = keys.known.iter().chain(keys.later).copied();
     if report.is_full() {
-        report.add(finding);
+        report.add(diagnostic);
         return;
     }
     let is_step = keys.known.contains(&"needs");
@@ -201,5 +207,5 @@ fn refuse_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     } else {
         format!("keys here: {}; keys of your own begin with `x-`", keys.known.join(", "))
     };
-    report.add(finding.help(help));
+    report.add(diagnostic.help(help));
 }

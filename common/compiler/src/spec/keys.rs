@@ -7,7 +7,7 @@ pub(crate) struct Keys {
     /// Keys that are planned and refused with a message that says so.
     pub later: &'static [&'static str],
     /// True if unknown keys are allowed.
-    pub is_free: bool,
+    pub allows_unknown: bool,
 }
 
 pub(crate) const PIPELINE: Keys = Keys {
@@ -44,20 +44,20 @@ pub(crate) const PIPELINE: Keys = Keys {
         "run_log_store",
         "experiment_tracker",
     ],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// The keys of a graph inside another, such as the body of a map.
 pub(crate) const SECTION: Keys = Keys {
     known: &["name", "description", "start_at", "steps", "fail_fast", "max_time", "time_limit"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// Keys of steps that choose a configuration of Magnus's executors. Nothing here reads them.
-pub(crate) const OF_OTHER_EXECUTORS: &[&str] = &["overrides", "executor_config"];
+pub(crate) const EXECUTOR_OVERRIDE_KEYS: &[&str] = &["overrides", "executor_config"];
 
-const LATER_OF_STEPS: &[&str] =
+const PLANNED_STEP_KEYS: &[&str] =
     &["slots", "image", "context_path", "data_folder", "output_parameters_file", "stream_end_type"];
 
 pub(crate) const TASK: Keys = Keys {
@@ -98,8 +98,8 @@ pub(crate) const TASK: Keys = Keys {
         "output_cell_tag",
         "optional_ploomber_args",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 pub(crate) const MAP: Keys = Keys {
@@ -118,8 +118,8 @@ pub(crate) const MAP: Keys = Keys {
         "branch",
         "reducer",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 pub(crate) const PARALLEL: Keys = Keys {
@@ -134,8 +134,8 @@ pub(crate) const PARALLEL: Keys = Keys {
         "branches",
         "max_parallel",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 /// A pipeline in a file of its own: `type: dag`.
@@ -151,8 +151,8 @@ pub(crate) const FILE: Keys = Keys {
         "dag_definition",
         "with",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 /// A section that is used by its name: `type: section`.
@@ -169,8 +169,8 @@ pub(crate) const USE: Keys = Keys {
         "from",
         "with",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 pub(crate) const CONDITIONAL: Keys = Keys {
@@ -186,8 +186,8 @@ pub(crate) const CONDITIONAL: Keys = Keys {
         "branches",
         "default",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 pub(crate) const LOOP: Keys = Keys {
@@ -204,8 +204,8 @@ pub(crate) const LOOP: Keys = Keys {
         "break_on",
         "index_as",
     ],
-    later: LATER_OF_STEPS,
-    is_free: false,
+    later: PLANNED_STEP_KEYS,
+    allows_unknown: false,
 };
 
 /// The types of steps whose keys others lack, for messages.
@@ -221,7 +221,7 @@ pub(crate) const OWNERS: &[(&str, Keys)] = &[
 
 /// The tables of everything that is no step.
 #[cfg(test)]
-pub(crate) const ALL_OTHERS: &[Keys] = &[
+pub(crate) const NON_STEP_TABLES: &[Keys] = &[
     PIPELINE,
     SECTION,
     RETRY,
@@ -250,34 +250,35 @@ pub(crate) const ALL_OTHERS: &[Keys] = &[
 pub(crate) const STUB: Keys = Keys {
     known: &["type", "next", "on_failure", "needs", "when", "enabled"],
     later: &[],
-    is_free: true,
+    allows_unknown: true,
 };
 
 pub(crate) const APPROVAL: Keys = Keys {
     known: &["type", "next", "on_failure", "needs", "when", "enabled", "message"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
-pub(crate) const TERMINAL: Keys = Keys { known: &["type"], later: &[], is_free: false };
+pub(crate) const TERMINAL: Keys = Keys { known: &["type"], later: &[], allows_unknown: false };
 
 /// The keys of step types that are not supported yet: only links to other steps are read.
-pub(crate) const UNBUILT: Keys = Keys { known: &[], later: &[], is_free: true };
+pub(crate) const UNSUPPORTED_STEP: Keys = Keys { known: &[], later: &[], allows_unknown: true };
 
 pub(crate) const RETRY: Keys =
-    Keys { known: &["max_attempts", "backoff", "on"], later: &[], is_free: false };
+    Keys { known: &["max_attempts", "backoff", "on"], later: &[], allows_unknown: false };
 
-pub(crate) const BACKOFF: Keys = Keys { known: &["first", "most"], later: &[], is_free: false };
+pub(crate) const BACKOFF: Keys =
+    Keys { known: &["first", "most"], later: &[], allows_unknown: false };
 
 /// Other keys are resources that operators name.
 pub(crate) const RESOURCES: Keys =
-    Keys { known: &["cpus", "memory", "gpus"], later: &[], is_free: true };
+    Keys { known: &["cpus", "memory", "gpus"], later: &[], allows_unknown: true };
 
 /// The source of secrets, as a file or a configuration of Magnus describes it.
 pub(crate) const SECRETS: Keys = Keys {
     known: &["type", "config", "prefix", "suffix", "location", "command", "region"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// The services of a configuration file, as Magnus and runnable spell them.
@@ -298,16 +299,17 @@ pub(crate) const CONFIGURATION: Keys = Keys {
         "pickler",
     ],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// One service. Its options stand under `config`, or beside the type.
-pub(crate) const SERVICE: Keys = Keys { known: &["type", "config"], later: &[], is_free: true };
+pub(crate) const SERVICE: Keys =
+    Keys { known: &["type", "config"], later: &[], allows_unknown: true };
 
 pub(crate) const LOCAL: Keys = Keys {
     known: &["type", "enable_parallel", "overrides", "object_serialisation"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// The names of Magnus, and our own: `dagmar_image`, `namespace`, `store`.
@@ -335,7 +337,7 @@ pub(crate) const ARGO: Keys = Keys {
         "overrides",
     ],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const ARGO_OVERRIDE: Keys = Keys {
@@ -348,7 +350,7 @@ pub(crate) const ARGO_OVERRIDE: Keys = Keys {
         "service_account_name",
     ],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const STEP_FUNCTIONS: Keys = Keys {
@@ -365,17 +367,17 @@ pub(crate) const STEP_FUNCTIONS: Keys = Keys {
         "assign_public_ip",
     ],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const ARGO_SECRET: Keys = Keys {
     known: &["environment_variable", "secret_name", "secret_key"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const ARGO_VOLUME: Keys =
-    Keys { known: &["name", "mount_path"], later: &[], is_free: false };
+    Keys { known: &["name", "mount_path"], later: &[], allows_unknown: false };
 
 pub(crate) const LOCAL_CONTAINER: Keys = Keys {
     known: &[
@@ -389,56 +391,61 @@ pub(crate) const LOCAL_CONTAINER: Keys = Keys {
         "auto_remove_container",
     ],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 /// Magnus and runnable allow all other options here.
-pub(crate) const MOCKED: Keys = Keys { known: &["type", "patches"], later: &[], is_free: true };
+pub(crate) const MOCKED: Keys =
+    Keys { known: &["type", "patches"], later: &[], allows_unknown: true };
 
-pub(crate) const PATCH: Keys = Keys { known: &["command", "returns"], later: &[], is_free: true };
+pub(crate) const PATCH: Keys =
+    Keys { known: &["command", "returns"], later: &[], allows_unknown: true };
 
 pub(crate) const STORE: Keys = Keys {
     known: &["type", "log_folder", "catalog_location", "compute_data_folder"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const NAMED_STORE: Keys =
-    Keys { known: &["name", "compute_data_folder"], later: &[], is_free: false };
+    Keys { known: &["name", "compute_data_folder"], later: &[], allows_unknown: false };
 
 pub(crate) const DATABASE: Keys =
-    Keys { known: &["type", "name", "url", "url_variable"], later: &[], is_free: false };
+    Keys { known: &["type", "name", "url", "url_variable"], later: &[], allows_unknown: false };
 
 /// Credentials come from the environment, so that they stand in no file.
 pub(crate) const BUCKET: Keys = Keys {
     known: &["type", "bucket", "s3_bucket", "prefix", "endpoint_url", "compute_data_folder"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const TRACKER: Keys =
-    Keys { known: &["type", "name", "server_url", "autolog"], later: &[], is_free: false };
+    Keys { known: &["type", "name", "server_url", "autolog"], later: &[], allows_unknown: false };
 
-pub(crate) const NOTIFIER: Keys =
-    Keys { known: &["type", "name", "url", "url_variable", "when"], later: &[], is_free: false };
+pub(crate) const NOTIFIER: Keys = Keys {
+    known: &["type", "name", "url", "url_variable", "when"],
+    later: &[],
+    allows_unknown: false,
+};
 
 pub(crate) const RETURN: Keys =
-    Keys { known: &["name", "kind", "type"], later: &[], is_free: false };
+    Keys { known: &["name", "kind", "type"], later: &[], allows_unknown: false };
 
 pub(crate) const PYTHON: Keys =
-    Keys { known: &["version", "requirements", "lockfile"], later: &[], is_free: false };
+    Keys { known: &["version", "requirements", "lockfile"], later: &[], allows_unknown: false };
 
 pub(crate) const CATALOG: Keys = Keys {
     known: &["get", "put", "optional", "store_copy", "compute_data_folder"],
     later: &[],
-    is_free: false,
+    allows_unknown: false,
 };
 
 pub(crate) const PARAMETER: Keys =
-    Keys { known: &["type", "default", "description"], later: &[], is_free: false };
+    Keys { known: &["type", "default", "description"], later: &[], allows_unknown: false };
 
 pub(crate) const SCHEDULE: Keys =
-    Keys { known: &["cron", "time_zone"], later: &[], is_free: false };
+    Keys { known: &["cron", "time_zone"], later: &[], allows_unknown: false };
 
 pub(crate) const TYPES: &[&str] = &[
     "task",
@@ -454,4 +461,4 @@ pub(crate) const TYPES: &[&str] = &[
     "fail",
 ];
 
-pub(crate) const COMMAND_TYPES_LATER: &[&str] = &["container", "torch"];
+pub(crate) const PLANNED_COMMAND_TYPES: &[&str] = &["container", "torch"];

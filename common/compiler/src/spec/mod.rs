@@ -1,12 +1,13 @@
 //! The typed pipeline: keys and values are checked, references are not resolved yet.
 
-pub(crate) mod asked;
 mod catalog;
 mod command;
 mod composite;
+mod confusables;
+mod defaults;
 pub(crate) mod duration;
 pub(crate) mod fields;
-mod forms;
+pub(crate) mod implicit;
 pub(crate) mod keys;
 mod notebook;
 mod parameter;
@@ -19,9 +20,8 @@ pub(crate) mod returns;
 mod schedule;
 pub(crate) mod secrets;
 mod step;
-mod surroundings;
 
-pub(crate) use parameter::{ParameterSpec, kind_word, read_typed};
+pub(crate) use parameter::{ParameterSpec, describe_kind, read_typed};
 pub(crate) use pipeline::{read, report_empty};
 
 use dagmar_common::graph::{Given, Graph, SecretSource, Task};

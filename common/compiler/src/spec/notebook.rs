@@ -4,9 +4,9 @@ use dagmar_common::data::Pattern;
 use dagmar_common::graph::{Function, Notebook, TaskCommand};
 use dagmar_common::limits::COMMAND_WORD_BYTES_MAX;
 
+use super::defaults::Defaults;
 use super::fields::{Field, Fields};
-use super::surroundings::Defaults;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 
 const SUFFIX: &str = ".ipynb";
 const OUTPUT_TAG: &str = "magnus_output";
@@ -21,8 +21,8 @@ pub(crate) fn read(
     let stem = path.value.trim().strip_suffix(SUFFIX).filter(|stem| !stem.is_empty());
     let Some(stem) = stem.filter(|stem| stem.len() < COMMAND_WORD_BYTES_MAX / 2) else {
         let message = format!("`{}` is no notebook", shown(path.value));
-        let finding = Finding::error(Code::Command, path.span, message);
-        report.add(finding.help("the name of a notebook ends with `.ipynb`"));
+        let diagnostic = PendingDiagnostic::error(Code::Command, path.span, message);
+        report.add(diagnostic.help("the name of a notebook ends with `.ipynb`"));
         return None;
     };
     let mut text = |key: &str| step.get(key).and_then(|field| field.text(report));
@@ -32,7 +32,7 @@ pub(crate) fn read(
     if let Err(why) = Pattern::check(&output_path) {
         let message = format!("`{}` cannot hold the executed notebook: {why}", shown(&output_path));
         let place = output.map_or(path.span, |output| output.span);
-        report.add(Finding::error(Code::CatalogPath, place, message));
+        report.add(PendingDiagnostic::error(Code::CatalogPath, place, message));
         return None;
     }
     Some(Function::Process(TaskCommand::Notebook(Notebook {

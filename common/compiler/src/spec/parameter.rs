@@ -6,7 +6,7 @@ use dagmar_common::value::Value;
 
 use super::fields::{Field, Fields};
 use super::{forms, keys};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};
 use crate::yaml::{Map, View, Yaml, to_value};
@@ -38,7 +38,7 @@ const KINDS: &[(&str, ParameterKind)] = &[
 ];
 
 /// The type with its article, for messages: `an integer`
-pub(crate) fn kind_word(kind: ParameterKind) -> &'static str {
+pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
     match kind {
         ParameterKind::Any => "anything",
         ParameterKind::Boolean => "a boolean",
@@ -66,15 +66,15 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
             let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
-            let finding = Finding::error(Code::Declaration, name.span, message);
-            report.add(finding.help(parameter::NAME_RULE));
+            let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+            report.add(diagnostic.help(parameter::NAME_RULE));
             continue;
         }
         if parameter::is_hidden(name.value) {
             let message = format!("tasks do not see `{}` under its plain name", name.value);
             let help = format!("they see `DAGMAR_PRM_{}`, and all in the file", name.value);
-            let finding = Finding::warning(Code::HiddenParameter, name.span, message);
-            report.add(finding.help(format!("{help} `$DAGMAR_PARAMETERS`")));
+            let diagnostic = PendingDiagnostic::warning(Code::HiddenParameter, name.span, message);
+            report.add(diagnostic.help(format!("{help} `$DAGMAR_PARAMETERS`")));
         }
         parameters.extend(match value.view() {
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
@@ -90,7 +90,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
             }),
         });
     }
-    forms::check(parameters.iter().map(|parameter| parameter.name), report);
+    confusables::check(parameters.iter().map(|parameter| parameter.name), report);
     parameters
 }
 
@@ -133,7 +133,7 @@ fn read_declaration<'t>(
     let fields = Fields::read(map, keys::PARAMETER, "a parameter", report);
     let default = match fields.get("default") {
         Some(field) => Some((field, to_value(field.value, report)?)),
-        None if fields.misspells("default") => return None,
+        None if fields.has_misspelling_of("default") => return None,
         None => None,
     };
     let kind = match (fields.get("type"), &default) {
@@ -145,9 +145,9 @@ fn read_declaration<'t>(
         Some((field, value)) => {
             let typed = read_typed(kind, field.value, value);
             if typed.is_none() {
-                let (name, wanted, found) = (name.value, kind_word(kind), field.value.kind());
-                let message = format!("parameter {name} wants {wanted}, its default is {found}");
-                report.add(Finding::error(Code::ParameterType, field.place(), message));
+                let (name, expected, found) = (name.value, describe_kind(kind), field.value.kind());
+                let message = format!("parameter {name} wants {expected}, its default is {found}");
+                report.add(PendingDiagnostic::error(Code::ParameterType, field.place(), message));
                 return None;
             }
             typed
@@ -171,7 +171,7 @@ pub(super) fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<Par
     let message = format!("unknown type `{}` of a parameter", shown(word.value));
     let help = did_you_mean(word.value, KINDS.iter().map(|(known, _)| *known));
     let all = "types: any, boolean, integer, number, text, list, object".to_owned();
-    let finding = Finding::error(Code::Declaration, word.span, message);
-    report.add(finding.help(help.unwrap_or(all)));
+    let diagnostic = PendingDiagnostic::error(Code::Declaration, word.span, message);
+    report.add(diagnostic.help(help.unwrap_or(all)));
     None
 }

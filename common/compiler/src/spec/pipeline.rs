@@ -3,10 +3,10 @@
 use dagmar_common::graph::{NameFault, check_step_name};
 use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
+use super::defaults::Defaults;
 use super::fields::{Field, Fields};
-use super::surroundings::Defaults;
 use super::{PipelineSpec, SectionSpec, forms, keys, parameter, schedule, secrets, step};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::nearest;
 use crate::yaml::{Map, View, Yaml};
@@ -16,8 +16,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     let top = match root.view() {
         View::Map(map) if !map.is_empty() => map,
         View::Broken => return None,
-        View::Scalar(scalar) if !scalar.is_null() => return refuse_top(root, report),
-        View::List(_) => return refuse_top(root, report),
+        View::Scalar(scalar) if !scalar.is_null() => return reject_root(root, report),
+        View::List(_) => return reject_root(root, report),
         View::Map(_) | View::Scalar(_) => {
             report_empty(report);
             return None;
@@ -25,8 +25,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     };
     if top.iter().all(|(key, _)| keys::CONFIGURATION.known.contains(&key.value)) {
         let message = "this is a configuration, not a pipeline";
-        let finding = Finding::error(Code::WrongType, top.span, message);
-        report.add(finding.help("give it to a run with `dagmar run PIPELINE -c FILE`"));
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, top.span, message);
+        report.add(diagnostic.help("give it to a run with `dagmar run PIPELINE -c FILE`"));
         return None;
     }
     let Some((key, value)) = top.iter().find(|(key, _)| key.value == "dag") else {
@@ -42,8 +42,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
             let message = "`parameters` stands in `dag` and beside it";
-            let finding = Finding::error(Code::TwoKeys, outside.key.span, message);
-            report.add(finding.note(inside.key.span, "and here").help("keep one of them"));
+            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, outside.key.span, message);
+            report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
             Some(inside)
         }
         (inside, outside) => inside.or(outside),
@@ -53,13 +53,13 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
 
 pub(crate) fn report_empty(report: &mut Report<'_>) {
     let message = "this file is empty: it has no `steps`";
-    let finding = Finding::error(Code::Empty, Span::default(), message);
-    report.add(finding.help("such as `steps: {hello: {command: echo hello}}`"));
+    let diagnostic = PendingDiagnostic::error(Code::Empty, Span::default(), message);
+    report.add(diagnostic.help("such as `steps: {hello: {command: echo hello}}`"));
 }
 
-fn refuse_top<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
+fn reject_root<T>(root: Yaml<'_>, report: &mut Report<'_>) -> Option<T> {
     let message = format!("a pipeline is a mapping with `steps`, found {}", root.kind());
-    report.add(Finding::error(Code::WrongType, root.span(), message));
+    report.add(PendingDiagnostic::error(Code::WrongType, root.span(), message));
     None
 }
 
@@ -84,8 +84,8 @@ fn read_pipeline<'t>(
     let own = fields.get("secrets");
     if let Some(own) = own.filter(|_| report.is_written) {
         let message = "a section has the source of secrets that its pipeline names";
-        let finding = Finding::error(Code::UnknownKey, own.key.span, message);
-        report.add(finding.help("leave `secrets` out here, or move it into the pipeline file"));
+        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, own.key.span, message);
+        report.add(diagnostic.help("leave `secrets` out here, or move it into the pipeline file"));
     }
     let own = own.and_then(|field| secrets::read_source(field, report));
     let secrets = report.configuration.secrets().or(own).unwrap_or_default();
@@ -104,32 +104,33 @@ pub(crate) fn read_section<'t>(
     let start_at = fields.get("start_at").and_then(|field| field.text(report));
     let fail_fast = fields.get("fail_fast").and_then(|field| field.boolean(report));
     let Some(field) = fields.get("steps") else {
-        let finding = Finding::error(Code::MissingKey, place, "there are no `steps` here");
-        fields.lack("steps", finding, report);
+        let diagnostic =
+            PendingDiagnostic::error(Code::MissingKey, place, "there are no `steps` here");
+        fields.report_missing("steps", diagnostic, report);
         return None;
     };
     let map = match field.value.view() {
         View::Map(map) if !map.is_empty() => map,
         View::List(_) => {
             let message = "`steps` wants a mapping from names to steps, found a list";
-            let finding = Finding::error(Code::WrongType, field.key.span, message);
-            report.add(finding.help("write `NAME: {command: …}` for each, without the dashes"));
+            let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+            report.add(diagnostic.help("write `NAME: {command: …}` for each, without the dashes"));
             return None;
         }
         View::Map(_) => {
-            report.add(Finding::error(Code::Empty, field.key.span, "`steps` is empty"));
+            report.add(PendingDiagnostic::error(Code::Empty, field.key.span, "`steps` is empty"));
             return None;
         }
         View::Scalar(scalar) if scalar.is_null() => {
-            report.add(Finding::error(Code::Empty, field.key.span, "`steps` is empty"));
+            report.add(PendingDiagnostic::error(Code::Empty, field.key.span, "`steps` is empty"));
             return None;
         }
-        View::Scalar(_) | View::Broken => return field.refuse("a mapping", report),
+        View::Scalar(_) | View::Broken => return field.reject("a mapping", report),
     };
     if !report.take_steps(map.len()) {
-        let most = PIPELINE_STEPS_MAX;
-        let message = format!("more than {most} steps, with sections and nested files expanded");
-        report.add(Finding::error(Code::TooLarge, field.key.span, message));
+        let max = PIPELINE_STEPS_MAX;
+        let message = format!("more than {max} steps, with sections and nested files expanded");
+        report.add(PendingDiagnostic::error(Code::TooLarge, field.key.span, message));
         return None;
     }
     let mut steps = Vec::with_capacity(map.len());
@@ -141,7 +142,7 @@ pub(crate) fn read_section<'t>(
         check_name(name, report);
         steps.push(step::read(name, value, defaults, report));
     }
-    forms::check(steps.iter().map(|step| step.name), report);
+    confusables::check(steps.iter().map(|step| step.name), report);
     Some(SectionSpec { span: field.key.span, start_at, steps, fail_fast: fail_fast == Some(true) })
 }
 
@@ -149,15 +150,15 @@ pub(crate) fn read_section<'t>(
 fn warn_of_note(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is a note, not a step", shown(name.value));
-        let finding = Finding::warning(Code::Note, name.span, message);
-        report.add(finding.help("keys that begin with `x-` are free; steps have other names"));
+        let diagnostic = PendingDiagnostic::warning(Code::Note, name.span, message);
+        report.add(diagnostic.help("keys that begin with `x-` are free; steps have other names"));
     }
 }
 
 fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
-    let Err(fault) = check_step_name(name.value) else { return };
+    let Err(error) = check_step_name(name.value) else { return };
     let text = shown(name.value);
-    let (message, help) = match fault {
+    let (message, help) = match error {
         NameFault::Empty => ("a step has no name".to_owned(), None),
         NameFault::TooLong => {
             let bytes = name.value.len();
@@ -177,7 +178,7 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
             (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
         }
     };
-    report.add(Finding::error(Code::StepName, name.span, message).help_if(help));
+    report.add(PendingDiagnostic::error(Code::StepName, name.span, message).help_if(help));
 }
 
 /// Warns of keys beside `dag` that resemble keys of the language. Others are allowed, since they
@@ -195,6 +196,6 @@ fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
             None => continue,
         };
         let message = format!("`{}` beside `dag` is not read", shown(name));
-        report.add(Finding::warning(Code::BesideDag, key.span, message).help(help));
+        report.add(PendingDiagnostic::warning(Code::BesideDag, key.span, message).help(help));
     }
 }

@@ -7,11 +7,11 @@ use dagmar_common::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 use dagmar_common::record::words::format_amount;
 
 use super::fields::{Field, Fields, found};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
 /// Words for resources that have another name here.
-const MISTAKEN: [(&str, &str); 10] = [
+const RESOURCE_ALIASES: [(&str, &str); 10] = [
     ("cpu", "cpus"),
     ("cpus", "cpus"),
     ("core", "cpus"),
@@ -37,7 +37,7 @@ pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Re
         && entries > PLACEMENT_ENTRIES_MAX
     {
         let message = format!("{entries} resources and labels; limit {PLACEMENT_ENTRIES_MAX}");
-        report.add(Finding::error(Code::Number, field.key.span, message));
+        report.add(PendingDiagnostic::error(Code::Number, field.key.span, message));
     }
 }
 
@@ -52,49 +52,50 @@ pub(crate) fn read_amounts(
         let amount = match name {
             "cpus" => continue,
             MEMORY => read_memory(field, report),
-            GPUS => field.whole(0, u64::from(u32::MAX), report),
+            GPUS => field.unsigned(0, u64::from(u32::MAX), report),
             _ if name.starts_with("x-") => continue,
-            _ if !has_good_name(field, report) => continue,
-            _ => field.whole(0, u64::from(u32::MAX), report),
+            _ if !check_resource_name(field, report) => continue,
+            _ => field.unsigned(0, u64::from(u32::MAX), report),
         };
         // Nothing of a resource is no requirement.
         let Some(amount) = amount.filter(|amount| *amount > 0) else { continue };
-        warn_if_never(field, amount, report);
+        warn_if_unschedulable(field, amount, report);
         placement.amounts.push((name.to_owned(), amount));
     }
     placement.amounts.sort();
 }
 
 /// Another word for one of ours is a mistake, not a resource that no worker has.
-fn has_good_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
+fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     let name = field.key.value;
     let lower = name.to_ascii_lowercase();
-    if let Some((_, meant)) = MISTAKEN.iter().find(|(word, _)| *word == lower) {
+    if let Some((_, meant)) = RESOURCE_ALIASES.iter().find(|(word, _)| *word == lower) {
         let message = format!("unknown key `{}` in `resources`", shown(name));
-        let finding = Finding::error(Code::UnknownKey, field.key.span, message);
-        report.add(finding.help(format!("did you mean `{meant}`?")));
+        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
+        report.add(diagnostic.help(format!("did you mean `{meant}`?")));
         return false;
     }
     if !is_resource_name(name) {
         let message = format!("`{}` cannot be the name of a resource", shown(name));
-        let finding = Finding::error(Code::UnknownKey, field.key.span, message);
-        report.add(finding.help(RESOURCE_NAME_RULE));
+        let diagnostic = PendingDiagnostic::error(Code::UnknownKey, field.key.span, message);
+        report.add(diagnostic.help(RESOURCE_NAME_RULE));
         return false;
     }
     true
 }
 
 /// Warns if this machine alone runs the pipeline, and does not have so much.
-fn warn_if_never(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
+fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
     let name = field.key.value;
-    let Some(here) = report.room.as_ref().map(|room| amount_of(&room.amounts, name)) else {
+    let Some(here) = report.capacity.as_ref().map(|capacity| amount_of(&capacity.amounts, name))
+    else {
         return;
     };
     if here < amount {
         let (asked, here) = (format_amount(name, amount), format_amount(name, here));
         let message = format!("this asks for {asked}, and there is {here} here");
-        let finding = Finding::warning(Code::NeverFits, field.place(), message);
-        report.add(finding.help("no worker can run it, so it waits; ask for less"));
+        let diagnostic = PendingDiagnostic::warning(Code::NeverFits, field.place(), message);
+        report.add(diagnostic.help("no worker can run it, so it waits; ask for less"));
     }
 }
 
@@ -107,23 +108,23 @@ fn read_memory(field: Field<'_>, report: &mut Report<'_>) -> Option<u64> {
     if bytes.is_none() {
         let found = found(field.value);
         let message = format!("`memory` wants a size such as `4GB`, found {found}");
-        let finding = Finding::error(Code::Number, field.place(), message);
-        report.add(finding.help("units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024"));
+        let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
+        report.add(diagnostic.help("units: MB, GB, TB, or MiB, GiB, TiB for powers of 1024"));
     }
     bytes
 }
 
 fn read_priority(field: Field<'_>, report: &mut Report<'_>) -> Option<i32> {
     let View::Scalar(scalar) = field.value.view() else {
-        return field.refuse("a whole number", report);
+        return field.reject("a whole number", report);
     };
     let number = scalar.text.parse().ok().filter(|number: &i32| number.abs() <= PRIORITY_MAX);
     if number.is_none() {
         let found = found(field.value);
         let message = format!("`priority` wants a whole number, found {found}");
-        let finding = Finding::error(Code::Number, field.place(), message);
+        let diagnostic = PendingDiagnostic::error(Code::Number, field.place(), message);
         let help = format!("from -{PRIORITY_MAX} to {PRIORITY_MAX}; higher ones run first");
-        report.add(finding.help(help));
+        report.add(diagnostic.help(help));
     }
     number
 }
@@ -134,8 +135,8 @@ fn read_labels(field: Field<'_>, placement: &mut Placement, report: &mut Report<
         let Some(text) = Field { key, value }.text(report) else { continue };
         if !is_resource_name(key.value) || !graph::is_value(text.value) {
             let message = format!("`{}` cannot be a label", shown(key.value));
-            let finding = Finding::error(Code::UnknownKey, key.span, message);
-            report.add(finding.help(RESOURCE_NAME_RULE));
+            let diagnostic = PendingDiagnostic::error(Code::UnknownKey, key.span, message);
+            report.add(diagnostic.help(RESOURCE_NAME_RULE));
             continue;
         }
         placement.requires.push((key.value.to_owned(), text.value.to_owned()));

@@ -4,7 +4,7 @@ use dagmar_common::plugin::Plugin;
 use serde_json::Map;
 
 use super::fields::Field;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::yaml::to_value;
 
@@ -36,9 +36,11 @@ pub(crate) fn read(
         config.insert(key.value.to_owned(), to_value(*value, report)?.to_json());
     }
     let plugin = Plugin::new(kind.value.strip_prefix(Plugin::PREFIX)?, &config.into());
-    let refuse = |why: &_| {
+    let reject = |why: &_| {
         let message = format!("`{}` is not a valid plugin", shown(kind.value));
-        report.add(Finding::error(Code::UnknownType, kind.span, message).help(format!("{why}")));
+        report.add(
+            PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(format!("{why}")),
+        );
     };
-    plugin.inspect_err(refuse).ok()
+    plugin.inspect_err(reject).ok()
 }

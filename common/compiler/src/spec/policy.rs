@@ -7,7 +7,7 @@ use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields, found};
 use super::{keys, placement};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
 /// The policy of a task.
@@ -39,8 +39,8 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     if let Some(attempts) = step.get("max_attempts") {
         if let Some(inside) = inside {
             let message = "`max_attempts` stands in the step and in its `retry`";
-            let finding = Finding::error(Code::TwoKeys, attempts.key.span, message);
-            report.add(finding.note(inside.key.span, "and here").help("keep one of them"));
+            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, attempts.key.span, message);
+            report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
         } else if let Some(number) = read_attempts(attempts, report) {
             policy.max_attempts = number;
         }
@@ -66,8 +66,8 @@ fn read_mutex(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = field.text(report)?;
     if !graph::is_mutex_name(name.value) {
         let message = format!("`{}` cannot be the name of a mutex", shown(name.value));
-        let finding = Finding::error(Code::MutexName, name.span, message);
-        report.add(finding.help(graph::MUTEX_NAME_RULE));
+        let diagnostic = PendingDiagnostic::error(Code::MutexName, name.span, message);
+        report.add(diagnostic.help(graph::MUTEX_NAME_RULE));
         return None;
     }
     Some(name.value.to_owned())
@@ -80,14 +80,14 @@ fn read_retry<'t>(
     report: &mut Report<'_>,
 ) -> Option<Field<'t>> {
     if let View::Scalar(scalar) = retry.value.view()
-        && scalar.whole().is_some()
+        && scalar.unsigned().is_some()
     {
         // Magnus 0.4 wrote the number of attempts alone.
         policy.max_attempts = read_attempts(retry, report).unwrap_or(1);
         return Some(retry);
     }
     let View::Map(map) = retry.value.view() else {
-        return retry.refuse("a number or a mapping", report);
+        return retry.reject("a number or a mapping", report);
     };
     let fields = Fields::read(map, keys::RETRY, "`retry`", report);
     policy.backoff = fields.get("backoff").and_then(|backoff| read_backoff(backoff, report));
@@ -103,7 +103,9 @@ fn read_retry<'t>(
 fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
     let list = field.list(report);
     let codes = list.into_iter().flat_map(|list| list.iter()).filter_map(|value| {
-        Field { key: field.key, value }.whole(1, u64::from(u8::MAX), report).map(|code| code as u8)
+        Field { key: field.key, value }
+            .unsigned(1, u64::from(u8::MAX), report)
+            .map(|code| code as u8)
     });
     let mut codes: Vec<u8> = codes.collect();
     codes.sort_unstable();
@@ -112,32 +114,36 @@ fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
 }
 
 fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
-    field.whole(1, u64::from(ATTEMPTS_MAX), report).map(|number| number as u32)
+    field.unsigned(1, u64::from(ATTEMPTS_MAX), report).map(|number| number as u32)
 }
 
 /// Reads `5s`, which doubles up to a default, or `{first: 5s, most: 1m}`.
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
         let first = field.duration(report)?;
-        return Some(Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
+        return Some(Backoff { first, max: BACKOFF_MOST_DEFAULT.max(first) });
     };
     let fields = Fields::read(map, keys::BACKOFF, "`backoff`", report);
     let Some(first) = fields.get("first") else {
         let message = "`backoff` has no `first`, the wait before the second attempt";
-        fields.lack("first", Finding::error(Code::MissingKey, field.key.span, message), report);
+        fields.report_missing(
+            "first",
+            PendingDiagnostic::error(Code::MissingKey, field.key.span, message),
+            report,
+        );
         return None;
     };
     let first = first.duration(report);
     let Some(field) = fields.get("most") else {
-        return first.map(|first| Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
+        return first.map(|first| Backoff { first, max: BACKOFF_MOST_DEFAULT.max(first) });
     };
-    let (most, first) = (field.duration(report)?, first?);
-    if most < first {
+    let (max, first) = (field.duration(report)?, first?);
+    if max < first {
         let message = "`most` is shorter than `first`";
-        report.add(Finding::error(Code::Duration, field.value.span(), message));
+        report.add(PendingDiagnostic::error(Code::Duration, field.value.span(), message));
         return None;
     }
-    Some(Backoff { first, most })
+    Some(Backoff { first, max })
 }
 
 fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>) {
@@ -153,33 +159,34 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
     match millis {
         Some(millis) if (1..=TASK_CPUS_MAX * 1_000).contains(&millis) => {
             policy.resources.cpu_millis = millis;
-            let room = report.room.as_ref().map(|room| room.cpu_millis);
-            if let Some(room) = room.filter(|room| *room < millis) {
-                let (asked, room) = (format_cpus(millis.into()), format_cpus(room.into()));
-                let message = format!("this asks for {asked}, and there are {room} here");
-                let finding = Finding::warning(Code::NeverFits, cpus.place(), message);
-                let help = format!("no worker can run it, so it waits; ask for {room} or fewer");
-                report.add(finding.help(help));
+            let capacity = report.capacity.as_ref().map(|capacity| capacity.cpu_millis);
+            if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
+                let (asked, capacity) = (format_cpus(millis.into()), format_cpus(capacity.into()));
+                let message = format!("this asks for {asked}, and there are {capacity} here");
+                let diagnostic = PendingDiagnostic::warning(Code::NeverFits, cpus.place(), message);
+                let help =
+                    format!("no worker can run it, so it waits; ask for {capacity} or fewer");
+                report.add(diagnostic.help(help));
             }
         }
         _ => {
-            let most = TASK_CPUS_MAX;
+            let max = TASK_CPUS_MAX;
             let found = found(cpus.value);
-            let message = format!("`cpus` wants a number from 0.001 to {most}, found {found}");
-            let finding = Finding::error(Code::Number, cpus.place(), message);
-            report.add(finding.help("write `2`, or `0.5` for half of one"));
+            let message = format!("`cpus` wants a number from 0.001 to {max}, found {found}");
+            let diagnostic = PendingDiagnostic::error(Code::Number, cpus.place(), message);
+            report.add(diagnostic.help("write `2`, or `0.5` for half of one"));
         }
     }
 }
 
 /// Reads a number of cpus with at most three decimals as milli-cpus.
 fn parse_cpus(text: &str) -> Option<u32> {
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
+    let (unsigned, part) = text.split_once('.').unwrap_or((text, ""));
     let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || part.len() > 3 || !all_digits(whole) || !all_digits(part) {
+    if unsigned.is_empty() || part.len() > 3 || !all_digits(unsigned) || !all_digits(part) {
         return None;
     }
-    format!("{whole}{part:0<3}").parse().ok()
+    format!("{unsigned}{part:0<3}").parse().ok()
 }
 
 #[cfg(test)]

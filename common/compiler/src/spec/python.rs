@@ -2,10 +2,10 @@
 
 use dagmar_common::graph::PythonEnvironment;
 
+use super::defaults::read_path;
 use super::fields::{Field, Fields};
 use super::keys;
-use super::surroundings::read_path;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
 pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEnvironment> {
@@ -14,8 +14,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
     if let Some(version) = fields.get("version").and_then(|field| field.text(report)) {
         if !PythonEnvironment::is_version(version.value) {
             let message = format!("`{}` is no version of Python", shown(version.value));
-            let finding = Finding::error(Code::Command, version.span, message);
-            report.add(finding.help("write it in quotes, such as `version: \"3.12\"`"));
+            let diagnostic = PendingDiagnostic::error(Code::Command, version.span, message);
+            report.add(diagnostic.help("write it in quotes, such as `version: \"3.12\"`"));
             return None;
         }
         environment.version = version.value.to_owned();
@@ -34,8 +34,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         environment.lockfile = read_path(field, report)?;
         if let Some(other) = fields.get("requirements") {
             let message = "`python` has `requirements` and a `lockfile`";
-            let finding = Finding::error(Code::TwoKeys, other.key.span, message);
-            report.add(finding.help("a lockfile names all packages; take `requirements` out"));
+            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, other.key.span, message);
+            report.add(diagnostic.help("a lockfile names all packages; take `requirements` out"));
         }
     }
     Some(environment)

@@ -10,7 +10,7 @@ use dagmar_common::parameter as names;
 
 use super::fields::{Field, Fields};
 use super::{keys, parameter};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -43,11 +43,11 @@ pub(crate) fn objects_of(
         );
         if !is_python {
             let message = format!("`{}` is an object, which a shell cannot return", shown(name));
-            let finding = Finding::error(Code::WrongType, field.key.span, message);
-            report.add(finding.help("write it to a file, and name that under `catalog`"));
+            let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+            report.add(diagnostic.help("write it to a file, and name that under `catalog`"));
         } else if !PythonFunction::is_name(name) {
             let message = format!("`{}` cannot be the name of an argument", shown(name));
-            report.add(Finding::error(Code::Declaration, field.key.span, message));
+            report.add(PendingDiagnostic::error(Code::Declaration, field.key.span, message));
         } else {
             files.push(data::object(name));
         }
@@ -64,14 +64,15 @@ fn read_one<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t
     let kind =
         fields.get("kind").map_or(Some(ReturnKind::default()), |kind| read_kind(kind, report));
     let Some(name) = fields.get("name") else {
-        let finding = Finding::error(Code::MissingKey, map.span, "a returned value has no `name`");
-        fields.lack("name", finding, report);
+        let diagnostic =
+            PendingDiagnostic::error(Code::MissingKey, map.span, "a returned value has no `name`");
+        fields.report_missing("name", diagnostic, report);
         return None;
     };
     let declared = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "an object has no `type`, since only Python can read it";
-            report.add(Finding::error(Code::TwoKeys, field.key.span, message));
+            report.add(PendingDiagnostic::error(Code::TwoKeys, field.key.span, message));
             return None;
         }
         Some(field) => parameter::read_kind(field, report)?,
@@ -90,7 +91,7 @@ fn read_kind(field: Field<'_>, report: &mut Report<'_>) -> Option<ReturnKind> {
     let message = format!("unknown kind `{}`", shown(kind.value));
     let help = did_you_mean(kind.value, ["json", "object", "metric"]);
     let help = help.unwrap_or_else(|| "leave it out for a value that JSON can hold".to_owned());
-    report.add(Finding::error(Code::UnknownType, kind.span, message).help(help));
+    report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
     None
 }
 
@@ -101,14 +102,14 @@ fn check_name<'t>(
 ) -> bool {
     if !names::is_name(name.value) {
         let message = format!("`{}` cannot be the name of a parameter", shown(name.value));
-        let finding = Finding::error(Code::Declaration, name.span, message);
-        report.add(finding.help(names::NAME_RULE));
+        let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+        report.add(diagnostic.help(names::NAME_RULE));
         return false;
     }
     if let Some(first) = firsts.insert(name.value, name.span) {
         let message = format!("`returns` names `{}` twice", shown(name.value));
-        let finding = Finding::error(Code::Declaration, name.span, message);
-        report.add(finding.note(first, "first here"));
+        let diagnostic = PendingDiagnostic::error(Code::Declaration, name.span, message);
+        report.add(diagnostic.note(first, "first here"));
         return false;
     }
     true

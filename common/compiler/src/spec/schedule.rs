@@ -5,7 +5,7 @@ use jiff::tz::TimeZone;
 
 use super::fields::{Field, Fields};
 use super::keys;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
 /// Reads `0 6 * * MON-FRI`, or a mapping that also has a time zone.
@@ -14,8 +14,13 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
         View::Map(map) => {
             let fields = Fields::read(map, keys::SCHEDULE, "`schedule`", report);
             let Some(cron) = fields.get("cron") else {
-                let finding = Finding::error(Code::Schedule, field.key.span, "there is no `cron`");
-                fields.lack("cron", finding.help("such as `cron: 0 6 * * MON-FRI`"), report);
+                let diagnostic =
+                    PendingDiagnostic::error(Code::Schedule, field.key.span, "there is no `cron`");
+                fields.report_missing(
+                    "cron",
+                    diagnostic.help("such as `cron: 0 6 * * MON-FRI`"),
+                    report,
+                );
                 return None;
             };
             let time_zone = match fields.get("time_zone") {
@@ -30,8 +35,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
     match text.value.parse::<CronExpression>() {
         Ok(times) => Some(Schedule { times, time_zone }),
         Err(error) => {
-            let finding = Finding::error(Code::Schedule, text.span, error.to_string());
-            report.add(finding.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
+            let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, error.to_string());
+            report.add(diagnostic.help("such as `0 6 * * MON-FRI`, at 6:00 on working days"));
             None
         }
     }
@@ -44,8 +49,8 @@ fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
         let message = format!("there is no time zone `{}`", shown(text.value));
-        let finding = Finding::error(Code::Schedule, text.span, message);
-        report.add(finding.help("a name such as `Europe/Oslo` or `UTC`"));
+        let diagnostic = PendingDiagnostic::error(Code::Schedule, text.span, message);
+        report.add(diagnostic.help("a name such as `Europe/Oslo` or `UTC`"));
     }
     name
 }

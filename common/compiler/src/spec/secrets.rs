@@ -6,7 +6,7 @@ use dagmar_common::graph::{SecretSource, Secrets, is_env_name};
 
 use super::fields::{Field, Fields};
 use super::{keys, plugin};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
@@ -30,7 +30,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
         if !is_env_name(name.value) {
             let message = format!("`{}` cannot be the name of a secret", shown(name.value));
             let help = "the step finds it under this name in its environment, such as `API_TOKEN`";
-            report.add(Finding::error(Code::Variable, name.span, message).help(help));
+            report.add(PendingDiagnostic::error(Code::Variable, name.span, message).help(help));
             continue;
         }
         names.push(name.value.to_owned());
@@ -48,18 +48,15 @@ pub(super) fn of_task(
 ) -> Secrets {
     let asked = asked.into_iter().filter(|name| !names.contains(name)).collect();
     let secrets = Secrets { names, asked, ..Secrets::default() };
-    match secrets.is_empty() {
-        true => secrets,
-        false => Secrets { source: source.clone(), ..secrets },
-    }
+    if secrets.is_empty() { secrets } else { Secrets { source: source.clone(), ..secrets } }
 }
 
 /// Reads `{type: dotenv, location: .env}`. As in Magnus, all but the type may stand in `config`.
 pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<SecretSource> {
     if let View::List(_) = field.value.view() {
         let message = "here `secrets` says where secrets are looked up, such as `{type: dotenv}`";
-        let finding = Finding::error(Code::WrongType, field.key.span, message);
-        report.add(finding.help("names of secrets stand in the steps that need them"));
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.key.span, message);
+        report.add(diagnostic.help("names of secrets stand in the steps that need them"));
         return None;
     }
     let map = field.map(report)?;
@@ -77,8 +74,9 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
         None => outer,
     };
     let Some(kind) = outer.get("type") else {
-        let finding = Finding::error(Code::MissingKey, field.key.span, "`secrets` has no `type`");
-        outer.lack("type", finding.help(KNOWN_TYPES), report);
+        let diagnostic =
+            PendingDiagnostic::error(Code::MissingKey, field.key.span, "`secrets` has no `type`");
+        outer.report_missing("type", diagnostic.help(KNOWN_TYPES), report);
         return None;
     };
     let kind = kind.text(report)?;
@@ -98,8 +96,8 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             Some(text) => Some(SecretSource::Command { text }),
             None => {
                 let message = "`secrets` has no `command`";
-                let finding = Finding::error(Code::MissingKey, kind.span, message);
-                report.add(finding.help("such as `command: pass show app/$DAGMAR_SECRET`"));
+                let diagnostic = PendingDiagnostic::error(Code::MissingKey, kind.span, message);
+                report.add(diagnostic.help("such as `command: pass show app/$DAGMAR_SECRET`"));
                 None
             }
         },
@@ -112,7 +110,7 @@ pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<S
             let message = format!("unknown type of secrets `{}`", shown(kind.value));
             let help = did_you_mean(kind.value, TYPES.iter().map(|names| names[0]));
             let help = help.unwrap_or_else(|| format!("types: {KNOWN_TYPES}"));
-            report.add(Finding::error(Code::UnknownType, kind.span, message).help(help));
+            report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
             None
         }
     }

@@ -3,13 +3,13 @@
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 
+use super::defaults::{Defaults, shorter};
 use super::fields::{Field, Fields};
 use super::keys::{self, Keys};
-use super::surroundings::{Defaults, shorter};
 use super::{ConditionSpec, NeedsSpec, StepKind, StepSpec};
 use super::{asked, catalog, command, composite, policy, returns, secrets};
 use crate::condition::{self, References};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::{View, Yaml};
@@ -24,8 +24,8 @@ pub(crate) fn read<'t>(
         if !matches!(value.view(), View::Broken) {
             let (step, found) = (shown(name.value), value.kind());
             let message = format!("step `{step}` wants a mapping, found {found}");
-            let finding = Finding::error(Code::WrongType, name.span, message);
-            report.add(finding.help("such as `{command: echo hello}`"));
+            let diagnostic = PendingDiagnostic::error(Code::WrongType, name.span, message);
+            report.add(diagnostic.help("such as `{command: echo hello}`"));
         }
         let kind = StepKind::Broken;
         return StepSpec { name, kind, next: None, on_failure: None, needs: None, condition: None };
@@ -61,7 +61,7 @@ pub(crate) fn read<'t>(
             Some("success") => StepKind::Success,
             Some("fail") => StepKind::Fail,
             Some(kind) => {
-                let step = composite::Reading { name, kind, fields: &fields, defaults };
+                let step = composite::CompositeReader { name, kind, fields: &fields, defaults };
                 composite::read(&step, report)
             }
             None => StepKind::Broken,
@@ -83,7 +83,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> 
     let message = format!("unknown type `{}`", shown(name));
     let help = did_you_mean(name, keys::TYPES.iter().copied());
     let help = help.unwrap_or_else(|| format!("types: {}", keys::TYPES.join(", ")));
-    report.add(Finding::error(Code::UnknownType, kind.span, message).help(help));
+    report.add(PendingDiagnostic::error(Code::UnknownType, kind.span, message).help(help));
     None
 }
 
@@ -100,7 +100,7 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
         Some("stub") => (keys::STUB, "a stub"),
         Some("approval") => (keys::APPROVAL, "an approval"),
         Some("success" | "fail") => (keys::TERMINAL, "a terminal"),
-        _ => (keys::UNBUILT, "a step"),
+        _ => (keys::UNSUPPORTED_STEP, "a step"),
     }
 }
 
@@ -114,8 +114,9 @@ fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<Co
             references: parsed.references,
         }),
         Err(why) => {
-            let finding = Finding::error(Code::Condition, text.span, format!("`when`: {why}"));
-            report.add(finding.help("such as `when: params.n > 3` or `when: failure()`"));
+            let diagnostic =
+                PendingDiagnostic::error(Code::Condition, text.span, format!("`when`: {why}"));
+            report.add(diagnostic.help("such as `when: params.n > 3` or `when: failure()`"));
             None
         }
     });
@@ -134,7 +135,7 @@ fn forbid_closing(condition: &ConditionSpec, report: &mut Report<'_>) {
     if condition.references.failure || condition.references.always {
         let message = "nobody is asked at the end of a run: `when` of an approval has no \
                        `failure()` and no `always()`";
-        report.add(Finding::error(Code::Condition, condition.span, message));
+        report.add(PendingDiagnostic::error(Code::Condition, condition.span, message));
     }
 }
 
@@ -142,7 +143,7 @@ fn read_approval<'t>(fields: &Fields<'t>, report: &mut Report<'_>) -> StepKind<'
     let message = fields.get("message").and_then(|field| field.text(report));
     if let Some(message) = message.filter(|text| text.value.len() > CONDITION_BYTES_MAX) {
         let text = format!("`message` is longer than {CONDITION_BYTES_MAX} bytes");
-        report.add(Finding::error(Code::TooLarge, message.span, text));
+        report.add(PendingDiagnostic::error(Code::TooLarge, message.span, text));
     }
     StepKind::Approval { message: message.map_or("", |text| text.value) }
 }
@@ -151,12 +152,13 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
     let mut needs = NeedsSpec { key: field.key.span, names: Vec::new() };
     if let View::Scalar(scalar) = field.value.view() {
         let message = format!("`needs` wants a list, found {}", scalar.kind());
-        let finding = Finding::error(Code::WrongType, field.place(), message);
-        let help = match scalar.is_null() {
-            true => "a step that needs nothing says `needs: []`".to_owned(),
-            false => format!("write `needs: [{}]`", shown(scalar.text)),
+        let diagnostic = PendingDiagnostic::error(Code::WrongType, field.place(), message);
+        let help = if scalar.is_null() {
+            "a step that needs nothing says `needs: []`".to_owned()
+        } else {
+            format!("write `needs: [{}]`", shown(scalar.text))
         };
-        report.add(finding.help(help));
+        report.add(diagnostic.help(help));
         return needs;
     }
     let Some(list) = field.list(report) else { return needs };
@@ -167,7 +169,7 @@ fn read_needs<'t>(field: Field<'t>, report: &mut Report<'_>) -> NeedsSpec<'t> {
                 needs.names.push(Spanned { value: scalar.text, span: scalar.span });
             }
             _ => {
-                name.refuse::<()>("names of steps", report);
+                name.reject::<()>("names of steps", report);
             }
         }
     }
@@ -191,7 +193,7 @@ fn read_task<'t>(
     let Some(function) = command::read(name, fields, &own, report) else {
         return StepKind::Broken;
     };
-    let asked = asked::read(&function, &own, report);
+    let asked = implicit::read(&function, &own, report);
     catalog.asked = asked.files.into_iter().collect();
     let secrets = secrets::of_task(names, asked.secrets, &own.secrets);
     if let Function::Process(TaskCommand::Notebook(notebook)) = &function {

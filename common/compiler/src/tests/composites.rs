@@ -6,7 +6,7 @@ use std::sync::Arc;
 use dagmar_common::graph::{CompositeMode, Function, Given, Graph, TaskCommand};
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo};
 
-use super::{check, drawn, graph};
+use super::{check, format_section, graph};
 use crate::diagnostic::Report;
 use crate::source::Source;
 use crate::{compile_file, compile_into};
@@ -21,7 +21,7 @@ fn branches_keep_their_names_and_order() {
         branches:\n      right side: {steps: {a: {command: echo}}}\n      left:\n        \
         start_at: a\n        steps: {a: {type: stub, next: success}, success: {type: success}}\n";
     let graph = graph(text);
-    assert_eq!(drawn(graph.root()), "*p[]");
+    assert_eq!(format_section(graph.root()), "*p[]");
     assert!(graph.composites[0].fail_fast);
     assert_eq!(graph.path(SectionNo(1), NodeNo(0), &[0]), "p.right side.a");
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[]), "p.left.a");

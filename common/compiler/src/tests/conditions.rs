@@ -3,7 +3,7 @@
 use dagmar_common::graph::{Closing, Condition};
 use dagmar_common::ids::{NodeNo, SectionNo};
 
-use super::{check, drawn, graph};
+use super::{check, format_section, graph};
 
 #[test]
 fn conditions_stand_in_a_table_of_their_own() {
@@ -26,7 +26,7 @@ fn a_step_that_names_a_state_waits_for_it() {
     let text = "start_at: a\nsteps:\n  a: {type: stub, next: b}\n  b: {type: stub}\n  \
         z: {type: stub, when: 'steps.b.state != \"succeeded\"'}\n";
     let graph = graph(text);
-    assert_eq!(drawn(graph.root()), "*a~→b b~…z *z~");
+    assert_eq!(format_section(graph.root()), "*a~→b b~…z *z~");
     assert_eq!(graph.conditions[0].states, [NodeNo(1)]);
 }
 
@@ -35,7 +35,7 @@ fn closing_steps_head_chains_of_their_own() {
     let text = "start_at: a\nsteps:\n  a: {type: stub}\n  clean: {type: stub, when: always()}\n  \
         tell: {type: stub, when: failure() && params.tell, needs: [clean], next: fail}\n";
     let graph = graph(text);
-    assert_eq!(drawn(graph.root()), "*a~ *clean~…tell *tell~→fail fail-");
+    assert_eq!(format_section(graph.root()), "*a~ *clean~…tell *tell~→fail fail-");
     let closing: Vec<_> = graph.conditions.iter().map(|it| (it.closing, it.ends_section)).collect();
     assert_eq!(closing, [(Some(Closing::Always), true), (Some(Closing::Failure), false)]);
 }

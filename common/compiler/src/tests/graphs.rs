@@ -7,31 +7,31 @@ use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
 use dagmar_common::value::Value;
 
-use super::{drawn, graph, said};
+use super::{format_section, graph, messages};
 use crate::compile;
 
 #[track_caller]
-fn draws(text: &str, expected: &str) {
-    assert_eq!(drawn(graph(text).root()), expected, "{text}");
+fn check_graph(text: &str, expected: &str) {
+    assert_eq!(format_section(graph(text).root()), expected, "{text}");
 }
 
 #[test]
 fn chains_and_needs() {
-    draws("steps:\n  a: {command: x, next: b}\n  b: {command: y}\n", "*a→b b");
+    check_graph("steps:\n  a: {command: x, next: b}\n  b: {command: y}\n", "*a→b b");
     // A diamond.
-    draws(
+    check_graph(
         "steps:\n  a: {type: stub}\n  b: {type: stub, needs: [a]}\n  c: {type: stub, needs: [a]}\n\
          \x20 d: {type: stub, needs: [c, b]}\n",
         "*a~⟶b⟶c *b~⟶d *c~⟶d *d~",
     );
     // A handler that leads back into the chain.
-    draws(
+    check_graph(
         "steps:\n  a: {type: stub, next: b, on_failure: h}\n  b: {type: stub}\n  \
          h: {type: stub, next: b}\n",
         "*a~→b⇢h b~ h~→b",
     );
-    draws("steps:\n  a: {type: stub, needs: []}\n  b: {type: stub}\n", "*a~ *b~");
-    draws(
+    check_graph("steps:\n  a: {type: stub, needs: []}\n  b: {type: stub}\n", "*a~ *b~");
+    check_graph(
         "start_at: b\nsteps:\n  a: {type: stub, needs: []}\n  b: {type: stub, next: c}\n  \
          c: {type: stub}\n",
         "*a~ *b~→c c~",
@@ -39,30 +39,30 @@ fn chains_and_needs() {
     // Both links lead to the same step, and step names are numbers.
     let text = "steps:\n  1: {type: stub, next: 2, on_failure: 2}\n  2: {type: stub}\n";
     let compiled = compile("p.yaml", text).graph.expect("a warning hides no graph");
-    assert_eq!(drawn(compiled.root()), "*1~→2⇢2 2~");
+    assert_eq!(format_section(compiled.root()), "*1~→2⇢2 2~");
 }
 
 #[test]
 fn terminals_are_declared_or_implied_by_references() {
-    draws(
+    check_graph(
         "steps:\n  a: {type: stub, next: success, on_failure: fail}\n",
         "*a~→success⇢fail success+ fail-",
     );
-    draws("steps:\n  a: {type: stub, on_failure: fail}\n", "*a~⇢fail fail-");
-    draws("steps:\n  a: {type: stub}\n", "*a~");
-    draws(
+    check_graph("steps:\n  a: {type: stub, on_failure: fail}\n", "*a~⇢fail fail-");
+    check_graph("steps:\n  a: {type: stub}\n", "*a~");
+    check_graph(
         "start_at: a\nsteps:\n  a: {type: stub, next: done}\n  done: {type: success}\n  \
          fail: {type: fail}\n",
         "*a~→done done+ fail-",
     );
     // Terminals can be reached from two chains.
-    draws(
+    check_graph(
         "steps:\n  good: {type: success}\n  a: {type: stub, next: good}\n  \
          b: {type: stub, next: good, on_failure: fail}\n",
         "good+ *a~→good *b~→good⇢fail fail-",
     );
     // Unreached terminals in a section without `start_at` are not heads.
-    draws("steps:\n  fail: {type: fail}\n  a: {type: stub}\n", "fail- *a~");
+    check_graph("steps:\n  fail: {type: fail}\n  a: {type: stub}\n", "fail- *a~");
 }
 
 #[test]
@@ -76,8 +76,8 @@ fn a_file_of_magnus() {
         \x20     iterate_as: chunk\n      next: success\n      on_failure: fail\n\
         \x20   success: {type: success}\n    fail: {type: fail}\n";
     let graph = graph(text);
-    assert_eq!(drawn(graph.root()), "*get data~→each each[]→success⇢fail success+ fail-");
-    assert_eq!(drawn(graph.section(SectionNo(1))), "*w~→success success+ fail-");
+    assert_eq!(format_section(graph.root()), "*get data~→each each[]→success⇢fail success+ fail-");
+    assert_eq!(format_section(graph.section(SectionNo(1))), "*w~→success success+ fail-");
     assert_eq!(graph.time_limit, Some(Span::from_secs(60)));
     assert_eq!(graph.description, "old");
 }
@@ -131,7 +131,7 @@ fn tasks_keep_every_key() {
         Function::Process(TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
     };
     assert_eq!(task(0).function, script("echo one\necho two\n"));
-    let backoff = Backoff { first: Span::from_secs(2), most: Span::from_secs(300) };
+    let backoff = Backoff { first: Span::from_secs(2), max: Span::from_secs(300) };
     assert_eq!(task(0).backoff, Some(backoff));
     assert_eq!((task(0).max_attempts, task(0).time_limit), (3, Some(Span::from_secs(90))));
     assert_eq!(task(0).resources, Resources { cpu_millis: 500 });
@@ -139,7 +139,7 @@ fn tasks_keep_every_key() {
     assert_eq!(task(1).function, Function::Process(TaskCommand::Words(words)));
     assert_eq!((task(1).max_attempts, task(1).time_limit), (2, Some(Span::from_millis(500))));
     assert_eq!(task(2).function, script("true"));
-    let backoff = Backoff { first: Span::from_secs(1), most: Span::from_secs(60) };
+    let backoff = Backoff { first: Span::from_secs(1), max: Span::from_secs(60) };
     assert_eq!(task(2).backoff, Some(backoff));
     assert_eq!(task(3).care, Care { exclusive: true, once: true });
     assert!(task(4).care.is_none());
@@ -155,7 +155,7 @@ fn maps_nest_and_are_numbered_as_they_are_met() {
         branch: {steps: {work: {command: echo}}}\n  k:\n    type: map\n    iterate_on: rows\n    \
         iterate_as: row\n    branch: {steps: {work: {command: echo}}}\n";
     let graph = graph(text);
-    assert_eq!(drawn(graph.root()), "*m[] *k[]");
+    assert_eq!(format_section(graph.root()), "*m[] *k[]");
     assert_eq!(graph.sections.len(), 4);
     assert_eq!(graph.path(SectionNo(2), NodeNo(0), &[3, 5]), "m.3.n.5.work");
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[7]), "k.7.work");
@@ -223,7 +223,7 @@ fn a_wide_fan_in_and_a_long_chain_compile() {
     let open = format!("{chain}  s4000: {{type: stub}}\n");
     assert_eq!(graph(&open).step_count(), 4_001);
     let closed = format!("{chain}  s4000: {{type: stub, next: s0}}\n");
-    let found = said(&closed);
+    let found = messages(&closed);
     assert!(found[0].starts_with("2:3 E0113 cycle: s0 → s1 → "), "{found:?}");
     assert!(found[0].contains("→ … 3992 more … → s4000 → s0"), "{found:?}");
 }

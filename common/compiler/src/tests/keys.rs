@@ -350,18 +350,18 @@ fn declarations_of_parameters() {
 fn steps_too_large_for_the_known_worker_get_a_warning() {
     let text = "steps:\n  a: {command: x, resources: {cpus: 2.5}}\n  \
                 b: {command: x, resources: {cpus: 2}}\n";
-    let found = |room| {
-        let compiled = crate::compile_file("p.yaml", text, room, Arc::default());
+    let found = |capacity| {
+        let compiled = crate::compile_file("p.yaml", text, capacity, Arc::default());
         assert!(compiled.graph.is_some());
         compiled.diagnostics.render(false)
     };
     assert_eq!(found(None), "");
-    let room = |cpu_millis| Some(Room { cpu_millis, amounts: Vec::new() });
-    assert_eq!(found(room(2_500)), "");
-    let told = found(room(2_000));
-    assert!(told.contains("warning[E0217]: this asks for 2.5 cpus"), "{told}");
-    assert!(told.contains("and there are 2 cpus here"), "{told}");
-    assert!(told.contains("p.yaml:2:37"), "{told}");
+    let capacity = |cpu_millis| Some(Room { cpu_millis, amounts: Vec::new() });
+    assert_eq!(found(capacity(2_500)), "");
+    let rendered = found(capacity(2_000));
+    assert!(rendered.contains("warning[E0217]: this asks for 2.5 cpus"), "{rendered}");
+    assert!(rendered.contains("and there are 2 cpus here"), "{rendered}");
+    assert!(rendered.contains("p.yaml:2:37"), "{rendered}");
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 mod composites;
 mod conditions;
+mod errors;
 mod examples;
-mod faults;
 mod graphs;
 mod keys;
 mod python;
@@ -15,7 +15,7 @@ use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 use crate::compile;
 
 /// Formats each diagnostic in one line: place, code, message, and help in parentheses.
-fn said(text: &str) -> Vec<String> {
+fn messages(text: &str) -> Vec<String> {
     let compiled = compile("p.yaml", text);
     assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors());
     let line = |diagnostic: &crate::Diagnostic| {
@@ -29,13 +29,13 @@ fn said(text: &str) -> Vec<String> {
 /// Checks the diagnostics of a file.
 #[track_caller]
 fn check(text: &str, expected: &[&str]) {
-    assert_eq!(said(text), expected, "{text}");
+    assert_eq!(messages(text), expected, "{text}");
 }
 
 /// Compiles a file without diagnostics, and checks that its graph survives encoding.
 #[track_caller]
 fn graph(text: &str) -> Graph {
-    assert_eq!(said(text), [""; 0], "{text}");
+    assert_eq!(messages(text), [""; 0], "{text}");
     let Some(graph) = compile("p.yaml", text).graph else { panic!("no graph of {text}") };
     assert_eq!(graph.verify(), Ok(()), "{text}");
     let bytes = dagmar_common::graph::encode(&graph);
@@ -44,7 +44,7 @@ fn graph(text: &str) -> Graph {
 }
 
 /// Formats a section in one line: names in order, heads with `*`, and their edges.
-fn drawn(section: &Section) -> String {
+fn format_section(section: &Section) -> String {
     let node = |node| {
         let kind = match section.kind(node) {
             NodeKind::Task(_) => "",

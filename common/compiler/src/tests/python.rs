@@ -35,9 +35,9 @@ fn python_functions() {
     );
     let in_dag = format!("dag: {{python: .venv, steps: {{a: {{command: {hello}}}}}}}\n");
     assert_eq!(function(&in_dag), found(hello, Some(".venv"), &[]));
-    let said =
+    let yaml =
         "steps: {a: {command_type: python, command: 'a-b.c:D.e', returns: [x, {name: y}]}}\n";
-    assert_eq!(function(said), found("a-b.c:D.e", None, &["x", "y"]));
+    assert_eq!(function(yaml), found("a-b.c:D.e", None, &["x", "y"]));
     for wrong in ["print(1)", "hello", "a.b c", "a..b", ".a", "a.1", "a:b-c", "'a:'"] {
         let help = "(write `module.function`; a command for a shell has `command_type: shell`)";
         let shown = wrong.trim_matches('\'');
@@ -63,8 +63,8 @@ fn python_functions() {
     };
     assert_eq!(names("dag: {steps: {a: {command: a.b}}}\n"), magnus);
     assert_eq!(names("dag: {import_as: [], steps: {a: {command: a.b}}}\n"), [""; 0]);
-    let said = "import_as: magnus\nsteps: {a: {command_type: python, command: a.b}}\n";
-    assert_eq!(names(said), magnus[..1]);
+    let yaml = "import_as: magnus\nsteps: {a: {command_type: python, command: a.b}}\n";
+    assert_eq!(names(yaml), magnus[..1]);
     task(
         "import_as: [a.b]",
         &["2:31 E0123 `a.b` cannot be the name of a Python module (such as `magnus`)"],
@@ -85,7 +85,7 @@ fn warm_functions() {
         _ => (false, Vec::new()),
     };
     let step = "command_type: python, command: a.b";
-    let all = |said: &str, own: &str| warm(&format!("{said}steps: {{a: {{{step}{own}}}}}\n"));
+    let all = |yaml: &str, own: &str| warm(&format!("{yaml}steps: {{a: {{{step}{own}}}}}\n"));
     assert_eq!(all("", ""), (true, vec![]));
     assert_eq!(all("warm: false\n", ""), (false, vec![]));
     assert_eq!(all("warm: false\n", ", warm: true"), (true, vec![]));

@@ -82,9 +82,10 @@ steps:
                 _ => bytes.truncate(place + 1),
             }
         }
-        match holds(&String::from_utf8_lossy(&bytes)) {
-            true => compiled += 1,
-            false => refused += 1,
+        if holds(&String::from_utf8_lossy(&bytes)) {
+            compiled += 1;
+        } else {
+            refused += 1;
         }
     }
     assert!(refused > 200 && compiled > 50, "{refused} refused, {compiled} compiled");

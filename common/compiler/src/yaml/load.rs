@@ -6,7 +6,7 @@ use dagmar_common::limits::{PIPELINE_DEPTH_MAX, PIPELINE_YAML_NODES_MAX};
 use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
 use super::{Content, Node, NodeId, Tree};
-use crate::diagnostic::{Code, Finding, Report, origin, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, origin, shown};
 use crate::source::Span;
 
 /// Mappings with more keys use a hash set to find duplicates.
@@ -15,10 +15,10 @@ const KEY_BYTES_MAX: usize = 4_096;
 
 /// Loads the only document of the text; None if there is none, or an error stops the parser.
 pub(crate) fn load<'t>(text: &'t str, report: &mut Report<'_>) -> Option<Tree<'t>> {
-    load_at_most(text, PIPELINE_YAML_NODES_MAX as u64, report)
+    load_with_limit(text, PIPELINE_YAML_NODES_MAX as u64, report)
 }
 
-fn load_at_most<'t>(text: &'t str, most: u64, report: &mut Report<'_>) -> Option<Tree<'t>> {
+fn load_with_limit<'t>(text: &'t str, max: u64, report: &mut Report<'_>) -> Option<Tree<'t>> {
     let options = granit_parser::options! {
         emit_comments: false,
         emit_unresolved_aliases: true,
@@ -28,7 +28,7 @@ fn load_at_most<'t>(text: &'t str, most: u64, report: &mut Report<'_>) -> Option
     };
     let mut loader = Loader {
         report,
-        most,
+        max,
         tree: Tree::default(),
         open: Vec::new(),
         anchors: HashMap::new(),
@@ -58,11 +58,11 @@ fn load_at_most<'t>(text: &'t str, most: u64, report: &mut Report<'_>) -> Option
 
 struct Loader<'l, 'r, 't> {
     report: &'l mut Report<'r>,
-    most: u64,
+    max: u64,
     tree: Tree<'t>,
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     /// Finished nodes by the number of their anchor.
-    anchors: HashMap<usize, Whole>,
+    anchors: HashMap<usize, Subtree>,
     /// The number of nodes with all aliases expanded.
     expanded: u64,
     documents: u32,
@@ -70,7 +70,7 @@ struct Loader<'l, 'r, 't> {
 }
 
 /// A collection that is still being read.
-struct Open {
+struct OpenCollection {
     start: Span,
     anchor: usize,
     is_map: bool,
@@ -82,7 +82,7 @@ struct Open {
 
 /// A finished node with everything below it.
 #[derive(Clone, Copy)]
-struct Whole {
+struct Subtree {
     id: NodeId,
     size: u64,
     height: usize,
@@ -98,7 +98,7 @@ impl<'t> Loader<'_, '_, 't> {
                     let message =
                         "a second YAML document begins here, but a file holds one pipeline";
                     self.report.add(
-                        Finding::error(Code::SeveralDocuments, span, message)
+                        PendingDiagnostic::error(Code::SeveralDocuments, span, message)
                             .help("move it to a file of its own"),
                     );
                     return false;
@@ -123,7 +123,7 @@ impl<'t> Loader<'_, '_, 't> {
             Event::UnresolvedAlias(name) => {
                 let message = format!("`*{}` has no anchor before it", shown(&name));
                 let help = format!("mark the value it refers to with `&{}`", shown(&name));
-                self.report.add(Finding::error(Code::Alias, span, message).help(help));
+                self.report.add(PendingDiagnostic::error(Code::Alias, span, message).help(help));
                 self.leaf(Content::Broken, span, 0)
             }
             _ => true,
@@ -132,25 +132,30 @@ impl<'t> Loader<'_, '_, 't> {
 
     fn leaf(&mut self, content: Content<'t>, span: Span, anchor: usize) -> bool {
         let id = self.push(Node { span, has_anchor: anchor != 0, content });
-        self.place(Whole { id, size: 1, height: 1 }, 1, anchor, span)
+        self.place(Subtree { id, size: 1, height: 1 }, 1, anchor, span)
     }
 
     fn begin(&mut self, start: Span, anchor: usize, is_map: bool) -> bool {
-        self.open.push(Open { start, anchor, is_map, items: Vec::new(), size: 1, height: 1 });
+        self.open.push(OpenCollection {
+            start,
+            anchor,
+            is_map,
+            items: Vec::new(),
+            size: 1,
+            height: 1,
+        });
         true
     }
 
     fn end(&mut self, span: Span) -> bool {
         let Some(open) = self.open.pop() else { return true };
-        let content = match open.is_map {
-            true => self.mapping(&open.items),
-            false => Content::List(open.items),
-        };
+        let content =
+            if open.is_map { self.mapping(&open.items) } else { Content::List(open.items) };
         let whole_span = Span { start: open.start.start, end: span.end.max(open.start.end) };
         self.note_origin(whole_span, &content);
         let id = self.push(Node { span: whole_span, has_anchor: open.anchor != 0, content });
-        let whole = Whole { id, size: open.size, height: open.height };
-        self.place(whole, 1, open.anchor, whole_span)
+        let subtree = Subtree { id, size: open.size, height: open.height };
+        self.place(subtree, 1, open.anchor, whole_span)
     }
 
     /// Notes the line of the program that has written a mapping, which is its first entry.
@@ -164,36 +169,36 @@ impl<'t> Loader<'_, '_, 't> {
     }
 
     fn alias(&mut self, anchor: usize, span: Span) -> bool {
-        let Some(whole) = self.anchors.get(&anchor).copied() else {
+        let Some(subtree) = self.anchors.get(&anchor).copied() else {
             let message = "this alias is inside its own anchor";
-            self.report.add(Finding::error(Code::Alias, span, message));
+            self.report.add(PendingDiagnostic::error(Code::Alias, span, message));
             return self.leaf(Content::Broken, span, 0);
         };
-        self.place(whole, whole.size, 0, span)
+        self.place(subtree, subtree.size, 0, span)
     }
 
-    /// Adds a finished node to its parent. `news` is the number of nodes it adds to a walk over the
+    /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk over the
     /// tree, which for an alias includes all nodes of its anchor.
-    fn place(&mut self, whole: Whole, news: u64, anchor: usize, span: Span) -> bool {
+    fn place(&mut self, subtree: Subtree, added_nodes: u64, anchor: usize, span: Span) -> bool {
         if anchor != 0 {
-            self.anchors.insert(anchor, whole);
+            self.anchors.insert(anchor, subtree);
         }
-        if self.open.len() + whole.height > PIPELINE_DEPTH_MAX + 1 {
+        if self.open.len() + subtree.height > PIPELINE_DEPTH_MAX + 1 {
             self.report_depth(span);
             return false;
         }
         let Some(parent) = self.open.last_mut() else {
-            self.root = Some(whole.id);
+            self.root = Some(subtree.id);
             return true;
         };
-        parent.items.push(whole.id);
-        parent.size += whole.size;
-        parent.height = parent.height.max(whole.height + 1);
-        self.expanded += news;
-        if self.expanded > self.most {
-            let message = format!("more than {} YAML nodes, with aliases expanded", self.most);
+        parent.items.push(subtree.id);
+        parent.size += subtree.size;
+        parent.height = parent.height.max(subtree.height + 1);
+        self.expanded += added_nodes;
+        if self.expanded > self.max {
+            let message = format!("more than {} YAML nodes, with aliases expanded", self.max);
             self.report.add(
-                Finding::error(Code::TooLarge, span, message)
+                PendingDiagnostic::error(Code::TooLarge, span, message)
                     .help("larger pipelines come through the API as a graph"),
             );
             return false;
@@ -220,18 +225,18 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Broken => {}
                 Content::List(_) | Content::Map(_) => {
                     let message = "a key must be text";
-                    self.report.add(Finding::error(Code::WrongType, node.span, message));
+                    self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
                 }
             }
         }
-        self.refuse_duplicates(&mut entries);
+        self.reject_duplicates(&mut entries);
         for merge in merges {
             self.merge(merge, &mut entries);
         }
         Content::Map(entries)
     }
 
-    fn refuse_duplicates(&mut self, entries: &mut Vec<(NodeId, NodeId)>) {
+    fn reject_duplicates(&mut self, entries: &mut Vec<(NodeId, NodeId)>) {
         let nodes = &self.tree.nodes;
         let key_of = |key: NodeId| nodes[key.0 as usize].content.text();
         let mut later = Vec::new();
@@ -258,8 +263,8 @@ impl<'t> Loader<'_, '_, 't> {
             let key = entries[*place].0;
             let message = format!("`{}` appears twice in one mapping", shown(key_of(key)));
             let span = nodes[key.0 as usize].span;
-            let finding = Finding::error(Code::DuplicateKey, span, message);
-            self.report.add(finding.note(nodes[first.0 as usize].span, "first here"));
+            let diagnostic = PendingDiagnostic::error(Code::DuplicateKey, span, message);
+            self.report.add(diagnostic.note(nodes[first.0 as usize].span, "first here"));
         }
         let dropped: HashSet<usize> = later.into_iter().map(|(place, _)| place).collect();
         if !dropped.is_empty() {
@@ -297,7 +302,7 @@ impl<'t> Loader<'_, '_, 't> {
                 Content::Broken => {}
                 Content::List(_) | Content::Text { .. } => {
                     let message = "`<<` merges a mapping or a list of mappings";
-                    self.report.add(Finding::error(Code::WrongType, node.span, message));
+                    self.report.add(PendingDiagnostic::error(Code::WrongType, node.span, message));
                 }
             }
         }
@@ -312,8 +317,9 @@ impl<'t> Loader<'_, '_, 't> {
             None if tag.original() == "!" => false,
             None => {
                 let message = format!("the tag `{}` is not supported", shown(&tag.original()));
-                let finding = Finding::error(Code::Tag, span.unwrap_or_default(), message);
-                self.report.add(finding.help("write the plain value"));
+                let diagnostic =
+                    PendingDiagnostic::error(Code::Tag, span.unwrap_or_default(), message);
+                self.report.add(diagnostic.help("write the plain value"));
                 false
             }
         }
@@ -321,7 +327,7 @@ impl<'t> Loader<'_, '_, 't> {
 
     fn report_depth(&mut self, span: Span) {
         let message = format!("nesting deeper than {PIPELINE_DEPTH_MAX}");
-        self.report.add(Finding::error(Code::TooLarge, span, message));
+        self.report.add(PendingDiagnostic::error(Code::TooLarge, span, message));
     }
 
     fn report_syntax(&mut self, error: &ScanError, text: &str) {
@@ -348,8 +354,8 @@ impl<'t> Loader<'_, '_, 't> {
             ),
             _ => (format!("this is not valid YAML: {}", error.info()), None),
         };
-        let finding = Finding::error(Code::Syntax, span, message);
-        self.report.add(finding.help_if(help.map(str::to_owned)));
+        let diagnostic = PendingDiagnostic::error(Code::Syntax, span, message);
+        self.report.add(diagnostic.help_if(help.map(str::to_owned)));
     }
 }
 
@@ -359,10 +365,10 @@ mod tests {
     use crate::source::Source;
     use crate::yaml::scalar::to_value;
 
-    fn read(text: &str, most: u64) -> (Option<String>, Vec<String>) {
+    fn read(text: &str, max: u64) -> (Option<String>, Vec<String>) {
         let source = Source::new("f", text);
         let mut report = Report::new(&source);
-        let tree = load_at_most(text, most, &mut report);
+        let tree = load_with_limit(text, max, &mut report);
         let value = tree.as_ref().and_then(|tree| to_value(tree.root(), &mut report));
         let found = report.finish();
         let found = found.iter().map(|diagnostic| {

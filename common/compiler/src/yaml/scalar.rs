@@ -2,7 +2,7 @@
 
 use dagmar_common::value::Value;
 
-use crate::diagnostic::{Code, Finding, Report};
+use crate::diagnostic::{Code, PendingDiagnostic, Report};
 use crate::source::Span;
 
 use super::{View, Yaml};
@@ -17,7 +17,7 @@ pub(crate) struct Scalar<'t> {
 
 /// The type of a plain scalar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Meaning {
+enum ScalarType {
     Null,
     Boolean(bool),
     Integer,
@@ -27,21 +27,21 @@ enum Meaning {
 
 impl<'t> Scalar<'t> {
     pub fn is_null(self) -> bool {
-        self.meaning() == Meaning::Null
+        self.scalar_type() == ScalarType::Null
     }
 
     pub fn kind(self) -> &'static str {
-        match self.meaning() {
-            Meaning::Null => "nothing",
-            Meaning::Boolean(_) => "a boolean",
-            Meaning::Integer => "an integer",
-            Meaning::Float => "a number",
-            Meaning::Text => "text",
+        match self.scalar_type() {
+            ScalarType::Null => "nothing",
+            ScalarType::Boolean(_) => "a boolean",
+            ScalarType::Integer => "an integer",
+            ScalarType::Float => "a number",
+            ScalarType::Text => "text",
         }
     }
 
     /// Reads a plain whole number in decimal. Leading zeros are refused, since they can mean octal.
-    pub fn whole(self) -> Option<u64> {
+    pub fn unsigned(self) -> Option<u64> {
         let is_decimal = self.text.bytes().all(|byte| byte.is_ascii_digit());
         let leads_with_zero = self.text.len() > 1 && self.text.starts_with('0');
         if !self.is_plain || !is_decimal || leads_with_zero {
@@ -52,33 +52,35 @@ impl<'t> Scalar<'t> {
 
     /// Reads `true` or `false`; None for any other text.
     pub fn boolean(self) -> Option<bool> {
-        match self.meaning() {
-            Meaning::Boolean(flag) => Some(flag),
+        match self.scalar_type() {
+            ScalarType::Boolean(flag) => Some(flag),
             _ => None,
         }
     }
 
-    fn meaning(self) -> Meaning {
+    fn scalar_type(self) -> ScalarType {
         if !self.is_plain {
-            return Meaning::Text;
+            return ScalarType::Text;
         }
         match self.text {
-            "" | "~" | "null" | "Null" | "NULL" => Meaning::Null,
-            "true" | "True" | "TRUE" => Meaning::Boolean(true),
-            "false" | "False" | "FALSE" => Meaning::Boolean(false),
-            text if is_integer(text) => Meaning::Integer,
-            text if is_float(text) => Meaning::Float,
-            _ => Meaning::Text,
+            "" | "~" | "null" | "Null" | "NULL" => ScalarType::Null,
+            "true" | "True" | "TRUE" => ScalarType::Boolean(true),
+            "false" | "False" | "FALSE" => ScalarType::Boolean(false),
+            text if is_integer(text) => ScalarType::Integer,
+            text if is_float(text) => ScalarType::Float,
+            _ => ScalarType::Text,
         }
     }
 
     fn to_value(self) -> Result<Value, &'static str> {
-        Ok(match self.meaning() {
-            Meaning::Null => Value::from_spelled("null"),
-            Meaning::Boolean(flag) => Value::from_spelled(if flag { "true" } else { "false" }),
-            Meaning::Text => Value::text(self.text),
-            Meaning::Integer => Value::from_spelled(integer(self.text).ok_or("is out of range")?),
-            Meaning::Float => {
+        Ok(match self.scalar_type() {
+            ScalarType::Null => Value::from_spelled("null"),
+            ScalarType::Boolean(flag) => Value::from_spelled(if flag { "true" } else { "false" }),
+            ScalarType::Text => Value::text(self.text),
+            ScalarType::Integer => {
+                Value::from_spelled(integer(self.text).ok_or("is out of range")?)
+            }
+            ScalarType::Float => {
                 Value::from_spelled(decimal(self.text).ok_or("is not a finite number")?)
             }
         })
@@ -126,7 +128,7 @@ fn decimal(text: &str) -> Option<String> {
     let sign = if text.starts_with('-') { "-" } else { "" };
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (mantissa, power) = unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
-    let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let (unsigned, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let has_power = !power.is_empty();
     let is_power = |power: &str| {
@@ -134,16 +136,16 @@ fn decimal(text: &str) -> Option<String> {
         !digits.is_empty() && is_digits(digits)
     };
     let is_decimal = (mantissa.contains('.') || has_power)
-        && !(whole.is_empty() && part.is_empty())
-        && !(whole.len() > 1 && whole.starts_with('0'))
-        && is_digits(whole)
+        && !(unsigned.is_empty() && part.is_empty())
+        && !(unsigned.len() > 1 && unsigned.starts_with('0'))
+        && is_digits(unsigned)
         && is_digits(part)
         && (!has_power || is_power(power));
     fn or_zero(digits: &str) -> &str {
         if digits.is_empty() { "0" } else { digits }
     }
     let point = if mantissa.contains('.') { format!(".{}", or_zero(part)) } else { String::new() };
-    is_decimal.then(|| format!("{sign}{}{point}{power}", or_zero(whole)))
+    is_decimal.then(|| format!("{sign}{}{point}{power}", or_zero(unsigned)))
 }
 
 /// Converts a node to a value. Returns None and reports an error for values that JSON does not
@@ -160,10 +162,10 @@ fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool
         View::Broken => return false,
         View::Scalar(scalar) => match scalar.to_value() {
             Ok(value) => out.push_str(value.spelled()),
-            Err(fault) => {
-                let message = format!("`{}` {fault}", crate::diagnostic::shown(scalar.text));
-                let finding = Finding::error(Code::Number, scalar.span, message);
-                report.add(finding.help("write it in quotes if it is meant as text"));
+            Err(error) => {
+                let message = format!("`{}` {error}", crate::diagnostic::shown(scalar.text));
+                let diagnostic = PendingDiagnostic::error(Code::Number, scalar.span, message);
+                report.add(diagnostic.help("write it in quotes if it is meant as text"));
                 return false;
             }
         },
@@ -198,7 +200,7 @@ mod tests {
         let scalar = Scalar { text, is_plain: true, span: Span::default() };
         assert_eq!(scalar.kind(), kind, "{text}");
         let found = scalar.to_value();
-        assert_eq!(found.as_ref().map_or_else(|fault| fault, Value::spelled), json, "{text}");
+        assert_eq!(found.as_ref().map_or_else(|error| error, Value::spelled), json, "{text}");
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub fn write(value: &Json) -> String {
 }
 
 /// The longest list or mapping on one line.
-const LINE: usize = 80;
+const INLINE_WIDTH_MAX: usize = 80;
 
 fn block(value: &Json, depth: usize, out: &mut String) {
     let indent = "  ".repeat(depth);
@@ -20,7 +20,7 @@ fn block(value: &Json, depth: usize, out: &mut String) {
         Json::Object(map) if !map.is_empty() => {
             for (key, value) in map {
                 let _ = write!(out, "{indent}{}:", scalar(&key.as_str().into()));
-                behind(value, depth + 1, out);
+                mapping_value(value, depth + 1, out);
             }
         }
         Json::Array(list) if !list.is_empty() => {
@@ -38,8 +38,8 @@ fn block(value: &Json, depth: usize, out: &mut String) {
 }
 
 /// Writes the value of a key: on the same line if it is short, else below.
-fn behind(value: &Json, depth: usize, out: &mut String) {
-    match inline(value).filter(|line| line.len() <= LINE) {
+fn mapping_value(value: &Json, depth: usize, out: &mut String) {
+    match inline(value).filter(|line| line.len() <= INLINE_WIDTH_MAX) {
         Some(line) => {
             let _ = writeln!(out, " {line}");
         }

@@ -61,8 +61,8 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
     let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
     // A failed step must not end the workflow before its closing steps: its end says how it went.
-    let goes_on = json!({ "failed": true, "error": true });
-    let all = json!({ "name": "steps", "template": steps, "continueOn": goes_on });
+    let continue_on = json!({ "failed": true, "error": true });
+    let all = json!({ "name": "steps", "template": steps, "continueOn": continue_on });
     // A terminated workflow has no end. It fails at this step, and would else count as succeeded.
     let last = json!({ "name": "not-terminated", "template": "pause" });
     writer.templates.insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
@@ -83,8 +83,8 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
         spec[key] = value.clone();
     }
     if let Some(limit) = graph.time_limit {
-        let most = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
-        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(most).into();
+        let limit = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
+        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(limit).into();
     }
     spec["templates"] = writer.templates.into();
     let name = argo.name.clone().unwrap_or_else(|| label(request.name));
@@ -126,11 +126,11 @@ struct Writer<'a> {
 
 impl Writer<'_> {
     /// A name that no other template has.
-    fn name(&mut self, mut wanted: String) -> String {
-        while !self.names.insert(wanted.clone()) {
-            wanted.push_str("-x");
+    fn name(&mut self, mut candidate: String) -> String {
+        while !self.names.insert(candidate.clone()) {
+            candidate.push_str("-x");
         }
-        wanted
+        candidate
     }
 
     /// The parameters that a user can give when the workflow is submitted.

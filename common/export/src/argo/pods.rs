@@ -9,7 +9,7 @@ use super::{Writer, closing, resources};
 
 /// The volume for the program and the files of a step.
 const VOLUME: &str = "dagmar";
-const MOUNTED: &str = "/dagmar";
+const MOUNT_PATH: &str = "/dagmar";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
 const FRAMES: &str = "frames.json";
 /// The file whose text Argo shows beside a failed pod.
@@ -18,7 +18,7 @@ const MESSAGE: &str = "message.txt";
 const INPUT: &str = "dagmar-parameter-";
 
 /// Variables that come with the credentials of a store, and that anybody may read.
-const OPEN: [&str; 4] =
+const PUBLIC_VARIABLES: [&str; 4] =
     ["AWS_REGION", "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 
 impl Writer<'_> {
@@ -40,12 +40,12 @@ impl Writer<'_> {
     }
 
     /// The template that finds out which frames of a composite run.
-    pub fn opener(&self) -> Json {
+    pub fn open_template(&self) -> Json {
         let mut template = self.pod("open", Some(&Task::default()));
         if let Some(args) = template["container"]["args"].as_array_mut() {
             args.splice(0..0, ["--frames".into(), FRAMES.into()]);
         }
-        let path = format!("{MOUNTED}/{FRAMES}");
+        let path = format!("{MOUNT_PATH}/{FRAMES}");
         let output = json!({ "name": "frames", "valueFrom": { "path": path } });
         template["outputs"] = json!({ "parameters": [output] });
         template
@@ -53,7 +53,7 @@ impl Writer<'_> {
 
     /// A template that executes the step of its input, or without a task, ends the run.
     pub fn pod(&self, name: &str, task: Option<&Task>) -> Json {
-        let args = self.words(task.is_some());
+        let args = self.step_arguments(task.is_some());
         let mut template = json!({ "name": name });
         if task.is_some() {
             template["inputs"] = json!({ "parameters": [{ "name": "step" }] });
@@ -75,7 +75,7 @@ impl Writer<'_> {
         if let Some(mutex) = task.and_then(|task| task.mutex.as_ref()) {
             template["synchronization"] = json!({ "mutexes": [{ "name": mutex }] });
         }
-        let own = json!({ "name": VOLUME, "mountPath": MOUNTED });
+        let own = json!({ "name": VOLUME, "mountPath": MOUNT_PATH });
         let claims = self.argo.claims.iter().enumerate();
         let claims =
             claims.map(|(place, (_, path))| json!({ "name": claim(place), "mountPath": path }));
@@ -84,16 +84,16 @@ impl Writer<'_> {
         template["initContainers"] = json!([{
             "name": "dagmar",
             "image": self.argo.dagmar_image,
-            "command": ["cp", "/usr/bin/dagmar", format!("{MOUNTED}/dagmar")],
+            "command": ["cp", "/usr/bin/dagmar", format!("{MOUNT_PATH}/dagmar")],
             "volumeMounts": [own],
         }]);
         let own_image = task.and_then(|task| task.surroundings.container.as_ref());
         let mut container = json!({
             "image": own_image.unwrap_or(&self.argo.image),
-            "command": [format!("{MOUNTED}/dagmar"), "execute-step"],
+            "command": [format!("{MOUNT_PATH}/dagmar"), "execute-step"],
             "args": args,
-            "terminationMessagePath": format!("{MOUNTED}/{MESSAGE}"),
-            "workingDir": MOUNTED,
+            "terminationMessagePath": format!("{MOUNT_PATH}/{MESSAGE}"),
+            "workingDir": MOUNT_PATH,
             "env": self.environment(&tasks),
             "volumeMounts": mounts,
         });
@@ -126,12 +126,12 @@ impl Writer<'_> {
     }
 
     /// The arguments of `dagmar execute-step`.
-    fn words(&self, has_step: bool) -> Json {
+    fn step_arguments(&self, has_step: bool) -> Json {
         let (store, plan) = (self.request.store, self.request.plan.to_string());
         let mut args =
             vec!["--run", "{{workflow.name}}", "--store", store, "--plan", plan.as_str()];
         let secrets = self.argo.secrets.iter().map(|secret| &*secret.variable);
-        let secrets = secrets.filter(|name| !OPEN.contains(name));
+        let secrets = secrets.filter(|name| !PUBLIC_VARIABLES.contains(name));
         args.extend(secrets.flat_map(|name| ["--masked", name]));
         args.extend(["--message", MESSAGE]);
         if has_step {

@@ -29,12 +29,13 @@ fn reconcile(all: &mut Json, last: &Json) {
         let Some(request) = all.get("requests").and_then(|it| it.get(&name)).cloned() else {
             continue;
         };
-        let Some((least, most)) = quantity(&request).zip(quantity(&limit)) else { continue };
+        let Some((request, limit)) = quantity(&request).zip(quantity(&limit)) else { continue };
         // Kubernetes wants both to be equal for a device.
-        if most < least || name == GPU && most > least {
-            match last["requests"][&name].is_null() {
-                true => all["requests"][&name] = limit,
-                false => all["limits"][&name] = request,
+        if limit < request || name == GPU && limit > request {
+            if last["requests"][&name].is_null() {
+                all["requests"][&name] = limit;
+            } else {
+                all["limits"][&name] = request;
             }
         }
     }

@@ -9,7 +9,7 @@ use crate::escaped;
 
 /// The end of a step for which another one waits, as far as Argo can see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wanted {
+enum RequiredResult {
     Succeeded,
     Failed,
     /// Any end. `dagmar execute-step` then skips the step if the rules say so.
@@ -26,9 +26,10 @@ impl Writer<'_> {
             if !self.has_pod(number, node) {
                 continue;
             }
-            let path = match is_root {
-                true => escaped(section.name(node)),
-                false => format!("{{{{inputs.parameters.path}}}}.{}", escaped(section.name(node))),
+            let path = if is_root {
+                escaped(section.name(node))
+            } else {
+                format!("{{{{inputs.parameters.path}}}}.{}", escaped(section.name(node)))
             };
             let (template, input) = match section.kind(node) {
                 NodeKind::Task(task) => (self.task(task), "step"),
@@ -57,10 +58,11 @@ impl Writer<'_> {
         if has_path {
             template["inputs"] = json!({ "parameters": [{ "name": "path" }] });
         }
-        match tasks.is_empty() {
+        if tasks.is_empty() {
             // Argo wants at least one task. This template ends at once, without a pod.
-            true => template["suspend"] = json!({ "duration": "0" }),
-            false => template["dag"] = json!({ "tasks": tasks }),
+            template["suspend"] = json!({ "duration": "0" });
+        } else {
+            template["dag"] = json!({ "tasks": tasks });
         }
         self.templates.push(template);
         name.to_owned()
@@ -121,9 +123,9 @@ impl Writer<'_> {
             }
         };
         let name = self.dag(&name, tasks, true);
-        if let (Some(most), Some(template)) = (composite.max_parallel(), self.templates.last_mut())
+        if let (Some(limit), Some(template)) = (composite.max_parallel(), self.templates.last_mut())
         {
-            template["parallelism"] = most.into();
+            template["parallelism"] = limit.into();
         }
         name
     }
@@ -171,44 +173,46 @@ impl Writer<'_> {
             let closes =
                 |node| self.graph.condition(number, node).is_some_and(|it| it.ends_section);
             let others = section.nodes().filter(|it| self.has_pod(number, *it) && !closes(*it));
-            sources.extend(others.map(|other| (other, Wanted::Ended)));
+            sources.extend(others.map(|other| (other, RequiredResult::Ended)));
         }
         sources.sort_by_key(|(source, _)| *source);
         sources.dedup();
         let is_chain = !section.is_head(node);
-        let ends = sources.into_iter().map(|(source, wanted)| {
+        let ends = sources.into_iter().map(|(source, required)| {
             let name = task_name(section, source);
-            match if decides_alone { Wanted::Ended } else { wanted } {
-                Wanted::Succeeded => format!("{name}.Succeeded"),
-                Wanted::Failed => format!("({name}.Failed || {name}.Errored)"),
-                Wanted::Ended => ended(&name),
+            match if decides_alone { RequiredResult::Ended } else { required } {
+                RequiredResult::Succeeded => format!("{name}.Succeeded"),
+                RequiredResult::Failed => format!("({name}.Failed || {name}.Errored)"),
+                RequiredResult::Ended => ended(&name),
             }
         });
         let ends: Vec<String> = ends.collect();
         ends.join(if is_chain && !decides_alone { " || " } else { " && " })
     }
 
-    /// Finds the tasks before a node, also behind stubs. `wanted` is set behind one.
+    /// Finds the tasks before a node, also behind stubs. `required` is set behind one.
     fn sources(
         &self,
         number: SectionNo,
         node: NodeNo,
-        wanted: Option<Wanted>,
-        found: &mut Vec<(NodeNo, Wanted)>,
+        required: Option<RequiredResult>,
+        found: &mut Vec<(NodeNo, RequiredResult)>,
     ) {
         let section = self.graph.section(number);
         for source in section.nodes() {
             for (kind, _) in section.edges(source).iter().filter(|(_, target)| *target == node) {
                 if !self.has_pod(number, source) {
-                    self.sources(number, source, Some(Wanted::Ended), found);
+                    self.sources(number, source, Some(RequiredResult::Ended), found);
                     continue;
                 }
                 let own = match (section.kind(source), kind) {
-                    (NodeKind::Task(_), EdgeKind::Next | EdgeKind::Needs) => Wanted::Succeeded,
-                    (NodeKind::Task(_), EdgeKind::OnFailure) => Wanted::Failed,
-                    _ => Wanted::Ended,
+                    (NodeKind::Task(_), EdgeKind::Next | EdgeKind::Needs) => {
+                        RequiredResult::Succeeded
+                    }
+                    (NodeKind::Task(_), EdgeKind::OnFailure) => RequiredResult::Failed,
+                    _ => RequiredResult::Ended,
                 };
-                found.push((source, wanted.unwrap_or(own)));
+                found.push((source, required.unwrap_or(own)));
             }
         }
     }
@@ -231,8 +235,5 @@ fn task_name(section: &Section, node: NodeNo) -> String {
         |it| label(section.name(it)) == own || own.starts_with("step-") && numbered(it) == own;
     let is_taken = section.nodes().any(|it| it != node && is_like(it));
     let starts_well = own.starts_with(|one: char| one.is_ascii_alphabetic());
-    match is_taken || !starts_well {
-        true => numbered(node),
-        false => own,
-    }
+    if is_taken || !starts_well { numbered(node) } else { own }
 }

@@ -17,8 +17,8 @@ fn exported(steps: &str, options: &str) -> Json {
 fn written(steps: &str, options: &str) -> Result<String, Vec<Unsupported>> {
     let text = format!("executor: {{type: argo, image: tools, {options}}}");
     let files = [("argo.yaml".to_owned(), text)];
-    let (configuration, faults) = read_configuration(&files, &BTreeMap::new());
-    assert!(!faults.has_errors(), "{}", faults.render(false));
+    let (configuration, diagnostics) = read_configuration(&files, &BTreeMap::new());
+    assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
     let configuration = Arc::new(configuration);
     let compiled = compile_file("p.yaml", steps, None, configuration.clone());
     let graph = compiled.graph.expect("the pipeline is right");
@@ -182,9 +182,10 @@ fn options_have_the_types_that_argo_reads() {
     ];
     for (options, expected) in wrong {
         let text = format!("executor: {{type: argo, image: tools, {options}}}");
-        let (_, faults) = read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
-        let said = faults.render(false);
-        assert!(faults.has_errors() && said.contains(expected), "{options}: {said}");
+        let (_, diagnostics) =
+            read_configuration(&[("argo.yaml".to_owned(), text)], &BTreeMap::new());
+        let rendered = diagnostics.render(false);
+        assert!(diagnostics.has_errors() && rendered.contains(expected), "{options}: {rendered}");
     }
     let workflow = exported("steps: {a: {command: x}}", "node_selector: {gpu: true, rack: 7}");
     assert_eq!(workflow["spec"]["nodeSelector"], json!({ "gpu": "true", "rack": "7" }));

@@ -5,16 +5,16 @@ use dagmar_common::ids::CompositeNo;
 use serde_json::{Value as Json, json};
 
 use super::states::{path, quoted};
-use super::{Around, Writer, chain, inside};
+use super::{PathContext, Writer, chain, inside};
 use crate::escaped;
 
 impl Writer<'_> {
     /// The machine of a composite.
-    pub fn composite(&mut self, number: CompositeNo, step: &str, around: &Around) -> Json {
+    pub fn composite(&mut self, number: CompositeNo, step: &str, context: &PathContext) -> Json {
         let composite = self.graph.composite(number).clone();
         let bodies = composite.sections().into_iter();
-        let bodies: Vec<_> = bodies.map(|body| self.section(body, &Around::Frame)).collect();
-        let own = self.enter(step, &path(step, around));
+        let bodies: Vec<_> = bodies.map(|body| self.section(body, &PathContext::Frame)).collect();
+        let own = self.enter(step, &path(step, context));
         match &composite.mode {
             // Written sections are refused before.
             CompositeMode::Nested { .. }

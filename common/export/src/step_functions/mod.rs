@@ -20,7 +20,7 @@ use crate::{ExportRequest, Exporter, Limitation, as_text};
 
 /// The time after the limit of a pipeline at which AWS gives up. The containers keep the limit
 /// itself, because no state runs after the timeout of a machine, not even the end of the run.
-const OVERTIME_SECONDS: u64 = 24 * 3_600;
+const TIMEOUT_MARGIN_SECONDS: u64 = 24 * 3_600;
 
 impl Exporter for StepFunctions {
     fn render(&self, request: ExportRequest<'_>) -> String {
@@ -57,7 +57,7 @@ fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
     let graph = request.graph;
     let mut writer = Writer { graph, settings, request, names: BTreeSet::new() };
     let (defaults, given) = (writer.name("defaults"), writer.name("parameters"));
-    let steps = writer.section(SectionNo(0), &Around::Run);
+    let steps = writer.section(SectionNo(0), &PathContext::Run);
     let (all, end) = (writer.name("steps"), writer.name("end"));
     let ended = writer.container(None);
     let mut texts = Members::new();
@@ -86,13 +86,13 @@ fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
     });
     let mut whole = json!({ "Comment": request.name, "StartAt": defaults, "States": states });
     if let Some(limit) = graph.time_limit {
-        whole["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + OVERTIME_SECONDS).into();
+        whole["TimeoutSeconds"] = (limit.0.div_ceil(1_000_000) + TIMEOUT_MARGIN_SECONDS).into();
     }
     format!("{whole:#}\n")
 }
 
 /// The place of a section, from which its states know the paths of their steps.
-enum Around {
+enum PathContext {
     /// The whole run.
     Run,
     /// A frame, whose path is in the input of each state.
@@ -112,10 +112,10 @@ const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
     /// A name that no other state has.
-    fn name(&mut self, wanted: &str) -> String {
-        let wanted: String = wanted.chars().take(NAME_MAX - 10).collect();
-        let numbered = (2..).map(|number| format!("{wanted} {number}"));
-        let mut names = std::iter::once(wanted.clone()).chain(numbered);
+    fn name(&mut self, candidate: &str) -> String {
+        let candidate: String = candidate.chars().take(NAME_MAX - 10).collect();
+        let numbered = (2..).map(|number| format!("{candidate} {number}"));
+        let mut names = std::iter::once(candidate.clone()).chain(numbered);
         let free = names.find(|name| !self.names.contains(name)).unwrap_or_default();
         self.names.insert(free.clone());
         free

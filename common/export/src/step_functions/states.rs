@@ -5,18 +5,18 @@ use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::parameter::variable;
 use serde_json::{Value as Json, json};
 
-use super::{Around, Writer, chain, inside};
+use super::{PathContext, Writer, chain, inside};
 use crate::escaped;
 
 /// How often a lost container is started again, as on Argo. After that its step fails.
-const REPEATS_MAX: u32 = 4;
+const RESTARTS_MAX: u32 = 4;
 
 impl Writer<'_> {
     /// The machine of a section: one state for each round of its steps.
-    pub fn section(&mut self, number: SectionNo, around: &Around) -> Json {
+    pub fn section(&mut self, number: SectionNo, context: &PathContext) -> Json {
         let mut rounds = Vec::new();
         for round in self.rounds(number) {
-            let branches = round.iter().map(|node| self.step(number, *node, around));
+            let branches = round.iter().map(|node| self.step(number, *node, context));
             let branches: Vec<Json> = branches.collect();
             let names: Vec<&str> =
                 round.iter().map(|node| self.graph.section(number).name(*node)).collect();
@@ -64,15 +64,15 @@ impl Writer<'_> {
     }
 
     /// The machine of one step, which always succeeds: what a failure means is decided elsewhere.
-    fn step(&mut self, number: SectionNo, node: NodeNo, around: &Around) -> Json {
+    fn step(&mut self, number: SectionNo, node: NodeNo, context: &PathContext) -> Json {
         let section = self.graph.section(number);
         let (step, kind) = (section.name(node).to_owned(), section.kind(node));
         let (name, ended) = (self.name(&step), self.name(&format!("{step} has ended")));
         let mut state = match kind {
-            NodeKind::Composite(composite) => inside(self.composite(composite, &step, around)),
+            NodeKind::Composite(composite) => inside(self.composite(composite, &step, context)),
             NodeKind::Task(task) => {
                 let task = self.graph.task(task).clone();
-                self.container(Some((path(&step, around), Some(&task))))
+                self.container(Some((path(&step, context), Some(&task))))
             }
             // An approval is exported only if it is switched off.
             NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
@@ -150,18 +150,19 @@ impl Writer<'_> {
             "End": true,
         });
         if is_repeated {
-            state["Retry"] = json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": REPEATS_MAX }]);
+            state["Retry"] =
+                json!([{ "ErrorEquals": ["States.ALL"], "MaxAttempts": RESTARTS_MAX }]);
         }
         state
     }
 }
 
 /// The path of a step, as an expression.
-pub fn path(step: &str, around: &Around) -> String {
+pub fn path(step: &str, context: &PathContext) -> String {
     let step = escaped(step);
-    match around {
-        Around::Run => quoted(&step),
-        Around::Frame => format!("States.Format({}, $.path)", quoted(&format!("{{}}.{step}"))),
+    match context {
+        PathContext::Run => quoted(&step),
+        PathContext::Frame => format!("States.Format({}, $.path)", quoted(&format!("{{}}.{step}"))),
     }
 }
 

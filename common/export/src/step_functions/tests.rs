@@ -20,8 +20,8 @@ fn read(options: &str) -> (Configuration, Diagnostics) {
 }
 
 fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<Unsupported>> {
-    let (configuration, faults) = read(options);
-    assert!(!faults.has_errors(), "{}", faults.render(false));
+    let (configuration, diagnostics) = read(options);
+    assert!(!diagnostics.has_errors(), "{}", diagnostics.render(false));
     let graph = compile("p.yaml", steps).graph.expect("the pipeline is right");
     let engine = configuration.elsewhere().expect("it is selected");
     let plan = Digest([7; 32]);
@@ -77,10 +77,10 @@ fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
 fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
     let unsupported = machine(text).expect_err("its value would be lost");
-    let told =
+    let describe =
         |one: &Unsupported| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
     let expected = Some((Subject::Parameter("größe".to_owned()), 2));
-    assert_eq!(unsupported.iter().map(told).collect::<Vec<_>>(), [expected]);
+    assert_eq!(unsupported.iter().map(describe).collect::<Vec<_>>(), [expected]);
 }
 
 #[test]

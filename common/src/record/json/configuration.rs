@@ -281,7 +281,7 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
         }
         json.end_array()?;
     }
-    surroundings(json, &task.surroundings)?;
+    environment(json, &task.environment)?;
     if !task.catalog.is_empty() {
         json.object_field("catalog")?;
         texts(json, "get", &task.catalog.get)?;
@@ -297,7 +297,7 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
     json.end_object()
 }
 
-fn surroundings<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Result<()> {
+fn environment<W: Write>(json: &mut JsonWriter<W>, own: &Environment) -> io::Result<()> {
     let Environment { env, working_dir, container, python, executor } = own;
     let executor = &executor.as_ref().map(Plugin::type_name);
     if !env.is_empty() {

@@ -77,10 +77,10 @@ pub(super) fn tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io:
     {
         json.field("left_behind", files.spelled())?;
     }
-    if let Some((_, told)) =
+    if let Some((_, cache_status)) =
         node.outputs.iter().find(|(name, _)| OutputKind::CacheStatus.matches(name))
     {
-        json.field("cache", told.spelled())?;
+        json.field("cache", cache_status.spelled())?;
     }
     if let Some(decision) = &node.approval {
         json.object_field("approval")?;
@@ -143,12 +143,12 @@ fn write_attempt<W: Write>(
     page: Page<'_>,
 ) -> io::Result<()> {
     // The time 0 means that the start was never reported.
-    let is_told = attempt.began != WallTime(0);
+    let has_start_time = attempt.began != WallTime(0);
     let has_ended = attempt.status != AttemptStatus::Running;
     json.begin_object()?;
     json.field("attempt_number", attempt.number)?;
-    time(json, "start_time", is_told.then_some(attempt.began))?;
-    let end = (is_told && has_ended).then(|| attempt.began.plus(attempt.took));
+    time(json, "start_time", has_start_time.then_some(attempt.began))?;
+    let end = (has_start_time && has_ended).then(|| attempt.began.plus(attempt.took));
     time(json, "end_time", end)?;
     json.text_field("duration", &words::format_span(attempt.took))?;
     json.text_field("status", words::attempt_status(attempt.status))?;
@@ -170,9 +170,10 @@ fn write_attempt<W: Write>(
         }
     }
     json.field("granted_index", attempt.granted)?;
-    match has_ended {
-        true => json.field("recorded_index", attempt.recorded)?,
-        false => json.field("recorded_index", "null")?,
+    if has_ended {
+        json.field("recorded_index", attempt.recorded)?;
+    } else {
+        json.field("recorded_index", "null")?;
     }
     json.end_object()
 }

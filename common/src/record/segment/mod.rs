@@ -89,8 +89,8 @@ impl SegmentWriter {
     pub fn push(&mut self, entry: &RunLogEntry) -> Option<(SegmentName, Vec<u8>)> {
         self.scratch.clear();
         encode_entry(entry, &mut self.scratch);
-        let room = SEGMENT_BYTES_MAX - envelope::HEAD_BYTES;
-        let is_full = self.entries > 0 && self.body.len() + self.scratch.len() > room;
+        let capacity = SEGMENT_BYTES_MAX - envelope::HEAD_BYTES;
+        let is_full = self.entries > 0 && self.body.len() + self.scratch.len() > capacity;
         let full = if is_full { self.finish() } else { None };
         self.body.extend_from_slice(&self.scratch);
         self.entries += 1;

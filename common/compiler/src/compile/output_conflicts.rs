@@ -6,7 +6,7 @@ use dagmar_common::ids::NodeNo;
 
 use super::links::Links;
 use super::node_at;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
 
@@ -21,26 +21,26 @@ pub(super) fn check(
 ) {
     let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
     // A step with a condition may be the other half of a choice.
-    for (place, step) in steps.iter().enumerate().filter(|(_, step)| step.condition.is_none()) {
+    for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.condition.is_none()) {
         let mut names = BTreeSet::new();
         returned(&step.kind, &mut names);
         names.into_iter().for_each(|name| {
-            writers.entry(name).or_default().insert(node_at(place));
+            writers.entry(name).or_default().insert(node_at(index));
         });
     }
     writers.retain(|_, nodes| nodes.len() > 1);
     if writers.is_empty() {
         return;
     }
-    let mut places = vec![0; links.nodes()];
-    order.iter().enumerate().for_each(|(place, node)| places[node.0 as usize] = place);
+    let mut positions = vec![0; links.nodes()];
+    order.iter().enumerate().for_each(|(index, node)| positions[node.0 as usize] = index);
     for (name, nodes) in writers {
         let mut nodes: Vec<NodeNo> = nodes.into_iter().collect();
-        nodes.sort_by_key(|node| places[node.0 as usize]);
-        let is_free = |pair: &&[NodeNo]| {
-            !exclude(pair[0], pair[1]) && !leads_to(links, &places, pair[0], pair[1])
+        nodes.sort_by_key(|node| positions[node.0 as usize]);
+        let allows_unknown = |pair: &&[NodeNo]| {
+            !exclude(pair[0], pair[1]) && !leads_to(links, &positions, pair[0], pair[1])
         };
-        let Some(pair) = nodes.windows(2).find(is_free) else { continue };
+        let Some(pair) = nodes.windows(2).find(allows_unknown) else { continue };
         let (one, other) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
         let name_of = |node: NodeNo| steps[node.0 as usize].name;
         warn(name, name_of(one), name_of(other), report);
@@ -75,20 +75,20 @@ fn warn(name: &str, one: Spanned<&str>, other: Spanned<&str>, report: &mut Repor
         "`{first}` and `{second}` both return `{}`, and neither comes after the other",
         shown(name)
     );
-    let finding = Finding::warning(Code::TwoWriters, other.span, message);
+    let diagnostic = PendingDiagnostic::warning(Code::TwoWriters, other.span, message);
     let help = "later steps see only one of the values; return two names to keep both";
-    report.add(finding.note(one.span, "the other one").help(help));
+    report.add(diagnostic.note(one.span, "the other one").help(help));
 }
 
-/// Whether edges lead from one step to another. `places` is the place of each in an order of all.
-fn leads_to(links: &Links, places: &[usize], from: NodeNo, to: NodeNo) -> bool {
+/// Whether edges lead from one step to another. `positions` is the place of each in an order of all.
+fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> bool {
     let (mut open, mut seen) = (vec![from], BTreeSet::new());
     while let Some(node) = open.pop() {
         for link in links.of(node) {
             if link.to == to {
                 return true;
             }
-            if places[link.to.0 as usize] < places[to.0 as usize] && seen.insert(link.to) {
+            if positions[link.to.0 as usize] < positions[to.0 as usize] && seen.insert(link.to) {
                 open.push(link.to);
             }
         }

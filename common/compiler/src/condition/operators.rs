@@ -41,7 +41,7 @@ const COPIED_BYTES_MAX: usize = 64 << 20;
 /// The memory of a value besides its content, roughly.
 const VALUE_BYTES: usize = 32;
 
-/// Adds the functions that [`mixed`] expressions call, for one evaluation.
+/// Adds the functions that [`rewrite`] expressions call, for one evaluation.
 pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), DeclarationError> {
     let taken = Arc::new(AtomicU64::new(0));
     let count = move |items: usize| {
@@ -104,7 +104,7 @@ fn length(value: &Value) -> usize {
 }
 
 /// The expression with these functions in place of operators.
-pub(super) fn mixed(expression: &IdedExpr) -> IdedExpr {
+pub(super) fn rewrite(expression: &IdedExpr) -> IdedExpr {
     let mut expression = expression.clone();
     replace(&mut expression);
     expression

@@ -8,7 +8,7 @@ use dagmar_common::time::Span;
 
 use super::fields::{Field, Fields};
 use super::python;
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::{Map, View};
 
 /// Defaults of the file for its tasks.
@@ -102,18 +102,18 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
         if !is_env_name(name.value) || name.value.contains('\0') {
             let message = format!("`env` cannot set `{}`", shown(name.value));
             let help = "names have no `=`; parameters and the variables of Dagmar are not set here";
-            report.add(Finding::error(Code::Variable, name.span, message).help(help));
+            report.add(PendingDiagnostic::error(Code::Variable, name.span, message).help(help));
             continue;
         }
         let text = match value.view() {
             View::Scalar(scalar) if scalar.text.contains('\0') => {
                 let message = format!("`{}` holds a NUL character", shown(name.value));
-                report.add(Finding::error(Code::Variable, scalar.span, message));
+                report.add(PendingDiagnostic::error(Code::Variable, scalar.span, message));
                 continue;
             }
             View::Scalar(scalar) => scalar.text.to_owned(),
             _ => {
-                Field { key: name, value }.refuse::<()>("text", report);
+                Field { key: name, value }.reject::<()>("text", report);
                 continue;
             }
         };
@@ -125,7 +125,7 @@ fn read_env(field: Field<'_>, env: &mut Vec<(String, String)>, report: &mut Repo
     let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len()).sum();
     if bytes > ENV_BYTES_MAX {
         let message = format!("`env` is {bytes} bytes long; limit {ENV_BYTES_MAX}");
-        report.add(Finding::error(Code::Variable, field.key.span, message));
+        report.add(PendingDiagnostic::error(Code::Variable, field.key.span, message));
     }
 }
 
@@ -133,7 +133,7 @@ pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<Str
     let path = field.text(report)?;
     if path.value.is_empty() || path.value.contains('\0') {
         let message = format!("`{}` is empty or holds a NUL character", field.key.value);
-        report.add(Finding::error(Code::Command, field.place(), message));
+        report.add(PendingDiagnostic::error(Code::Command, field.place(), message));
         return None;
     }
     Some(path.value.to_owned())
@@ -149,9 +149,10 @@ fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let image = field.text(report)?;
     if !is_image(image.value) {
         let message = format!("`{}` cannot be the name of an image", shown(image.value));
-        let finding = Finding::error(Code::Command, image.span, message);
-        report
-            .add(finding.help("such as `python:3.12-slim` or `registry.example.com/team/tool:4`"));
+        let diagnostic = PendingDiagnostic::error(Code::Command, image.span, message);
+        report.add(
+            diagnostic.help("such as `python:3.12-slim` or `registry.example.com/team/tool:4`"),
+        );
         return None;
     }
     Some(image.value.to_owned())
@@ -180,7 +181,10 @@ fn read_names(
         let name = Field { key: field.key, value }.text(report)?;
         if !is_name(name.value) {
             let message = format!("`{}` cannot be the name of a Python module", shown(name.value));
-            report.add(Finding::error(Code::Command, name.span, message).help("such as `magnus`"));
+            report.add(
+                PendingDiagnostic::error(Code::Command, name.span, message)
+                    .help("such as `magnus`"),
+            );
             return None;
         }
         names.push(name.value.to_owned());
@@ -195,7 +199,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         let words = words?;
         if words.first().is_none_or(String::is_empty) {
             let message = "`shell` must name a program";
-            report.add(Finding::error(Code::Command, field.place(), message));
+            report.add(PendingDiagnostic::error(Code::Command, field.place(), message));
             return None;
         }
         return Some(Shell::Program(words));
@@ -208,7 +212,7 @@ fn read_shell(field: Field<'_>, report: &mut Report<'_>) -> Option<Shell> {
         other => {
             let message = format!("unknown shell `{}`", shown(other));
             let help = "shells: sh, bash, sh-last-line; others as a list, such as `[zsh, -ec]`";
-            report.add(Finding::error(Code::Command, name.span, message).help(help));
+            report.add(PendingDiagnostic::error(Code::Command, name.span, message).help(help));
             None
         }
     }

@@ -11,17 +11,17 @@ pub const TEST_LEVEL_MUTEX: &str = "dagmar-test-level";
 
 /// The key of the pipeline file with the highest level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Newest {
+pub(super) struct RequiredLevel {
     level: u32,
     key: &'static str,
 }
 
-impl Newest {
+impl RequiredLevel {
     pub fn of_task(task: &Task) -> Self {
         if task.mutex.as_deref() == Some(TEST_LEVEL_MUTEX) {
-            return Newest { level: TEST_LEVEL, key: TEST_LEVEL_MUTEX };
+            return RequiredLevel { level: TEST_LEVEL, key: TEST_LEVEL_MUTEX };
         }
-        Newest::default()
+        RequiredLevel::default()
     }
 
     /// Refuses the key if a log of this level does not have it.

@@ -1,6 +1,6 @@
 //! Tests of errors: every kind of mistake, with its position and message.
 
-use super::{check, graph, said};
+use super::{check, graph, messages};
 
 #[test]
 fn nothing_to_read() {
@@ -39,7 +39,7 @@ fn nothing_to_read() {
 #[test]
 fn files_that_are_too_large_are_refused_before_parsing() {
     let text = format!("steps: {{a: {{command: \"{}\"}}}}", "x".repeat(64 << 20));
-    let found = said(&text);
+    let found = messages(&text);
     let expected = "0:0 E0107 the file is larger than 64 MiB (larger pipelines come through the \
                     API as a graph)";
     assert_eq!(found, [expected]);
@@ -359,7 +359,7 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
     assert_eq!(found.iter().count(), crate::DIAGNOSTICS_MAX);
     let closing = "3000 errors (50 shown), nothing submitted.";
     assert_eq!(found.closing().as_deref(), Some(closing));
-    assert_eq!(said("steps: {a: {type: stub}}\n"), [""; 0]);
+    assert_eq!(messages("steps: {a: {type: stub}}\n"), [""; 0]);
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use dagmar_common::graph::EdgeKind;
 
-use super::chains::{is_way, word};
+use super::chains::{is_chain_link, word};
 use super::links::{Link, Links};
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::StepSpec;
 
 pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
@@ -17,32 +17,32 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
         let (from_name, to_name) = (shown(from.name.value), shown(to.name.value));
         let way = word(link.kind);
         let (message, help) = match (from.closes(), to.closes()) {
-            (_, true) if is_way(link) => (
+            (_, true) if is_chain_link(link) => (
                 format!(
                     "`{to_name}` runs at the end by itself; `{way}` of `{from_name}` cannot \
                      lead to it"
                 ),
                 "leave it out: an `on_failure` to a clean-up would turn a broken run green",
             ),
-            (true, _) if is_way(link) && !to.kind.is_terminal() => (
+            (true, _) if is_chain_link(link) && !to.kind.is_terminal() => (
                 format!(
                     "`{from_name}` runs at the end; its `{way}` can only be `success` or `fail`"
                 ),
                 "let the other step need this one, and run at the end as well",
             ),
-            (true, false) if !is_way(link) => (
+            (true, false) if !is_chain_link(link) => (
                 format!("`{to_name}` waits for `{from_name}`, which runs at the end"),
                 "only a step that runs at the end itself can: `when: always()`",
             ),
             _ => continue,
         };
-        report.add(Finding::error(Code::Closing, link.span, message).help(help));
+        report.add(PendingDiagnostic::error(Code::Closing, link.span, message).help(help));
     }
-    report_green(steps, links, report);
+    report_masked_failure(steps, links, report);
 }
 
 /// Warns where `next` and `on_failure` lead to one step: the failure then counts as handled.
-fn report_green(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
+fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
     let follows = |one: &&Link| one.kind == EdgeKind::OnFailure;
     for handler in links.all().iter().filter(follows) {
         let Some(to) = steps.get(handler.to.0 as usize) else { continue };
@@ -54,8 +54,8 @@ fn report_green(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) 
         let from = shown(from.name.value);
         let message =
             format!("a failure of `{from}` counts as handled by `{to}`, which always runs");
-        let finding = Finding::warning(Code::TurnsGreen, handler.span, message);
-        report.add(finding.help(format!(
+        let diagnostic = PendingDiagnostic::warning(Code::TurnsGreen, handler.span, message);
+        report.add(diagnostic.help(format!(
             "if `{to}` only cleans up or tells, write `when: always()` in it instead of both ways"
         )));
     }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use unicode_normalization::UnicodeNormalization;
 
-use crate::diagnostic::{Code, Finding, Report, shown};
+use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 
 /// Refuses the later of two names that look the same, since nobody could tell which is meant.
@@ -23,17 +23,20 @@ pub(crate) fn check<'t>(
             "`{}` stands twice, in two Unicode forms: {one} and {other}",
             shown(name.value)
         );
-        let finding = Finding::error(Code::DuplicateKey, name.span, message);
+        let diagnostic = PendingDiagnostic::error(Code::DuplicateKey, name.span, message);
         let help = "write it the same way everywhere, or give one of them another name";
-        report.add(finding.note(first.span, "first here").help(help));
+        report.add(diagnostic.note(first.span, "first here").help(help));
     }
 }
 
 /// Writes characters outside of ASCII as code points.
 fn bytes(name: &str) -> String {
-    let escaped = name.chars().flat_map(|symbol| match symbol.is_ascii() {
-        true => symbol.to_string().chars().collect::<Vec<_>>(),
-        false => symbol.escape_unicode().collect(),
+    let escaped = name.chars().flat_map(|symbol| {
+        if symbol.is_ascii() {
+            symbol.to_string().chars().collect::<Vec<_>>()
+        } else {
+            symbol.escape_unicode().collect()
+        }
     });
     shown(&escaped.collect::<String>())
 }

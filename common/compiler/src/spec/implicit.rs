@@ -10,34 +10,38 @@ use std::path::{Path, PathBuf};
 use dagmar_common::data::Pattern;
 use dagmar_common::graph::{Function, PythonFunction, SecretSource, TaskCommand, is_env_name};
 
-use super::surroundings::Defaults;
+use super::defaults::Defaults;
 use crate::diagnostic::Report;
 use crate::file::read_file;
 
 /// The name under which such code imports the API.
 const MAGNUS: &str = "magnus";
 /// The folders of a program, where its steps find modules, too.
-const BESIDE: &str = "DAGMAR_PYTHONPATH";
+const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 /// Modules beyond this number are not read.
 const MODULES_MAX: usize = 1_000;
 /// Variables of every login, which no code means by a secret.
-const USUAL: [&str; 9] =
+const LOGIN_VARIABLES: [&str; 9] =
     ["HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER"];
 
 /// Names of secrets, and patterns of files.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Asked {
+pub(crate) struct ImplicitRequests {
     pub secrets: BTreeSet<String>,
     pub files: BTreeSet<String>,
 }
 
 /// Reads the code of a function or a notebook, and the modules of the project that it imports.
-pub(super) fn read(function: &Function, defaults: &Defaults<'_>, report: &mut Report<'_>) -> Asked {
+pub(super) fn read(
+    function: &Function,
+    defaults: &Defaults<'_>,
+    report: &mut Report<'_>,
+) -> ImplicitRequests {
     let (surroundings, source) = (&defaults.surroundings, &defaults.secrets);
     let is_magnus = |names: &[String]| names.iter().any(|name| name == MAGNUS);
-    let Function::Process(command) = function else { return Asked::default() };
+    let Function::Process(command) = function else { return ImplicitRequests::default() };
     let own = Path::new(surroundings.working_dir.as_deref().unwrap_or_default());
-    let beside = surroundings.env.iter().filter(|(name, _)| name == BESIDE);
+    let beside = surroundings.env.iter().filter(|(name, _)| name == PYTHON_PATH);
     let beside = beside.flat_map(|(_, paths)| paths.split(':')).map(|path| own.join(path));
     let folders: Vec<PathBuf> = std::iter::once(own.to_owned()).chain(beside).collect();
     let first = match command {
@@ -51,11 +55,11 @@ pub(super) fn read(function: &Function, defaults: &Defaults<'_>, report: &mut Re
         }
         _ => None,
     };
-    let Some(first) = first else { return Asked::default() };
+    let Some(first) = first else { return ImplicitRequests::default() };
     if let Some(known) = report.asked.get(&first) {
         return known.clone();
     }
-    let mut asked = Asked::default();
+    let mut asked = ImplicitRequests::default();
     let (mut seen, mut left) = (BTreeSet::from([first.clone()]), VecDeque::from([first.clone()]));
     while let Some(path) = left.pop_front() {
         let Ok(mut text) = read_file(&path) else { continue };
@@ -81,7 +85,7 @@ pub(super) fn read(function: &Function, defaults: &Defaults<'_>, report: &mut Re
     asked
 }
 
-impl Asked {
+impl ImplicitRequests {
     fn add(&mut self, text: &str, source: &SecretSource) {
         for name in calls(text, "get_secret", "secret_name") {
             match name {
@@ -94,7 +98,7 @@ impl Asked {
                 None => {
                     let texts = text.split(['"', '\'']);
                     let names = texts.filter(|it| PythonFunction::is_name(it) && is_env_name(it));
-                    let names = names.filter(|name| !USUAL.contains(name));
+                    let names = names.filter(|name| !LOGIN_VARIABLES.contains(name));
                     self.secrets.extend(names.map(str::to_owned));
                 }
             }
@@ -188,7 +192,7 @@ mod tests {
 
     #[track_caller]
     fn check(text: &str, secrets: &[&str], files: &[&str]) {
-        let mut asked = Asked::default();
+        let mut asked = ImplicitRequests::default();
         asked.add(text, &SecretSource::default());
         let texts = |found: &BTreeSet<String>| found.iter().cloned().collect::<Vec<_>>();
         assert_eq!((texts(&asked.secrets), texts(&asked.files)), (owned(secrets), owned(files)));
