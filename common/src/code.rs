@@ -1,19 +1,19 @@
-//! Code identities that a worker finds out while a step runs, such as the digest of an image.
+//! Code identities that a worker determines while a step runs, such as the digest of an image.
 
 use crate::lease::{OutputValue, OutputWay};
 use crate::output::OutputKind;
 use crate::value::Value;
 
-/// The kind of an identity that is the digest of a container image, in the words of the ancestors.
+/// The identity kind for the digest of a container image, as Magnus and runnable name it.
 pub const IMAGE: &str = "docker";
 
-/// The kind of an identity that is the hash of all packages of a Python environment.
+/// The identity kind for the hash of all packages of a Python environment.
 pub const PACKAGES: &str = "python-packages";
 
-/// The kind with which a container says that it was killed for lack of memory. No run log has it.
+/// The kind with which a container reports an OOM kill. It never appears in a run log.
 pub const OUT_OF_MEMORY: &str = "out-of-memory";
 
-/// The environment variable with which a task asks for the image in which it ran before.
+/// The environment variable that pins a task to the image in which it ran before.
 pub const EARLIER_IMAGE: &str = "_DAGMAR_EARLIER_IMAGE";
 
 /// An identity as an output: its kind, and the text that identifies the code.

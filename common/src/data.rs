@@ -1,7 +1,7 @@
-//! Files that steps hand on: their names among the parameters, and the patterns that choose them.
+//! Artifacts: the files that steps pass to each other, and the patterns that select them.
 //!
-//! A file goes from step to step as parameters do, so the same rules say who sees it. What goes is
-//! its hash, as an output of the kind [`OutputKind::File`].
+//! Artifacts flow between steps like parameters, with the same visibility rules. Only the hash is
+//! passed, as an output of the kind [`OutputKind::File`].
 
 use std::path::{Component, Path};
 use std::sync::Arc;
@@ -18,27 +18,27 @@ use crate::value::Value;
 const PROGRAM: &str = "program";
 const NOT_COPIED: &str = "not-copied";
 
-/// The cache status of a step whose result is that of a step in another run.
+/// The cache status of a step that reuses the result of a step in another run.
 pub fn taken_from(run: &RunId, step: &str) -> (Arc<str>, Value) {
     let status = serde_json::json!({ "from": format!("{run}/{step}") });
     (OutputKind::CacheStatus.key(""), Value::from_json(&status))
 }
 
-/// The folder of objects, which Python functions hand on as files: a folder for each parameter, in
-/// which each item of a map has a file.
+/// The directory of serialized Python objects: one subdirectory per parameter, with one file per
+/// map item.
 const OBJECTS: &str = ".dagmar/objects/";
 
-/// The folder of the files for which the code of a step asks while it runs. No object lies there,
-/// since names of parameters have no spaces.
+/// The directory of the files that a step's code requests at run time. It cannot collide with an
+/// object, since parameter names have no spaces.
 pub const ASKED: &str = ".dagmar/objects/of the run";
 
-/// The folder of links to the files that the code of a step has put, for it may remove them.
+/// The directory of links to the files that a step's code has put, since the code may delete the
+/// originals.
 pub const LINKS: &str = ".dagmar/objects/of the step";
 
-/// The characters that make a pattern out of a name.
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 
-/// A file that a step handed on.
+/// An artifact that a step produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DataFile {
     /// Relative to the directory of its step.
@@ -50,13 +50,13 @@ pub struct DataFile {
     pub is_stored: bool,
 }
 
-/// The output with which a step asks for a file to be handed on.
+/// The output with which a step requests that a file be stored.
 pub fn to_put(path: &str) -> OutputValue {
     let name = OutputKind::FileRequest.key(path);
     OutputValue { name, value: Value::from_spelled("null"), way: OutputWay::File }
 }
 
-/// The folder of an object that a function returns as the parameter `name`.
+/// The directory of an object that a function returns as the parameter `name`.
 pub fn object(name: &str) -> String {
     format!("{OBJECTS}{name}")
 }
@@ -66,24 +66,24 @@ pub fn all_objects() -> String {
     format!("{OBJECTS}**")
 }
 
-/// True for the pattern of all objects. Graphs of earlier releases have one without folders, and
-/// `apply` must leave it as it is.
+/// True for the pattern of all objects. Graphs of earlier releases have one without directories,
+/// and `apply` must leave it as it is.
 pub fn is_all_objects(pattern: &str) -> bool {
     matches!(pattern.strip_prefix(OBJECTS), Some("*" | "**"))
 }
 
-/// True for a pattern that can only mean one file.
+/// True for a pattern without wildcards.
 pub fn is_name(pattern: &str) -> bool {
     !pattern.contains(WILDCARDS)
 }
 
-/// The part of a pattern before its first wildcard, with which every match begins.
+/// The literal prefix of a pattern, up to its first wildcard.
 pub fn fixed_part(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
     pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
 }
 
-/// True for the file or the pattern of an object, which no one has to name.
+/// True for the file or pattern of an object, which users never have to list.
 pub fn is_object(path: &str) -> bool {
     path.starts_with(OBJECTS)
 }
@@ -101,14 +101,14 @@ impl DataFile {
         OutputValue { name, value: Value::text(&text), way: OutputWay::Variable }
     }
 
-    /// A list of files as the text of a blob.
+    /// Serializes a list of files as the content of a blob.
     pub fn list(files: &[DataFile]) -> String {
         let files = files.iter().map(DataFile::to_output);
         let names = files.map(|it| serde_json::json!([&*it.name, it.value.bare()]));
         serde_json::Value::Array(names.collect()).to_string()
     }
 
-    /// Reads such a list.
+    /// Parses the result of [`DataFile::list`].
     pub fn listed(text: &[u8]) -> Result<Vec<DataFile>, Error> {
         let names: Vec<(String, String)> = serde_json::from_slice(text)
             .map_err(|error| Error::new(Code::Damaged, error.to_string()))?;
@@ -116,7 +116,7 @@ impl DataFile {
         Ok(files.flatten().collect())
     }
 
-    /// Reads one entry of a view; None if that is a parameter, or a path that leads elsewhere.
+    /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
     pub fn read(name: &str, value: &Value) -> Option<DataFile> {
         let path = OutputKind::File.name_in(name).filter(|path| can_be_path(path))?;
         let text = value.as_text()?;
@@ -135,7 +135,7 @@ impl DataFile {
     }
 }
 
-/// True if a file of this name can be handed on: a plain relative path without control characters.
+/// True for a valid artifact path: a plain relative path without control characters.
 pub fn can_be_path(path: &str) -> bool {
     let is_plain = |component| matches!(component, Component::Normal(_));
     !path.is_empty()
@@ -144,8 +144,8 @@ pub fn can_be_path(path: &str) -> bool {
         && Path::new(path).components().all(is_plain)
 }
 
-/// One entry of `get` or `put`: the name of a file or folder, or a pattern of names. `*` stays in
-/// one folder, `**` does not.
+/// One entry of `get` or `put`: the name of a file or directory, or a pattern of names. `*` stays
+/// in one directory, `**` does not.
 #[derive(Clone, Debug)]
 pub struct Pattern {
     text: String,
@@ -155,13 +155,13 @@ pub struct Pattern {
 #[derive(Clone, Debug)]
 enum Matcher {
     Name,
-    /// `FOLDER/**`. Every function gets objects by such a pattern, and a glob takes long to build.
+    /// `FOLDER/**`. Every function gets objects by such a pattern, and globs are slow to build.
     Folder,
     Glob(GlobSet),
 }
 
 impl Pattern {
-    /// Says why a text is no pattern. This is cheaper than [`Pattern::new`].
+    /// Validates a pattern. This is cheaper than [`Pattern::new`].
     pub fn check(text: &str) -> Result<(), String> {
         let text = normal(text)?;
         if text.contains(WILDCARDS) { glob(&text).map(|_| ()) } else { Ok(()) }
@@ -185,13 +185,13 @@ impl Pattern {
             Matcher::Glob(glob) => glob.is_match(path),
             Matcher::Folder => path.starts_with(self.text.trim_end_matches('*')),
             Matcher::Name => path.strip_prefix(&*self.text).is_some_and(|rest| {
-                // A folder stands for all files in it.
+                // A directory matches all files in it.
                 rest.is_empty() || rest.starts_with('/')
             }),
         }
     }
 
-    /// The part before the first wildcard, in whole names: all matches are it, or lie below it.
+    /// The whole path components before the first wildcard. Every match is at or below this path.
     pub fn base(&self) -> &str {
         let Some(wildcard) = self.text.find(WILDCARDS) else { return &self.text };
         self.text[..wildcard].rsplit_once('/').map_or("", |(base, _)| base)

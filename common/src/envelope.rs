@@ -1,4 +1,4 @@
-//! The envelope around everything of ours that is stored: magic, kind, version, length, checksum.
+//! The envelope around all stored data: magic, kind, version, length, checksum.
 
 use thiserror::Error;
 
@@ -33,7 +33,7 @@ pub enum Kind {
     Manifest = 8,
     /// A worker's record of a start or an exit.
     WorkerRecord = 9,
-    /// One piece of a raft entry as the log keeps it.
+    /// One piece of a Raft entry as stored in the log.
     LogEntry = 10,
     /// The canonical bytes of a graph in a run's archive.
     Graph = 11,
@@ -43,9 +43,9 @@ pub enum Kind {
     WorkerIdentity = 13,
     /// The manifest of the files of a project, which workers unpack.
     CodeSnapshot = 14,
-    /// Trials that a worker daemon was asked to start, for the daemon after it.
+    /// Trials that a worker daemon was asked to start, persisted for its successor.
     KeptStart = 15,
-    /// The files that the commands of a run name, as they were when it ran.
+    /// The files that the commands of a run refer to, as they were when it ran.
     Sources = 16,
 }
 
@@ -115,7 +115,7 @@ pub fn open(kind: Kind, known: u16, bytes: &[u8]) -> Result<(u16, &[u8]), Envelo
     if rest.is_empty() { Ok((version, body)) } else { Err(EnvelopeError::Foreign) }
 }
 
-/// Opens the first of several envelopes, and returns its version, its body and the bytes behind it.
+/// Opens the first of several envelopes, and returns its version, its body and the remaining bytes.
 pub fn open_first(
     kind: Kind,
     known: u16,
@@ -155,8 +155,8 @@ pub fn open_first(
     Ok((version, body, &bytes[need..]))
 }
 
-/// Looks for a length at which the checksum of a seemingly truncated envelope holds. If there is
-/// one, the length field is damaged and the body is complete; returns the checksum as found.
+/// Looks for a length at which the checksum of a seemingly truncated envelope matches. If there is
+/// one, the length field is corrupt and the body is complete; returns the checksum as found.
 fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
     let (head, rest) = (&bytes[..8], &bytes[HEAD_BYTES..]);
     let (mut body_sum, mut summed) = (0, 0);
@@ -172,7 +172,7 @@ fn checksum_at_other_length(bytes: &[u8], expected: u32) -> Option<u32> {
     None
 }
 
-/// True at the end of the bytes and where another envelope begins, even a truncated one.
+/// True at the end of the input and at the start of another envelope, even a truncated one.
 fn is_at_boundary(rest: &[u8]) -> bool {
     MAGIC.starts_with(&rest[..rest.len().min(MAGIC.len())])
 }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_behind_a_single_envelope_are_refused() {
+    fn trailing_bytes_after_an_envelope_are_rejected() {
         let sealed = seal(Kind::Manifest, 1, b"one");
         for rest in [&b"x"[..], &MAGIC, &sealed] {
             let found = open(Kind::Manifest, 1, &[&sealed, rest].concat()).err();

@@ -1,4 +1,4 @@
-//! A problem, as people and programs see it: a stable code, a sentence, a place, and help.
+//! The error type for users and API clients: a stable code, a message, a location, and help.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -7,17 +7,17 @@ use std::io::ErrorKind;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub code: Code,
-    /// One sentence that names the object of the problem.
+    /// One sentence that names what failed.
     pub message: String,
-    /// `file:line:column`, a run or a step; empty if the sentence names it.
+    /// `file:line:column`, a run or a step; empty if the message names it.
     pub place: String,
     /// Causes, one line each.
     pub details: Vec<String>,
-    /// Commands or changes that help, one line each.
+    /// Suggested commands or changes, one line each.
     pub help: Vec<String>,
 }
 
-/// The kind of a problem. Numbers are stable, because scripts compare them.
+/// The kind of an error. Numbers are stable, because scripts compare them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u16)]
 pub enum Code {
@@ -29,7 +29,7 @@ pub enum Code {
     BadPipeline = 100,
     /// The submitted graph is not valid.
     BadGraph = 140,
-    /// The files of the project cannot go to a cluster.
+    /// The files of the project cannot be uploaded to a cluster.
     BadProject = 155,
     /// The run id is not allowed, or is taken.
     BadRunId = 300,
@@ -38,7 +38,7 @@ pub enum Code {
     RunEnded = 302,
     /// The process that owned the run is gone.
     Interrupted = 303,
-    /// The run is still going on, and the request needs a stopped one.
+    /// The run is still in progress, and the request needs a stopped one.
     StillRunning = 304,
     /// A request id was used again with different content.
     RequestReused = 305,
@@ -46,8 +46,7 @@ pub enum Code {
     Busy = 306,
     /// No step of the run would run again.
     NothingToRetry = 307,
-    /// The pipeline file differs from the one that was submitted.
-    /// Files that steps have handed on are not in the catalog.
+    /// Artifacts of earlier steps are missing from the catalog.
     FilesMissing = 309,
     /// The object belongs to another user, or the request is not allowed.
     Forbidden = 401,
@@ -57,13 +56,13 @@ pub enum Code {
     NotFound = 702,
     /// Stored bytes differ from those that were written.
     Damaged = 901,
-    /// The operating system refused to read or write.
+    /// An I/O operation failed.
     Storage = 902,
     /// The data or the request comes from a newer version of the program.
     Newer = 903,
     /// The data or the request comes from an older build that is no longer supported.
     Older = 904,
-    /// A bug of this program.
+    /// A bug in Dagmar.
     Internal = 999,
 }
 
@@ -102,7 +101,7 @@ impl Code {
         Code::ALL.into_iter().find(|code| code.number() == number)
     }
 
-    /// The code as one word for programs.
+    /// The machine-readable name of the code.
     pub fn reason(self) -> &'static str {
         match self {
             Code::NoPipelineFile => "NO_PIPELINE_FILE",
@@ -149,7 +148,7 @@ impl Error {
         }
     }
 
-    /// The problem of a system call that failed on `path` during `what`.
+    /// The error for a system call that failed on `path` during `what`.
     pub fn storage(what: &str, path: &std::path::Path, cause: &std::io::Error) -> Self {
         let description = describe_io_error(cause);
         let error =
@@ -160,7 +159,7 @@ impl Error {
         }
     }
 
-    /// The refusal to follow a symbolic link inside a state directory.
+    /// The error for a symbolic link inside a state directory, which is never followed.
     pub fn link_in_state(link: &std::path::Path) -> Self {
         let link = visible(&link.to_string_lossy());
         Error::new(Code::Forbidden, format!("{link} is a symbolic link"))
@@ -170,7 +169,7 @@ impl Error {
             .with_help(format!("rm {}    removes only the link", shell_word(&link)))
     }
 
-    /// The whole problem as plain text: sentence, place, reasons, and what to type next.
+    /// Renders the error as plain text: message, location, details and help.
     pub fn report(&self) -> String {
         let mut text = format!("error[{}]: {}", self.code, self.message);
         if !self.place.is_empty() {
@@ -181,7 +180,6 @@ impl Error {
         text
     }
 
-    /// The whole problem for programs.
     pub fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "code": self.code.to_string(),
@@ -212,14 +210,14 @@ impl Error {
     }
 }
 
-/// The words of the operating system, without ` (os error 2)`, which helps nobody.
+/// The operating system's message without the suffix ` (os error 2)`.
 pub fn describe_io_error(error: &std::io::Error) -> String {
     let mut text = error.to_string();
     text.truncate(text.find(" (os error").unwrap_or(text.len()));
     text
 }
 
-/// The remedy for an error of the operating system, if there is a plain one.
+/// Help for an I/O error, if there is an obvious remedy.
 fn io_error_help(kind: ErrorKind) -> Option<&'static str> {
     Some(match kind {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
@@ -239,7 +237,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// Quotes text from outside for a message: shortened, with control characters made visible.
+/// Prepares untrusted text for a message: truncated, with control characters escaped.
 pub fn shown(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     match text.char_indices().nth(CHARS_MAX) {
@@ -248,7 +246,7 @@ pub fn shown(text: &str) -> String {
     }
 }
 
-/// The text with control characters made visible, as in names of files.
+/// Escapes control and invisible characters, for example in file names.
 pub fn visible(text: &str) -> String {
     let mut out = String::new();
     for symbol in text.chars() {
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_characters_are_written_out() {
+    fn invisible_characters_are_escaped() {
         assert_eq!(shown("a\u{202e}b\0\n"), "a\\u{202e}b\\u{0}\\n");
         assert_eq!(shown(&"x".repeat(99)), format!("{}…", "x".repeat(60)));
     }

@@ -64,11 +64,12 @@ number! {
     Session(u64)
 }
 number! {
-    /// The number of a stream at one of its ends, which tells the current stream from older ones.
+    /// The number of a stream at one of its ends, which distinguishes the current stream from older
+    /// ones.
     StreamNo(u64)
 }
 number! {
-    /// A raft term.
+    /// A Raft term.
     Term(u64)
 }
 number! {
@@ -110,13 +111,13 @@ pub struct RequestId(pub u128);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Incarnation {
     pub number: u64,
-    /// Tells two copies of a worker apart. The upper half names the row of lifetimes whose records
-    /// of begun trials are whole, or is 0.
+    /// Distinguishes two copies of a worker. The upper half identifies a series of incarnations
+    /// with complete records of started trials, or is 0.
     pub nonce: u64,
 }
 
 impl Incarnation {
-    /// Whether this worker knows every trial that it began in an earlier lifetime.
+    /// Whether this worker knows every trial that it started in an earlier incarnation.
     pub fn remembers(self, before: Incarnation) -> bool {
         let row = |incarnation: Incarnation| incarnation.nonce >> 32;
         before.number < self.number && row(self) != 0 && row(self) == row(before)
@@ -172,7 +173,7 @@ impl Digest {
         Digest(sha2::Sha256::digest(bytes).into())
     }
 
-    /// Reads a digest in the spelling of its `Display`.
+    /// Parses the `Display` form.
     pub fn from_hex(text: &str) -> Option<Self> {
         let digit = |at: usize| char::from(text.as_bytes()[at]).to_digit(16);
         let mut digest = Digest::default();

@@ -1,7 +1,7 @@
-//! Large values: their text lies in the catalog, and a small object stands in its place.
+//! Large values: the text is stored in the catalog and replaced by a small reference object.
 //!
-//! Only the worker that runs a task, and the leader where it must look at a value, read the text.
-//! So neither the log nor the state machine grows with what steps hand on.
+//! Only the worker that runs a task, and the leader when it must inspect a value, read the text. So
+//! neither the log nor the state machine grows with the size of step outputs.
 
 use std::sync::Arc;
 
@@ -12,23 +12,23 @@ use crate::output::OutputKind;
 use crate::value::Value;
 use crate::view::Scope;
 
-/// The beginning of the object. In a string its quotes would have backslashes, so this text never
-/// stands anywhere else in a value.
+/// The prefix of a reference. Inside a string its quotes would be escaped, so it cannot occur
+/// there.
 const MARK: &str = "{\"dagmar_value\": \"";
 const HASH_LENGTH: usize = 64;
 
-/// The object that stands for the text of a value in the catalog.
+/// The reference to a value's text in the catalog.
 pub fn reference(text: Digest, bytes: usize) -> Value {
     Value::from_spelled(format!("{MARK}{text}\", \"bytes\": {bytes}}}"))
 }
 
-/// The text that a whole value stands for; None for any other value.
+/// The digest if the whole value is a reference.
 pub fn text_of(value: &Value) -> Option<Digest> {
     let (start, end, text) = next(value.spelled())?;
     (start == 0 && end == value.spelled().len()).then_some(text)
 }
 
-/// The texts that stand in a value, such as a list of what the items of a map have returned.
+/// The digests of all references in a value, such as the list of a map's results.
 pub fn texts_in(value: &Value) -> Vec<Digest> {
     let (mut rest, mut found) = (value.spelled(), Vec::new());
     while let Some((_, end, text)) = next(rest) {
@@ -59,7 +59,7 @@ pub fn texts_for(scope: &Scope) -> Vec<Digest> {
     found
 }
 
-/// The value with all of its texts. One without references is returned as it is.
+/// Resolves all references in a value. A value without references is returned unchanged.
 pub fn whole<E>(
     value: &Value,
     read: &mut dyn FnMut(Digest) -> Result<String, E>,
@@ -77,7 +77,7 @@ pub fn whole<E>(
     Ok(Value::from_spelled(out))
 }
 
-/// The scope with the whole value of each parameter that `is_wanted`.
+/// Resolves the references in each parameter that `is_wanted` selects.
 pub fn whole_scope<E>(
     scope: &Scope,
     is_wanted: impl Fn(&str) -> bool,
@@ -93,7 +93,7 @@ pub fn whole_scope<E>(
     Ok(whole_scope)
 }
 
-/// Start, end and text of the next reference.
+/// Start, end and digest of the next reference.
 fn next(spelled: &str) -> Option<(usize, usize, Digest)> {
     let mut from = 0;
     loop {
@@ -104,7 +104,7 @@ fn next(spelled: &str) -> Option<(usize, usize, Digest)> {
         if let (Some(text), Some(end)) = (text, end) {
             return Some((start, end, text));
         }
-        // An object of the user that only looks alike.
+        // A user's object that only resembles a reference.
         from = hash;
     }
 }
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_come_back_wherever_they_stand() {
+    fn references_are_resolved_at_any_position() {
         let texts = ["[1, 2]", "\"a } b\""];
         let stored: Vec<(Digest, &str)> =
             texts.iter().map(|text| (Digest::of(text.as_bytes()), *text)).collect();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_users_that_look_alike_stay() {
+    fn user_values_that_resemble_references_are_unchanged() {
         for text in [r#"{"dagmar_value": "x"}"#, r#""{\"dagmar_value\": \"""#, "{}"] {
             let value = Value::parse(text).expect("it is JSON");
             assert!(texts_in(&value).is_empty());

@@ -1,74 +1,73 @@
-//! Every bound of the system, by name, with what happens when it is reached.
+//! All limits of the system, each with what happens when it is reached.
 
 use crate::time::Span;
 
-/// Larger pipeline files are refused before they are parsed.
+/// Larger pipeline files are rejected before they are parsed.
 pub const PIPELINE_FILE_BYTES_MAX: usize = 64 << 20;
-/// Pipelines with more YAML nodes are refused; larger graphs can be submitted through the API.
+/// Pipelines with more YAML nodes are rejected; larger graphs can be submitted through the API.
 pub const PIPELINE_YAML_NODES_MAX: usize = 4_000_000;
-/// Pipelines with more steps are refused, each counted as often as its section is used.
+/// Pipelines with more steps are rejected, each counted as often as its section is used.
 pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
-/// Deeper nesting of YAML is refused.
+/// Deeper nesting of YAML is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
-/// Different sections that one step runs, of those that steps write. A further one fails the step.
+/// Distinct generated sections that one step may run. One more fails the step.
 pub const WRITTEN_SECTIONS_MAX: usize = 1_000;
-/// A section that a step wrote fails the step that runs it if its graph is larger.
+/// A larger generated section fails the step that runs it.
 pub const WRITTEN_SECTION_BYTES_MAX: usize = 64 << 10;
-/// Graphs with more nodes in one section are refused by the compiler and by verify.
+/// Graphs with more nodes in one section are rejected by the compiler and by verify.
 pub const SECTION_NODES_MAX: usize = 4_000_000;
 /// A closing step of a stopped run ends after this time, unless it has a time limit of its own.
 pub const CLOSING_TIME: Span = Span::from_secs(300);
 /// Failures that a handler or a closing step finds in `$DAGMAR_FAILURES`.
 pub const FAILURES_TOLD_MAX: usize = 100;
-/// Longer expressions of `when` are refused by the compiler.
+/// Longer expressions of `when` are rejected by the compiler.
 pub const CONDITION_BYTES_MAX: usize = 4 << 10;
-/// Loops that may run more often are refused.
+/// Loops that may run more often are rejected.
 pub const LOOP_ITERATIONS_MAX: u32 = 100_000;
-/// Graphs with more edges in one section are refused by the compiler and by verify.
+/// Graphs with more edges in one section are rejected by the compiler and by verify.
 pub const SECTION_EDGES_MAX: usize = 16_000_000;
-/// More attempts at one task are refused by the compiler.
+/// More attempts at one task are rejected by the compiler.
 pub const ATTEMPTS_MAX: u32 = 100;
-/// Where the waits between attempts stop doubling, unless the pipeline says otherwise.
+/// The default cap of the exponential backoff between attempts.
 pub const BACKOFF_MOST_DEFAULT: Span = Span::from_secs(300);
-/// Longer waits and time limits are refused by the compiler.
+/// Longer waits and time limits are rejected by the compiler.
 pub const TIME_LIMIT_MAX: Span = Span::from_secs(366 * 24 * 3_600);
-/// Tasks that ask for more cpus are refused by the compiler.
+/// Tasks that ask for more CPUs are rejected by the compiler.
 pub const TASK_CPUS_MAX: u32 = 10_000;
 
-/// The highest priority of a task, and with a minus the lowest.
+/// Task priorities range from the negative of this value to this value.
 pub const PRIORITY_MAX: i32 = 1_000_000;
 
-/// Most resources and labels that one task can ask for, and that one worker can have. More are
-/// refused.
+/// The maximum number of resources and labels of one task or one worker.
 pub const PLACEMENT_ENTRIES_MAX: usize = 64;
-/// One word of a command: Linux takes no longer argument of a program.
+/// One argument of a command; this is Linux's limit.
 pub const COMMAND_WORD_BYTES_MAX: usize = (128 << 10) - 1;
-/// One script; the rest of a word is reserved for the lines that the worker adds in front.
+/// One script; the rest of the argument is reserved for the worker's preamble.
 pub const SCRIPT_BYTES_MAX: usize = 127 << 10;
-/// All words of a command together; more is refused by the compiler.
+/// All words of a command together; more is rejected by the compiler.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// All variables in the `env` of a step; more is refused by the compiler.
+/// All variables in the `env` of a step; more is rejected by the compiler.
 pub const ENV_BYTES_MAX: usize = 256 << 10;
-/// The name of a container image with its digest; a longer one is refused by the compiler.
+/// The name of a container image with its digest; a longer one is rejected by the compiler.
 pub const IMAGE_BYTES_MAX: usize = 512;
-/// Longer names of steps are refused by the compiler.
+/// Longer names of steps are rejected by the compiler.
 pub const STEP_NAME_BYTES_MAX: usize = 255;
-/// Longer names of parameters are refused, whatever their source.
+/// Longer names of parameters are rejected, whatever their source.
 pub const PARAMETER_NAME_BYTES_MAX: usize = 255;
-/// Longer names of mutexes are refused by the compiler.
+/// Longer names of mutexes are rejected by the compiler.
 pub const MUTEX_NAME_BYTES_MAX: usize = 128;
-/// Longer run ids are refused at submission.
+/// Longer run ids are rejected at submission.
 pub const RUN_ID_BYTES_MAX: usize = 128;
 
-/// Files of a project that travels to a cluster; a larger project is refused before it is sent.
+/// Files in a project that is uploaded to a cluster; a larger one is rejected before the upload.
 pub const PROJECT_FILES_MAX: usize = 20_000;
-/// Bytes of all these files, of which every step gets a copy.
+/// The total size of these files, of which every step gets a copy.
 pub const PROJECT_BYTES_MAX: u64 = 250_000_000;
 
-/// Copies of files on a worker, and on a coordinator beside a shared store. Beyond it, those that
-/// were used longest ago are removed, and fetched again when a step needs them.
+/// The blob cache of a worker, or of a coordinator with a shared store. Beyond it, the least
+/// recently used blobs are evicted, and fetched again on demand.
 pub const BLOB_CACHE_BYTES_MAX: u64 = 20_000_000_000;
-/// Longer patterns in the `catalog` of a step are refused by the compiler.
+/// Longer patterns in the `catalog` of a step are rejected by the compiler.
 pub const DATA_PATTERN_BYTES_MAX: usize = 4 << 10;
 
 /// Suffixes tried for a generated run id that is taken; after them the run's number is appended.
@@ -88,7 +87,7 @@ pub const RUN_CONTEXT_BYTES_MAX: usize = 1 << 20;
 pub const RUN_CONTEXT_NAME_BYTES_MAX: usize = 4 << 10;
 /// One chunk of staged data, small enough to fit into an entry with its envelope.
 pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
-/// All data staged at the same time; more is refused.
+/// All data staged at the same time; more is rejected.
 pub const STAGED_BYTES_MAX: usize = 512 << 20;
 /// How long the answer to a request is remembered (log time), so that a retry gets it again.
 pub const REQUEST_MEMORY: Span = Span::from_secs(24 * 3_600);
@@ -119,7 +118,7 @@ pub const LAST_LINES_MAX: usize = 20;
 pub const LAST_LINES_BYTES_MAX: usize = 4 << 10;
 /// One outcome in the log; an attempt with larger outputs fails.
 pub const OUTCOME_BYTES_MAX: usize = 64 << 10;
-/// Values above this size lie in the catalog, with a reference in the log.
+/// Larger values are stored in the catalog, with a reference in the log.
 pub const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// All values that one step writes.
 pub const VALUES_BYTES_MAX: usize = 64 << 20;
@@ -129,7 +128,7 @@ pub const ENVIRONMENT_VALUE_BYTES_MAX: usize = 96 << 10;
 pub const EXPORTS_BYTES_MAX: usize = 16 << 20;
 /// All parameters in the environment together.
 pub const ENVIRONMENT_BYTES_MAX: usize = 1 << 20;
-/// Output kept from the beginning of each stream of an attempt. If there is more, about the last
+/// Output kept from the start of each stream of an attempt. If there is more, about the last
 /// MiB is kept too, and the rest is read and counted.
 pub const LOG_BYTES_MAX: u64 = 64 << 20;
 
@@ -140,7 +139,7 @@ pub const LOST_AFTER: Span = Span::from_secs(300);
 pub const LOST_AFTER_MIN: Span = Span::from_secs(60);
 /// A trial whose worker or supervisor was lost this many times fails with `crash limit`.
 pub const CRASH_LIMIT: u8 = 5;
-/// After so many of them the trial runs alone on its worker, so that it takes no other with it.
+/// After this many crashes the trial runs alone on its worker, so that it cannot take others down.
 pub const ALONE_AFTER: u8 = 3;
 /// Lost attempts of one trial that the run log shows: the first ones and the last.
 pub const LOST_ATTEMPTS_MAX: u32 = 32;
@@ -150,7 +149,7 @@ pub const NOT_STARTED_WAITS: Span = Span::from_secs(1);
 pub const STAGING_FAILURES_MAX: u32 = 5;
 /// How long a retry waits for a busy worker before it takes one on which the step has failed.
 pub const OTHER_WORKER_WAITS: Span = Span::from_secs(15);
-/// The reason for a staging failure or an unhealthy worker; a longer one is cut.
+/// The reason for a staging failure or an unhealthy worker; a longer one is truncated.
 pub const WORKER_REASON_BYTES_MAX: usize = 1 << 10;
 /// The default of `--min-free-space`, unless that is more than a twentieth of the disk.
 pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
@@ -170,7 +169,7 @@ pub const HELLO_BACK_WITHIN: Span = Span::from_secs(2);
 pub const EXCLUSIVE_FOR: Span = Span::from_millis(30_000 * 99 / 100 - 7_000);
 /// An exclusive trial does not start if it may run for less time than this.
 pub const EXCLUSIVE_LEFT_MIN: Span = Span::from_secs(1);
-/// How long a supervisor that was told to wait for a new daemon waits for it.
+/// How long a supervisor that expects a new daemon waits for it.
 pub const DISCONNECTED_MAX: Span = Span::from_secs(24 * 3_600);
 /// Heartbeats are collected for this long and confirmed by one quorum round.
 pub const QUORUM_ROUND_EVERY: Span = Span::from_millis(250);
@@ -178,21 +177,21 @@ pub const QUORUM_ROUND_EVERY: Span = Span::from_millis(250);
 pub const QUORUM_ROUND_AGAIN: Span = Span::from_secs(1);
 /// Messages queued behind an unanswered hello; with more the stream is closed.
 pub const BEHIND_HELLO_MAX: usize = 1_024;
-/// While the worker has other work, its outcomes wait this long for others to share a message.
+/// While the worker has other work, outcomes are batched for this long.
 pub const OUTCOMES_HELD_FOR: Span = Span::from_millis(30);
-/// This many outcomes are sent at once.
+/// A batch of this many outcomes is sent immediately.
 pub const OUTCOMES_HELD_MAX: usize = 64;
 /// How much work, as a multiple of its capacity, a worker hands to its supervisor in advance, so
-/// that the next process starts the moment cpus are free. Work handed over cannot be recalled.
+/// that the next process starts the moment CPUs are free. Work handed over cannot be recalled.
 pub const HANDED_AHEAD: u32 = 24;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The time between TERM and KILL.
 pub const GRACE: Span = Span::from_secs(10);
 
-/// One segment of an archive; a longer story continues in the next one.
+/// One segment of an archive; a longer run log continues in the next one.
 pub const SEGMENT_BYTES_MAX: usize = 4 << 20;
-/// Equal frames represented by one entry of a story; the rest gets another entry.
+/// Equal frames folded into one run log entry; further ones get another entry.
 pub const ALIKE_ITEMS_MAX: u32 = 4_096;
 /// Segments of one archive; a run with more is not archived.
 pub const ARCHIVE_SEGMENTS_MAX: usize = 1 << 20;

@@ -2,19 +2,19 @@
 
 use std::fmt;
 
-/// The rights of a member. Each of the first four may do what those before it may; the last two are
-/// machines.
+/// The permissions of a member. Each of the first four roles includes those before it; the last two
+/// are for machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// Reads runs and their output.
     Viewer,
     /// Submits and cancels runs, too.
     Submitter,
-    /// Takes care of workers, too.
+    /// Also manages workers.
     Operator,
-    /// Lets members in, and removes them.
+    /// Also admits and removes members.
     Admin,
-    /// Runs the steps that it is leased.
+    /// Runs the steps that are leased to it.
     Worker,
     /// A coordinator.
     Peer,
@@ -49,10 +49,10 @@ impl fmt::Display for Role {
 /// The holder of a certificate. The text form is a URI, in which certificates carry it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberName {
-    /// The id of the cluster's authority.
+    /// The id of the cluster's certificate authority.
     pub cluster: String,
     pub role: Role,
-    /// For a worker its durable id, for people the name that they chose.
+    /// The durable id of a worker, or the name that a user chose.
     pub name: String,
 }
 
@@ -75,7 +75,8 @@ impl fmt::Display for MemberName {
     }
 }
 
-/// Whether a text can name a member: letters, digits, and the signs of host names and addresses.
+/// Whether a text is a valid member name: letters, digits, and the punctuation of host names and
+/// addresses.
 pub fn is_name(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_plain)
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_read_as_it_is_written() {
+    fn a_member_name_round_trips() {
         for role in Role::ALL {
             let member = MemberName { cluster: "c0ffee".into(), role, name: "anna@host-1".into() };
             assert_eq!(MemberName::parse(&member.to_string()), Some(member));

@@ -1,4 +1,4 @@
-//! Metrics that steps track: figures that the run log keeps, and that no later step reads.
+//! Metrics that steps track. They are kept in the run log, and not visible to later steps.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::value::Value;
 /// Prefixes of environment variables that are metrics.
 const PREFIXES: [&str; 3] = ["MAGNUS_TRACK_", "RUNNABLE_TRACK_", "DAGMAR_TRACK_"];
 
-/// The part of such a variable between the name of the metric and the number of a step.
+/// Separates the name of the metric from the step number in such a variable.
 const STEP: &str = "_STEP_";
 
 /// The values of a metric: with their positions if it is a series, else one.
@@ -40,7 +40,7 @@ pub fn output(name: &str, value: Value) -> OutputValue {
 pub struct Tracked(BTreeMap<String, BTreeMap<u32, Value>>);
 
 impl Tracked {
-    /// Adds a variable; false if it is none of a metric.
+    /// Adds a variable; false if it is not a metric.
     pub fn add(&mut self, variable: &str, text: &str) -> bool {
         let mut names = PREFIXES.iter().filter_map(|prefix| variable.strip_prefix(prefix));
         let Some(name) = names.next().filter(|name| !name.is_empty()) else { return false };

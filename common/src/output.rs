@@ -15,7 +15,8 @@ pub enum OutputKind {
     Metric,
     /// The code that ran, such as the digest of an image. The name is one of [`crate::code`].
     CodeIdentity,
-    /// A path that a running step asks to store. Its worker replaces this by a [`OutputKind::File`].
+    /// A path that a running step asks to store. Its worker replaces this by a
+    /// [`OutputKind::File`].
     FileRequest,
     /// The files that a step wrote and did not store. It has no name.
     UnstoredFiles,
@@ -61,7 +62,8 @@ impl OutputKind {
         Output::from_key(key).kind
     }
 
-    /// The key of the output of this kind with a name. Whatever the name is, it decodes as this kind.
+    /// The key of the output of this kind with a name. Whatever the name is, it decodes as this
+    /// kind.
     pub fn key(self, name: &str) -> Arc<str> {
         if self == OutputKind::Parameter && prefixed(name).is_none() {
             return name.into();

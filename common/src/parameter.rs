@@ -6,11 +6,10 @@ use crate::limits::PARAMETER_NAME_BYTES_MAX;
 pub const NAME_RULE: &str =
     "a name has no spaces, no `=`, no control characters, and at most 255 bytes";
 
-/// Prefixes of parameters in the environment, from weakest to strongest. The first two are those of
-/// Magnus and runnable, which only knew names in small letters.
+/// Prefixes of parameters in the environment, in increasing precedence. The first two are those of
+/// Magnus and runnable, which only had lowercase names.
 pub const PREFIXES: [&str; 3] = ["MAGNUS_PRM_", "RUNNABLE_PRM_", "DAGMAR_PRM_"];
 
-/// The strongest of [`PREFIXES`].
 const DAGMAR_PREFIX: &str = "DAGMAR_PRM_";
 
 /// Variables that programs depend on, which a parameter must not replace.
@@ -28,7 +27,7 @@ const HIDDEN: [&str; 11] = [
     "GLOBIGNORE",
 ];
 
-/// The same for all variables with these beginnings.
+/// Likewise, all variables with these prefixes.
 const HIDDEN_PREFIXES: [&str; 3] = ["LD_", "PYTHON", "DAGMAR_"];
 
 /// True if `name` can be part of an environment variable and holds no invisible characters.
@@ -52,8 +51,8 @@ pub fn variable(name: &str) -> String {
     format!("{DAGMAR_PREFIX}{name}")
 }
 
-/// The name of the parameter in `variable` behind `prefix`, one of [`PREFIXES`]. Behind the
-/// prefixes of Magnus and runnable, a name that is not known counts in small letters.
+/// The name of the parameter in `variable` after `prefix`, one of [`PREFIXES`]. With the prefixes
+/// of Magnus and runnable, an unknown name is lowercased.
 pub fn name_behind(
     prefix: &str,
     variable: &str,
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn names_behind_prefixes_of_magnus_are_in_small_letters() {
+    fn names_after_magnus_prefixes_are_lowercased() {
         #[track_caller]
         fn check(variable: &str, expected: Option<&str>) {
             let names = PREFIXES

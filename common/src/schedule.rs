@@ -35,7 +35,7 @@ struct Field {
     allowed: &'static str,
     /// The end of an open range such as `5/10`.
     last: u16,
-    /// A longer step is a mistake: `*/90` does not mean every 90 minutes.
+    /// A longer step is an error: `*/90` does not mean every 90 minutes.
     max_step: u16,
 }
 

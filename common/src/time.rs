@@ -1,12 +1,12 @@
-//! A type for every clock: log time for decisions, wall time for people, boot time for waits.
+//! A type for every clock: log time for decisions, wall time for display, boot time for waits.
 
 use bincode::{Decode, Encode};
 
-/// Log time: microseconds under any leader since the log began. Never goes back.
+/// Log time: microseconds under any leader since the log started. Never goes back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct LogTime(pub u64);
 
-/// Wall time: microseconds since 1970 by some machine's clock. For people, never for decisions.
+/// Wall time: microseconds since 1970 by some machine's clock. For display, never for decisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct WallTime(pub i64);
 
@@ -54,8 +54,8 @@ impl Span {
         Some(Span(number.saturating_mul(micros)))
     }
 
-    /// The same, but only with a unit: a number alone may mean days to whoever writes it, and here
-    /// it says what is removed for good.
+    /// Like [`Span::parse`], but requires a unit. Retention settings delete data permanently, and a
+    /// user may well mean days by a bare number.
     pub fn parse_with_unit(text: &str) -> Option<Self> {
         let has_unit = text.ends_with(|last: char| last.is_ascii_alphabetic());
         Span::parse(text).filter(|_| has_unit)
@@ -95,7 +95,7 @@ impl WallTime {
 
     /// The civil time in UTC: year, month, day, hour, minute, second, microsecond.
     ///
-    /// Counts days in eras of 400 years that begin on a first of March, where leap days end them.
+    /// Counts days in eras of 400 years that start on a first of March, where leap days end them.
     pub fn civil(self) -> (i64, u8, u8, u8, u8, u8, u32) {
         const DAY: i64 = 86_400_000_000;
         let (days, rest) = (self.0.div_euclid(DAY) + 719_468, self.0.rem_euclid(DAY));
@@ -118,13 +118,13 @@ impl WallTime {
         format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z")
     }
 
-    /// Reads what [`rfc3339`](Self::rfc3339) has written.
+    /// Parses the output of [`rfc3339`](Self::rfc3339).
     pub fn from_rfc3339(text: &str) -> Option<WallTime> {
         let parts = text.strip_suffix('Z')?.split(['-', 'T', ':', '.']);
         let parts: Vec<i64> =
             parts.map(|it| it.parse::<u16>().ok().map(i64::from)).collect::<Option<_>>()?;
         let [year, month, day, hour, minute, second, millis] = parts[..] else { return None };
-        // Years begin in March here, so that the leap day is the last.
+        // Years start in March here, so that the leap day is the last.
         let (year, month) = (year - i64::from(month < 3), (month + 9) % 12);
         let years = year * 365 + year / 4 - year / 100 + year / 400;
         let days = years + (153 * month + 2) / 5 + day - 719_469;
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_of_time_have_units() {
+    fn durations_are_parsed_with_units() {
         let check = |text, millis: Option<u64>| {
             assert_eq!(Span::parse(text), millis.map(Span::from_millis), "{text}");
         };

@@ -1,5 +1,5 @@
-//! Names of runs and attempts in traces of OpenTelemetry. They follow from the run, so that a step
-//! and the exporter of its run find the same without asking each other.
+//! OpenTelemetry ids of runs and attempts. They are derived from the run, so that a step and the
+//! exporter of its run agree on them without communicating.
 
 use crate::ids::{Digest, RunId};
 use crate::time::WallTime;
@@ -8,19 +8,19 @@ use crate::time::WallTime;
 pub const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The same for traces alone.
 pub const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
-/// The variable in which programs find the span that they belong to.
+/// The variable that passes the parent span to a step.
 pub const PARENT: &str = "TRACEPARENT";
 
 const TRACE_DIGITS: usize = 32;
 const SPAN_DIGITS: usize = 16;
 
-/// The trace of a run. The `origin` tells runs of one name apart: the time of the submission,
+/// The trace id of a run. `origin` distinguishes runs with the same id: it is the submission time,
 /// unless the run was exported to another engine.
 pub fn trace_id(run: &RunId, origin: WallTime) -> String {
     digits(&format!("{run} {}", origin.0), TRACE_DIGITS)
 }
 
-/// The span of an attempt, or with 0 that of what holds attempts. The path of a run is empty.
+/// The span id of an attempt or, for attempt 0, of its parent. The path of a run is empty.
 pub fn span_id(run: &RunId, path: &str, attempt: u32) -> String {
     digits(&format!("{run}/{path}:{attempt}"), SPAN_DIGITS)
 }

@@ -18,7 +18,8 @@ pub struct Value(Arc<str>);
 impl Value {
     /// Parses JSON text.
     pub fn parse(json: &str) -> Result<Self, serde_json::Error> {
-        // Long values are lists of numbers or names, mostly. These need no tree to be checked.
+        // Most long values are lists of numbers or names, which can be validated without building a
+        // tree.
         let is_plain_list = json.starts_with('[')
             && (serde_json::from_str::<Vec<i64>>(json).is_ok()
                 || serde_json::from_str::<Vec<&str>>(json).is_ok());
@@ -64,7 +65,7 @@ impl Value {
         &self.0
     }
 
-    /// Whether both are the same object, which a comparison of long texts would be too slow for.
+    /// Pointer equality, for when comparing long texts would be too slow.
     pub fn is_same(&self, other: &Value) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -73,7 +74,7 @@ impl Value {
         serde_json::from_str(&self.0).unwrap_or(serde_json::Value::Null)
     }
 
-    /// The value for people and shells: a string without quotes, anything else as JSON text.
+    /// The value for users and shells: a string without quotes, anything else as JSON text.
     pub fn bare(&self) -> String {
         self.as_text().unwrap_or_else(|| self.0.to_string())
     }

@@ -127,7 +127,7 @@ impl View {
         }
     }
 
-    /// Calls `visit` with the entries whose names begin with `start`, in order of names, until it
+    /// Calls `visit` with the entries whose names start with `start`, in order of names, until it
     /// returns false. Other entries cost nothing.
     fn each_from(&self, start: &str, visit: &mut dyn FnMut(&str, &Value) -> bool) -> bool {
         let Some(node) = &self.0 else { return true };
@@ -137,8 +137,8 @@ impl View {
             && (name > start && !is_one || node.right.each_from(start, visit))
     }
 
-    /// The entries that this map has beyond those of an earlier one, in order of names; None if any
-    /// name of that has gone or has another value. Shared subtrees cost nothing.
+    /// The entries added since `earlier`, in order of names; None if any of its entries was removed
+    /// or changed. Shared subtrees cost nothing.
     pub fn added_to(&self, earlier: &View) -> Option<Vec<(Arc<str>, Value)>> {
         let mut added = Vec::new();
         self.add_beyond(earlier, &mut added).then_some(added)
@@ -242,8 +242,8 @@ impl Scope {
         all
     }
 
-    /// Returns the files that earlier steps handed on, by path. A file in place of a folder
-    /// replaces all that was there, and the other way round.
+    /// Returns the artifacts of earlier steps by path. A file replaces a directory at the same path
+    /// with all its content, and vice versa.
     pub fn files(&self) -> BTreeMap<Arc<str>, DataFile> {
         let mut all = BTreeMap::new();
         self.each_ranked(&mut |name, rank, value| {
@@ -264,7 +264,7 @@ impl Scope {
         all.into_iter().map(|(path, (_, file))| (path, file)).collect()
     }
 
-    /// Calls `visit` with the files whose paths begin with `start`, the innermost first, until it
+    /// Calls `visit` with the files whose paths start with `start`, the innermost first, until it
     /// returns false.
     pub fn files_from(&self, start: &str, visit: &mut dyn FnMut(DataFile) -> bool) {
         let (start, mut here) = (OutputKind::File.key(start), Some(self));

@@ -30,7 +30,7 @@ fn read(path: &Path, name: &str) -> Result<String, PendingDiagnostic> {
         };
         diagnostic(format!("cannot read {name}: {why}"))
     };
-    // A device or a pipe does not tell its length, and may have no end.
+    // A device or a pipe has no known length, and may be endless.
     let max = PIPELINE_FILE_BYTES_MAX as u64 + 1;
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(fail)?;
@@ -91,13 +91,13 @@ mod tests {
     }
 
     #[test]
-    fn a_device_without_end_is_not_read_to_its_end() {
+    fn reading_an_endless_device_stops_at_the_limit() {
         let found = read_file(Path::new("/dev/zero")).expect_err("it is too large");
         assert_eq!(found.iter().next().map(|one| one.code), Some(Code::TooLarge));
     }
 
     #[test]
-    fn a_missing_file_and_a_directory_are_told_apart() {
+    fn a_missing_file_and_a_directory_have_distinct_errors() {
         let missing = read_file(Path::new("/nowhere/p.yaml")).expect_err("is not there");
         let message = |found: &Diagnostics| found.iter().next().map(|d| d.message.clone());
         let expected = "cannot read /nowhere/p.yaml: there is no such file";

@@ -1,4 +1,4 @@
-//! The moments at which a schedule falls, by the clock of its time zone.
+//! The times at which a schedule fires, in its time zone.
 
 use dagmar_common::schedule::{CronExpression, Schedule};
 use dagmar_common::time::WallTime;
@@ -9,11 +9,11 @@ use jiff::{Span, Timestamp, Zoned};
 /// The 29th of February falls on each weekday within this many days.
 const DAYS_MAX: usize = 41 * 366;
 const HOUR: i64 = 3_600_000_000;
-/// The lengths of time in which the latest moment is looked for, in microseconds: a schedule of
-/// every minute has very many in a year.
+/// Growing windows, in microseconds, in which to search for the latest fire time. A schedule that
+/// fires every minute has too many to enumerate for a whole year.
 const WINDOWS: [i64; 4] = [HOUR, 24 * HOUR, 32 * 24 * HOUR, 366 * 24 * HOUR];
 
-/// The first moment after a time.
+/// The first fire time later than `after`.
 pub fn next_moment(schedule: &Schedule, after: &Zoned) -> Option<Zoned> {
     let zone = match &schedule.time_zone {
         Some(name) => TimeZone::get(name).ok()?,
@@ -22,13 +22,13 @@ pub fn next_moment(schedule: &Schedule, after: &Zoned) -> Option<Zoned> {
     next(&schedule.times, &after.with_time_zone(zone))
 }
 
-/// The same for the time of this machine.
+/// Like [`next_moment`], for a wall-clock time.
 pub fn next_time(schedule: &Schedule, after: WallTime) -> Option<WallTime> {
     let next = next_moment(schedule, &zoned(after)?)?;
     Some(WallTime(next.timestamp().as_microsecond()))
 }
 
-/// The latest moment up to `now`, and later than `after`.
+/// The latest fire time up to `now` and later than `after`.
 pub fn latest_time(schedule: &Schedule, after: WallTime, now: WallTime) -> Option<WallTime> {
     let up_to_now = |from: &WallTime| next_time(schedule, *from).filter(|next| *next <= now);
     WINDOWS.iter().find_map(|window| {
@@ -37,7 +37,7 @@ pub fn latest_time(schedule: &Schedule, after: WallTime, now: WallTime) -> Optio
     })
 }
 
-/// A moment as a part of a name: `20261224-0600`.
+/// Formats a fire time for use in a name: `20261224-0600`.
 pub fn stamp(schedule: &Schedule, moment: WallTime) -> Option<String> {
     let moment = zoned(moment)?;
     let zone = schedule.time_zone.as_ref().and_then(|name| TimeZone::get(name).ok());
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latest_moment_is_found_in_any_distance() {
+    fn the_latest_fire_time_is_found_at_any_distance() {
         let at = |text: &str| WallTime(text.parse::<Timestamp>().unwrap().as_microsecond());
         let now = at("2026-12-24T06:30:10Z");
         let check = |cron: &str, after: &str, expected: Option<&str>| {

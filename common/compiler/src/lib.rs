@@ -1,6 +1,6 @@
-//! The compiler of pipelines: YAML in, a checked graph or all errors out.
+//! The pipeline compiler: turns YAML into a validated graph, or reports all errors.
 //!
-//! No other crate knows YAML. The text becomes a tree with spans (`yaml`), then a typed pipeline
+//! No other crate parses YAML. The text becomes a tree with spans (`yaml`), then a typed pipeline
 //! (`spec`), then a graph (`compile`). Each stage reports all errors it finds and continues.
 
 mod compile;
@@ -61,14 +61,14 @@ pub struct Compiled {
     pub nested: BTreeMap<String, Digest>,
 }
 
-/// Compiles the text of a pipeline; `source_name` stands in messages. Reads no other file.
+/// Compiles the text of a pipeline without reading other files. `source_name` is for messages.
 pub fn compile(source_name: &str, text: &str) -> Compiled {
     let source = Source::new(source_name, text);
     finish(&source, Report::new(&source))
 }
 
-/// Compiles the text of the file at `path` together with the pipelines that it nests. Warns of
-/// steps that a worker with these resources can never run.
+/// Compiles the text of the file at `path` together with its nested pipelines. Warns about steps
+/// that can never run on a worker with this capacity.
 pub fn compile_file(
     path: &str,
     text: &str,
@@ -106,10 +106,9 @@ pub fn lint(source_name: &str, text: &str) -> Diagnostics {
     compile(source_name, text).diagnostics
 }
 
-/// The result of compiling one file.
 struct CompiledFile {
     graph: Graph,
-    /// The place of each parameter.
+    /// The location of each parameter.
     places: Vec<Place>,
     schedule: Option<Schedule>,
 }

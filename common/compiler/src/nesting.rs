@@ -1,4 +1,4 @@
-//! Pipelines in files of their own, which a step of `type: dag` runs.
+//! Nested pipeline files, which steps of `type: dag` run.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +10,7 @@ use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::file::read_file;
 use crate::source::{Source, Spanned};
 
-/// The files around a nested pipeline, the outermost first, and itself.
+/// The stack of files being compiled, outermost first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Files(Vec<PathBuf>);
 
@@ -19,8 +19,7 @@ impl Files {
         Files(vec![PathBuf::from(main)])
     }
 
-    /// Finds a file that is named relative to the file that names it, or to the current directory,
-    /// as in Magnus.
+    /// Resolves a path relative to the including file or, as in Magnus, to the current directory.
     fn find(&self, name: &str) -> PathBuf {
         let folder = self.0.last().and_then(|file| file.parent()).unwrap_or(Path::new(""));
         let beside = folder.join(name);

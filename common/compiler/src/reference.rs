@@ -1,4 +1,4 @@
-//! The tables of the documentation, from which errors and keys are explained elsewhere too.
+//! Lookups in the tables of the documentation, to explain errors and keys outside the docs.
 
 const ERRORS: &str = include_str!("../../../docs/errors.md");
 const PIPELINES: &str = include_str!("../../../docs/pipelines.md");
@@ -15,7 +15,7 @@ const OF_PIPELINE: &str = "The pipeline";
 pub struct Explained {
     /// The heading above the table.
     pub heading: &'static str,
-    /// The head of each column but the first, with the text below it.
+    /// The header and the text of each column except the first.
     pub cells: Vec<(&'static str, String)>,
 }
 
@@ -33,7 +33,7 @@ pub fn explain(topic: &str) -> Vec<Explained> {
     }
 }
 
-/// The rows of other keys that have a key in their examples.
+/// The rows of other keys whose examples use this key.
 fn users_of(topic: &str) -> Vec<Explained> {
     let is_part = |symbol: char| symbol.is_alphanumeric() || symbol == '_' || symbol == '-';
     let uses = |cells: &[&str]| {
@@ -48,7 +48,7 @@ fn users_of(topic: &str) -> Vec<Explained> {
     explained.collect()
 }
 
-/// The sentence about a key, at the top of a file or elsewhere.
+/// The description of a top-level or nested key.
 pub(crate) fn describe(key: &str, is_at_top: bool) -> Option<String> {
     let mut rows = rows(PIPELINES, &format!("`{key}`"));
     let own = rows.iter().position(|row| (row.heading == OF_PIPELINE) == is_at_top);
@@ -61,7 +61,7 @@ fn rows(page: &'static str, word: &str) -> Vec<Explained> {
     found.into_iter().map(|(row, _)| row).collect()
 }
 
-/// The rows that are wanted, each with its first cell.
+/// The matching rows, each with its first cell.
 fn rows_with(
     page: &'static str,
     is_wanted: &dyn Fn(&[&str]) -> bool,
@@ -73,7 +73,7 @@ fn rows_with(
         }
         let row = line.strip_prefix("| ").and_then(|line| line.strip_suffix(" |"));
         let Some(row) = row else {
-            // The line of dashes below the heads begins with `|-`.
+            // The separator below the header starts with `|-`.
             if !line.starts_with('|') {
                 heads.clear();
             }
@@ -92,14 +92,14 @@ fn rows_with(
     found
 }
 
-/// The text without the targets of its links.
+/// Strips the targets from Markdown links.
 fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
     while let Some((before, link)) = rest.split_once('[') {
         let Some((words, behind)) = link.split_once("](") else { break };
         let Some((_, behind)) = behind.split_once(')') else { break };
-        // Brackets of an example are no link.
+        // Brackets in a code span are not a link.
         let is_link = !words.contains('`') || words.matches('`').count() % 2 == 0;
         if !is_link {
             plain.push_str(&rest[..=before.len()]);

@@ -20,7 +20,7 @@ const STEPS: [(&str, Keys, &[&str]); 10] = [
     ("terminal", keys::TERMINAL, &["success", "fail"]),
 ];
 
-/// Returns the schema, in draft 7, which all editors understand.
+/// Returns the schema in draft 7, which all editors support.
 pub fn schema() -> Json {
     let mut definitions = Map::new();
     let mut types: Vec<Json> = Vec::new();
@@ -103,8 +103,7 @@ fn mapping(name: &str, keys: Keys) -> Json {
     })
 }
 
-/// The values that a key can have. An unknown key can have any, so that a new one needs no line
-/// here.
+/// The schema of a key's value. Unlisted keys accept anything, so a new key needs no entry here.
 fn value_of(owner: &str, key: &str) -> Json {
     let text = || json!({"type": ["string", "number", "boolean"]});
     let texts = || json!({"type": "array", "items": text()});
@@ -150,7 +149,7 @@ fn value_of(owner: &str, key: &str) -> Json {
     }
 }
 
-/// A reference that can have a description; beside `$ref` editors ignore it.
+/// A reference that can carry a description; editors ignore one that is next to `$ref`.
 fn annotatable_reference(name: &str) -> Json {
     json!({"allOf": [reference(name)]})
 }

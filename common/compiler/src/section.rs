@@ -1,4 +1,4 @@
-//! Sections that steps write while a run goes on.
+//! Generated sections, which steps produce at run time.
 
 use std::sync::Arc;
 
@@ -11,16 +11,16 @@ use crate::diagnostic::{Diagnostics, Report, Severity};
 use crate::finish;
 use crate::source::Source;
 
-/// Compiles a section from the value of a parameter: an object, or a text in YAML, with the keys of
-/// a pipeline. The other arguments are what it inherits from the configuration of its run. The
-/// result names the first error.
+/// Compiles a section from the value of a parameter: an object or a YAML string with the keys of a
+/// pipeline. The other arguments are inherited from the run's configuration. Only the first error
+/// is returned.
 pub fn compile_section(
     value: &Value,
     secrets: SecretSource,
     data_folder: Option<String>,
     executor: Option<Plugin>,
 ) -> Result<Graph, String> {
-    // JSON writes some characters as two escapes, which YAML does not read.
+    // JSON escapes some characters as surrogate pairs, which YAML does not accept.
     let text = value.as_text().unwrap_or_else(|| value.to_json().to_string());
     let source = Source::new("the section", &text);
     let mut report = Report::new(&source);

@@ -1,4 +1,4 @@
-//! Positions in a text: byte spans for the parser, lines and columns for people.
+//! Positions in a text: byte spans for the parser, lines and columns for messages.
 
 use std::cell::{Cell, OnceCell};
 use std::ops::Range;
@@ -26,7 +26,7 @@ pub struct Spanned<T> {
     pub span: Span,
 }
 
-/// A named text. Lines are counted when they are first needed.
+/// A named text with a lazily built line index.
 #[derive(Debug)]
 pub struct Source<'a> {
     pub name: &'a str,

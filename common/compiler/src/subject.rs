@@ -1,4 +1,4 @@
-//! Steps and parameters by name, and their places in a pipeline file.
+//! Locates steps and parameters in a pipeline file by name.
 
 use crate::diagnostic::{Place, Report};
 use crate::source::{Source, Span};
@@ -13,7 +13,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// The name that stands in the pipeline file.
+    /// The name as written in the pipeline file.
     pub fn name(&self) -> &str {
         match self {
             Subject::Step(path) => path.rsplit('.').next().unwrap_or_default(),
@@ -21,8 +21,8 @@ impl Subject {
         }
     }
 
-    /// The place of the name in a pipeline file. For a step of another file, that of the composite
-    /// around it.
+    /// The location of the name in a pipeline file. For a step of a nested file, that of the
+    /// enclosing composite.
     pub fn place(&self, file: &str, text: &str) -> Option<Place> {
         let source = Source::new(file, text);
         let mut report = Report::new(&source);
@@ -56,7 +56,7 @@ fn entry_in<'t>(yaml: Yaml<'t>, group: &str, name: &str) -> Option<(Span, Yaml<'
     own.or_else(|| entry_in(entry(yaml, "dag")?.1, group, name))
 }
 
-/// The place of a key in a mapping, and its value.
+/// The span of a key in a mapping, and its value.
 fn entry<'t>(yaml: Yaml<'t>, name: &str) -> Option<(Span, Yaml<'t>)> {
     let View::Map(map) = yaml.view() else { return None };
     map.iter().find(|(key, _)| key.value == name).map(|(key, value)| (key.span, value))
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_of_the_same_name_have_their_own_places() {
+    fn steps_with_the_same_name_have_distinct_locations() {
         let text = "dag:
   steps:
     p:

@@ -2,7 +2,7 @@
 
 /// Longer words get no suggestion.
 const WORD_BYTES_MAX: usize = 64;
-/// The most candidates that are compared, because a file can have 100,000 mistakes.
+/// Bounds the candidates compared, because a file can have 100,000 errors.
 const CANDIDATES_MAX: usize = 2_000;
 
 /// The word of `known` that is most similar, if it is similar enough.

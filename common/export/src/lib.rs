@@ -130,23 +130,23 @@ const GENERATED: Limitation = Limitation {
 const ESCAPES: [(char, &str); 5] =
     [('$', "%24"), ('{', "%7B"), ('}', "%7D"), ('\'', "%27"), ('\\', "%5C")];
 
-/// The name of a step or a branch on its way through an engine. No name has a `%` of its own.
+/// Escapes a step or branch name for an engine. Names never contain `%`.
 fn escaped(name: &str) -> String {
     ESCAPES.iter().fold(name.to_owned(), |name, (from, to)| name.replace(*from, to))
 }
 
-/// The dot path that an engine has put together from escaped names.
+/// Decodes a dot path that an engine has assembled from escaped names.
 pub fn unescaped_path(path: &str) -> String {
     ESCAPES.iter().fold(path.to_owned(), |path, (to, from)| path.replace(from, &to.to_string()))
 }
 
-/// The shortest text that is read as this value again.
+/// The shortest text that parses back to this value.
 fn as_text(kind: ParameterKind, value: &Value) -> String {
     let bare = value.bare();
     let is_same =
         kind == ParameterKind::Text && !bare.starts_with('"') || Value::from_loose(&bare) == *value;
     if bare.contains("{{") {
-        // Argo would replace what stands between such braces.
+        // Argo would substitute the text between double braces.
         return value.spelled().replace("{{", "{\\u007b");
     }
     if is_same { bare } else { value.spelled().to_owned() }

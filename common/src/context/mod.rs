@@ -42,7 +42,7 @@ impl<C> bincode::Decode<C> for RunContext {
 
 bincode::impl_borrow_decode!(RunContext);
 
-/// The reason why a context is refused.
+/// The reason why a context is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidContext {
     #[error("it has {0} bytes, and the limit is {RUN_CONTEXT_BYTES_MAX}")]

@@ -1,4 +1,5 @@
-//! Protobuf encodings of [`Digest`] and [`WallTime`], which let generated messages hold them directly.
+//! Protobuf encodings of [`Digest`] and [`WallTime`], which let generated messages hold them
+//! directly.
 
 use bytes::{Buf, BufMut};
 use prost::encoding::{self, DecodeContext, WireType};
@@ -10,7 +11,7 @@ use crate::time::WallTime;
 const MICROS_PER_SECOND: i64 = 1_000_000;
 const NANOS_PER_MICRO: i32 = 1_000;
 
-// prost offers no other way for a hand-written message to refuse a value.
+// prost offers no other way for a hand-written message to reject a value.
 #[allow(deprecated)]
 fn invalid(reason: &'static str) -> DecodeError {
     DecodeError::new(reason)

@@ -1,4 +1,4 @@
-//! Decoding a graph that arrives in chunks: bytes become rows at once, checks run in steps.
+//! Incremental decoding of a graph: chunks are converted as they arrive, and checks run in steps.
 
 use super::check::Checks;
 use super::read::Reader;
@@ -26,8 +26,8 @@ impl Assembly {
         self.reader.push(bytes)
     }
 
-    /// Refuses a graph with parts that programs with rules of this level do not know. They refuse
-    /// it at the same byte, so ask after each push.
+    /// Rejects a graph that needs a higher rule level. Programs of that level reject it at the same
+    /// byte, so call this after each push.
     pub fn check_level(&self, level: u32) -> Result<(), DecodeError> {
         self.reader.required_level.check(level)
     }

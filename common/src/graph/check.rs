@@ -1,4 +1,4 @@
-//! The checks of a graph, which can run in steps, and the columns derived on the way.
+//! Incremental verification of a graph, which also computes the derived columns.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -27,7 +27,7 @@ pub(super) struct Checks {
     pub derived: Vec<Derived>,
 }
 
-/// The checks in order. Each relies on the ones before it having found nothing.
+/// The passes in order. Each assumes that the earlier ones succeeded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Pass {
     #[default]
@@ -316,7 +316,7 @@ impl SectionScratch {
 }
 
 impl Tree {
-    /// Every section but the root hangs under exactly one node, and every composite is used once.
+    /// Every section but the root has exactly one parent node, and every composite is used once.
     fn attach(&mut self, graph: &Graph, above: SectionNo, at: NodeNo) -> Result<(), VerifyError> {
         let NodeKind::Composite(composite) = graph.section(above).kind(at) else { return Ok(()) };
         self.uses[composite.0 as usize] += 1;

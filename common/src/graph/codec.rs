@@ -25,7 +25,7 @@ pub(super) mod wire {
 
 pub(super) const VERSION: u32 = 1;
 
-/// Why bytes are not a graph that this program may run.
+/// Why bytes are not a valid graph for this build.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     #[error("these bytes are not a graph: {0}")]
@@ -47,7 +47,7 @@ pub enum DecodeError {
 }
 
 impl Graph {
-    /// Returns the hash of a graph's canonical bytes, which is its name.
+    /// Returns the hash of a graph's canonical bytes, which identifies it.
     pub fn hash(bytes: &[u8]) -> Digest {
         Digest::of(bytes)
     }
@@ -58,13 +58,13 @@ pub fn encode(graph: &Graph) -> Vec<u8> {
     to_wire(graph).encode_to_vec()
 }
 
-/// Decodes a graph. Refuses bytes that [`encode`] would not have written and graphs that do not
+/// Decodes a graph. Rejects bytes that [`encode`] would not have written and graphs that do not
 /// verify.
 pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
     decode_at(u32::MAX, bytes)
 }
 
-/// The same for a log whose rules have this level: refuses what older programs do not know.
+/// Like [`decode`], but also rejects a graph that needs a rule level above `level`.
 pub fn decode_at(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
     let mut assembly = Assembly::default();
     assembly.push(bytes)?;

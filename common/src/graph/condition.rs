@@ -1,4 +1,4 @@
-//! Conditions of nodes: what decides, besides their edges, whether they run.
+//! Conditions, which together with the edges decide whether a node runs.
 
 use super::codec::{malformed, wire};
 use super::{DecodeError, EdgeKind, Graph, NodeKind, VerifyError};
@@ -10,12 +10,12 @@ use crate::limits::CONDITION_BYTES_MAX;
 pub struct Condition {
     pub section: SectionNo,
     pub node: NodeNo,
-    /// A CEL expression; None: the node is switched off.
+    /// A CEL expression; None if the node is disabled.
     pub when: Option<String>,
-    /// The steps whose states the expression names. A node with such a condition decides alone: it
-    /// waits for them, and its other edges do not matter.
+    /// The steps whose states the expression refers to. If there are any, the node waits for them,
+    /// and the condition overrides its other edges.
     pub states: Vec<NodeNo>,
-    /// The node runs at the end: of the steps before it, or of its whole section.
+    /// Set for a closing step (finalizer), which runs after its predecessors or its whole section.
     pub closing: Option<Closing>,
     /// A closing step without `needs`: it waits for all steps of its section that are not closing.
     pub ends_section: bool,

@@ -1,12 +1,12 @@
-//! A graph that becomes part of another: a nested file, or a section that a step wrote.
+//! Merging one graph into another: a nested file, or a generated section.
 
 use super::{Composite, CompositeMode, Condition, Graph, NodeKind, Task, WrittenSection, share};
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
 use crate::limits::{PIPELINE_DEPTH_MAX, WRITTEN_SECTIONS_MAX};
 
 impl Graph {
-    /// Takes over all tables of `other` but its parameters, and returns the number of its root
-    /// here. `place` finds or makes the entry of each task.
+    /// Merges in all tables of `other` except its parameters, and returns the new number of its
+    /// root. `place` interns each task.
     pub fn graft(
         &mut self,
         other: Graph,
@@ -42,8 +42,8 @@ impl Graph {
         first
     }
 
-    /// Returns the graph of a run in which a step wrote a section: the composite at `node` can run
-    /// it when it sees the value `source`.
+    /// Returns this graph extended by a generated section, which the composite at `node` runs when
+    /// it sees the value `source`.
     pub fn grown(
         &self,
         (above, node): (SectionNo, NodeNo),
@@ -73,7 +73,7 @@ impl Graph {
         Ok(graph.finish())
     }
 
-    /// Whether this is the graph `submitted` after steps of its run have written sections into it.
+    /// Whether this is the graph `submitted` extended by generated sections.
     pub fn has_grown_from(&self, submitted: &Graph) -> bool {
         let mut grown = submitted.clone();
         for (composite, own) in grown.composites.iter_mut().zip(&self.composites) {
@@ -93,7 +93,7 @@ impl Graph {
         grown == *self
     }
 
-    /// The number of sections around this one.
+    /// The number of enclosing sections.
     fn depth(&self, section: SectionNo) -> usize {
         let above = |section: &SectionNo| self.section(*section).parent().map(|(above, _)| above);
         std::iter::successors(Some(section), above).count() - 1

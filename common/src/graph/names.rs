@@ -5,9 +5,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use super::Section;
 use crate::ids::NodeNo;
 
-/// Approximate number of names in one bucket, small enough to be compared within the cpu's cache.
+/// Approximate number of names in one bucket, small enough to fit in the CPU cache.
 pub(super) const BUCKET_NAMES: usize = 4_096;
-/// Capacity of a bucket, with room for an uneven distribution.
+/// Leaves headroom for an uneven distribution.
 const BUCKET_CAPACITY: usize = BUCKET_NAMES + BUCKET_NAMES / 16;
 
 /// Hashes of names in buckets: eight bytes a node, where a set of names takes forty and misses the

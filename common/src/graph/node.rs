@@ -11,7 +11,7 @@ use super::{ParameterKind, Placement, SecretPlace};
 pub enum NodeKind {
     Task(TaskNo),
     Composite(CompositeNo),
-    /// Waits until a person approves or refuses it.
+    /// Waits until a user approves or rejects it.
     Approval(ApprovalNo),
     /// Succeeds at once, without a trial.
     Stub,
@@ -32,7 +32,7 @@ pub struct Task {
     pub function: Function,
     /// At least 1.
     pub max_attempts: u32,
-    /// Exit codes after which another attempt is worth it, sorted; empty: any failure.
+    /// Retryable exit codes, sorted. If empty, any failure is retried.
     pub retry_on: Vec<u8>,
     /// The wait before the next attempt; None: it starts at once.
     pub backoff: Option<Backoff>,
@@ -44,22 +44,22 @@ pub struct Task {
     /// The name of a lock that only one trial of all runs can hold. It implies `exclusive`.
     pub mutex: Option<String>,
     pub surroundings: Environment,
-    /// The values that the task promises, in the order in which a function returns them.
+    /// The declared return values, in the order in which a function returns them.
     pub returns: Vec<Return>,
     pub catalog: Catalog,
     pub secrets: Secrets,
-    /// Takes the result of an earlier run if nothing has changed since.
+    /// Reuses the result of an earlier run if the inputs are unchanged.
     pub cache: bool,
     /// Names of values and patterns of files that differ from run to run, such as times.
     pub varies: Vec<String>,
-    /// Patterns of files that the next attempt starts with.
+    /// Patterns of checkpoint files, which the next attempt starts with.
     pub keep: Vec<String>,
-    /// Patterns of files of the project that the command reads without naming them.
+    /// Patterns of project files that the command reads implicitly.
     pub reads: Vec<String>,
 }
 
-/// One attempt that does nothing: the base on which tests and benchmarks write the fields that they
-/// need, so that a new field changes none of them.
+/// A single attempt that does nothing. Tests and benchmarks override only the fields they need, so
+/// adding a field does not break them.
 impl Default for Task {
     fn default() -> Self {
         Task {
@@ -85,8 +85,7 @@ impl Default for Task {
 }
 
 impl Task {
-    /// Everything that its worker must have. Secrets that owners of workers hand out count as
-    /// labels.
+    /// All requirements on the worker. Secrets that workers provide count as labels.
     pub fn needs(&self) -> Placement {
         let placement = match &self.secrets.source {
             SecretSource::Files { folder } if folder.is_empty() => {
@@ -98,13 +97,13 @@ impl Task {
     }
 }
 
-/// The secrets of a task: names alone. Their values are looked up where the task runs.
+/// The names of a task's secrets. Their values are resolved where the task runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Secrets {
-    /// The task finds each of them in its environment, and does not start without them.
+    /// Required secrets, which are passed in the environment.
     pub names: Vec<String>,
-    /// Names for which the code of the task asks while it runs. It finds them in the same place,
-    /// and starts without them, too.
+    /// Optional secrets, which the task's code requests at run time. Also passed in the
+    /// environment.
     pub asked: Vec<String>,
     /// Secrets of other tasks, which are masked here too.
     pub masked: Vec<String>,
@@ -136,7 +135,7 @@ impl Secrets {
         own.chain(others.flat_map(|(source, names)| names.iter().map(move |name| (source, name))))
     }
 
-    /// The variables of the worker that hold them; none if they come from elsewhere.
+    /// The worker's environment variables that hold the secrets; empty for other sources.
     pub fn variables(&self) -> Vec<String> {
         match &self.source {
             SecretSource::Environment { prefix, suffix } => {
@@ -159,7 +158,8 @@ pub enum SecretSource {
     Dotenv {
         file: String,
     },
-    /// In a folder with a file for each. Empty: the folder that systemd names, or `/run/secrets`.
+    /// In a directory with one file per secret. Defaults to systemd's credentials directory, or
+    /// `/run/secrets`.
     Files {
         folder: String,
     },
@@ -177,7 +177,7 @@ pub enum SecretSource {
 }
 
 impl SecretSource {
-    /// Whether a process or a service has to be asked, which takes time.
+    /// Whether a lookup calls a process or a service, and is therefore slow.
     pub fn is_asked(&self) -> bool {
         matches!(
             self,
@@ -209,19 +209,19 @@ impl Return {
     }
 }
 
-/// How a returned value is kept.
+/// How a returned value is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReturnKind {
     #[default]
     Json,
     /// A parameter that is also a metric of the step.
     Metric,
-    /// Any Python object. A file carries it, and the parameter only names its type.
+    /// Any Python object. It is passed in a file, and the parameter only names its type.
     Object,
 }
 
 impl ReturnKind {
-    /// The word of the pipeline file.
+    /// The keyword in pipeline files.
     pub fn word(self) -> &'static str {
         match self {
             ReturnKind::Json => "json",
@@ -240,9 +240,9 @@ pub struct Environment {
     pub working_dir: Option<String>,
     /// The image of the container in which the process runs; None: it runs on the worker itself.
     pub container: Option<String>,
-    /// The environment in which a Python function runs; None: an interpreter that is there.
+    /// The virtual environment for a Python function; None to use an existing interpreter.
     pub python: Option<PythonEnvironment>,
-    /// The plugin that decides how the process starts. It is then in charge of `container`, too.
+    /// The plugin that launches the process. It is then also responsible for `container`.
     pub executor: Option<Plugin>,
 }
 
@@ -251,11 +251,11 @@ pub struct Environment {
 pub struct PythonEnvironment {
     /// Such as `3.12`; empty: that of the worker.
     pub version: String,
-    /// Packages as pip takes them, such as `pandas==2.1`.
+    /// pip requirement specifiers, such as `pandas==2.1`.
     pub packages: Vec<String>,
-    /// A file with such lines, relative to the project; empty: none.
+    /// A requirements file, relative to the project; empty if there is none.
     pub requirements: String,
-    /// The same for a file that names all packages with their versions.
+    /// Likewise, a file that pins the versions of all packages.
     pub lockfile: String,
 }
 
@@ -267,18 +267,18 @@ impl PythonEnvironment {
     }
 }
 
-/// The files that a task gets from earlier steps, and those that it hands on, as patterns of
-/// [`crate::data::Pattern`]. Paths are relative to the directory in which the task runs.
+/// The artifacts that a task gets and puts, each a [`crate::data::Pattern`]. Paths are relative to
+/// the task's working directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Catalog {
     pub get: Vec<String>,
-    /// Files for which the code of the task asks while it runs. They wait for it aside, and none
-    /// of them has to be there.
+    /// Optional files that the task's code requests at run time. They are staged in a separate
+    /// directory.
     pub asked: Vec<String>,
     pub put: Vec<String>,
-    /// A pattern that finds nothing is no error.
+    /// A pattern without matches is not an error.
     pub is_optional: bool,
-    /// Only the hash of a file is handed on, and the file stays where it is.
+    /// Only the hash of a file is recorded, and the file stays where it is.
     pub is_hash_only: bool,
 }
 
@@ -317,7 +317,7 @@ impl Backoff {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Function {
     Process(TaskCommand),
-    /// Does nothing and is answered by the worker's agent itself; used by `bench` only.
+    /// Does nothing, and is completed by the worker's agent itself; used by `bench` only.
     Noop,
 }
 
@@ -352,22 +352,21 @@ pub struct Notebook {
 pub struct PythonFunction {
     /// `package.module.function`, `package.module:Class.method`, or `lambda x: …`.
     pub path: String,
-    /// The interpreter, or the folder of its virtual environment. None: that of the worker.
+    /// The interpreter, or the directory of its virtual environment. None: that of the worker.
     pub interpreter: Option<String>,
-    /// Other names under which the function can import the API of Dagmar.
+    /// Module aliases under which the function can import the Dagmar API.
     pub import_as: Vec<String>,
     /// True for the reducer of a map: `path` is then any function or a lambda. It is called for
-    /// each list that the task `returns`, and its results take the place of the lists.
+    /// each list that the task `returns`, and its results replace the lists.
     pub reduces: bool,
-    /// Whether the function always gets an interpreter of its own, instead of a fork of one that
-    /// has imported modules.
+    /// Whether the function always gets a fresh interpreter instead of a fork of a warm one.
     pub is_cold: bool,
-    /// Modules that are imported before the fork, beside those that the worker chooses.
+    /// Modules to preload before the fork, in addition to those that the worker chooses.
     pub ahead: Vec<String>,
 }
 
 impl PythonFunction {
-    /// Whether a text can be the path of a function: names that `.` and one `:` separate.
+    /// Whether a text is a valid function path: names separated by `.` and at most one `:`.
     pub fn is_path(text: &str) -> bool {
         let (module, function) = match text.split_once(':') {
             Some(halves) => halves,
@@ -376,7 +375,7 @@ impl PythonFunction {
         Self::is_module(module) && function.split('.').all(Self::is_name)
     }
 
-    /// Whether a text is a function itself: `lambda x: …`.
+    /// Whether a text is a lambda expression: `lambda x: …`.
     pub fn is_lambda(text: &str) -> bool {
         let rest = text.strip_prefix("lambda").filter(|rest| rest.contains(':'));
         rest.is_some_and(|rest| !rest.starts_with(|one: char| one.is_alphanumeric() || one == '_'))
@@ -384,14 +383,14 @@ impl PythonFunction {
 
     /// Whether a text can be the path of a module.
     pub fn is_module(text: &str) -> bool {
-        // An import by name finds also files that an `import` statement could not name.
+        // A dynamic import also finds files that an `import` statement cannot name.
         let is_part = |name: &str| {
             !name.is_empty() && name.chars().all(|one| one.is_alphanumeric() || "_-".contains(one))
         };
         text.split('.').all(is_part)
     }
 
-    /// Whether Python accepts a text as a name.
+    /// Whether a text is a valid Python identifier.
     pub fn is_name(text: &str) -> bool {
         let is_word = |one: char| one.is_alphanumeric() || one == '_';
         !text.starts_with(char::is_numeric) && !text.is_empty() && text.chars().all(is_word)
@@ -415,7 +414,7 @@ pub enum Shell {
 /// The resources that a trial occupies on its worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Resources {
-    /// Thousandths of a cpu.
+    /// Thousandths of a CPU.
     pub cpu_millis: u32,
 }
 
@@ -425,19 +424,19 @@ impl Default for Resources {
     }
 }
 
-/// Guarantees for tasks that a second process could harm. By default there are none.
+/// Execution guarantees for tasks that are unsafe to duplicate. By default there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Care {
     /// `exclusive: true`: never two processes of this trial at once, on any worker. A worker that
     /// loses contact with the leader stops the process.
     pub exclusive: bool,
-    /// `idempotent: false`: never started twice. If a worker is lost and nobody knows how far the
-    /// trial came, it fails.
+    /// `idempotent: false`: never started twice. If its worker is lost and its progress is unknown,
+    /// the trial fails.
     pub once: bool,
 }
 
 impl Care {
-    /// True if the trial may be started again at any time, even beside itself.
+    /// True if the trial may be restarted at any time, even concurrently with itself.
     pub fn is_none(self) -> bool {
         self == Care::default()
     }

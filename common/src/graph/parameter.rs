@@ -1,4 +1,4 @@
-//! The declared parameters of a pipeline, and the way in which their types read text.
+//! The declared parameters of a pipeline, and how their types parse text.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub enum ParameterKind {
 }
 
 impl ParameterKind {
-    /// The type that a value has by itself.
+    /// Infers the type of a value.
     pub fn of(value: &Value) -> Self {
         let json = value.spelled();
         match json.as_bytes().first() {
@@ -42,7 +42,7 @@ impl ParameterKind {
         }
     }
 
-    /// The word of the pipeline file.
+    /// The keyword in pipeline files.
     pub fn word(self) -> &'static str {
         match self {
             ParameterKind::Any => "any",
@@ -75,8 +75,8 @@ impl ParameterKind {
         self.fits(&value).then_some(value)
     }
 
-    /// Reads the text of a variable such as `DAGMAR_PRM_x`, in which tasks find a text in quotes,
-    /// as JSON, but may write it without.
+    /// Parses a variable such as `DAGMAR_PRM_x`. Tasks receive strings JSON-quoted, but may write
+    /// them unquoted.
     pub fn read_variable(self, text: &str) -> Option<Value> {
         let quoted = Value::parse(text).ok().filter(|_| self == ParameterKind::Text);
         quoted.filter(|value| self.fits(value)).or_else(|| self.read(text))
@@ -88,8 +88,8 @@ impl ParameterKind {
 pub struct ParameterKinds(BTreeMap<String, ParameterKind>);
 
 impl ParameterKinds {
-    /// The types that `parameters` declares come before those of `returns`, and earlier tasks
-    /// before later ones.
+    /// Types declared in `parameters` take precedence over those in `returns`, and earlier tasks
+    /// over later ones.
     pub fn of(graph: &Graph) -> Self {
         let returned = graph.tasks.iter().rev().flat_map(|task| task.returns.iter().rev());
         let returned = returned.map(|one| (&one.name, one.declared));
@@ -98,9 +98,8 @@ impl ParameterKinds {
         typed.map(|(name, kind)| (name.clone(), kind)).collect()
     }
 
-    /// Reads a text that a task wrote for the parameter `name`. A text that does not fit the
-    /// declared type is read without it: the type is a rule for values that people give, not for
-    /// steps.
+    /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
+    /// type, the type is inferred: declarations constrain user input, not step outputs.
     pub fn read(&self, name: &str, text: &str) -> Value {
         self.kind(name).read(text).unwrap_or_else(|| Value::from_loose(text))
     }

@@ -1,4 +1,4 @@
-//! Dot paths, the names of places in a graph: `map.3.step`.
+//! Dot paths, which address the steps and frames of a graph: `map.3.step`.
 
 use std::borrow::Cow;
 
@@ -69,17 +69,17 @@ impl Graph {
     }
 }
 
-/// One place on the way to a step: a node, and the frame of it in which the way goes on.
+/// One component of a path: a node, and the frame of it in which the path continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waypoint {
     pub section: SectionNo,
     pub node: NodeNo,
-    /// 0 for the last place of a path that ends at a node.
+    /// 0 for the last component of a path that ends at a node.
     pub frame: u32,
 }
 
 impl Graph {
-    /// Finds the places along a dot path, outermost first; None if the graph has no such step.
+    /// Resolves a dot path, outermost component first; None if the graph has no such step.
     pub fn way_to(&self, path: &str) -> Option<Vec<Waypoint>> {
         let (mut section, mut way) = (SectionNo(0), Vec::new());
         let mut parts = path.split('.');
@@ -99,7 +99,7 @@ impl Graph {
         None
     }
 
-    /// Whether a run can come to have a step or a frame at `path`.
+    /// Whether a run can ever have a step or a frame at `path`.
     pub fn may_have(&self, path: &str) -> bool {
         let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.'));
         while let Some(name) = parts.next() {
@@ -109,7 +109,7 @@ impl Graph {
             let composite = self.composite(composite);
             match composite.frames(key).pop() {
                 Some((_, body)) => section = self.section(body),
-                // Steps that are not written yet can have any name.
+                // Steps that are not generated yet can have any name.
                 None => return composite.is_written(),
             }
         }
@@ -153,8 +153,7 @@ impl Graph {
         }
     }
 
-    /// The frame of the composite at `path` in which the step at `inner` lies; None if it lies
-    /// elsewhere.
+    /// The frame of the composite at `path` that contains the step at `inner`, if any.
     pub fn frame_in(&self, path: &str, inner: &str) -> Option<u32> {
         inner.strip_prefix(path)?.strip_prefix('.')?;
         let (depth, way) = (self.way_to(path)?.len(), self.way_to(inner)?);
@@ -168,7 +167,7 @@ impl Graph {
         matches!(kind, Some(NodeKind::Composite(composite)) if self.composite(composite).is_map())
     }
 
-    /// Whether the step at `path` is a closing step, or inside of one.
+    /// Whether the step at `path` is a closing step, or inside one.
     pub fn closes(&self, path: &str) -> bool {
         let way = self.way_to(path).unwrap_or_default();
         way.iter().any(|place| {

@@ -1,4 +1,4 @@
-//! Placement: the workers on which a task may run, and its place among the tasks that wait.
+//! Placement: the workers on which a task may run, and its priority in the queue.
 
 use crate::limits::PLACEMENT_ENTRIES_MAX;
 use crate::time::Span;
@@ -7,15 +7,15 @@ use crate::time::Span;
 pub const MEMORY: &str = "memory";
 /// The name of the resource whose units are single devices.
 pub const GPUS: &str = "gpus";
-/// The name of the time for which a worker stays. A worker that will be ended has it as a resource:
-/// the time that is left, or in the state of a cluster the log time of its end. A task with a time
-/// limit has it as a requirement, in microseconds. No person can write a name with a space.
+/// The name of the resource for a worker's remaining lifetime. A worker with a deadline advertises
+/// the time that is left; the cluster state holds the log time of its end instead. A task with a
+/// time limit requires it, in microseconds. The space keeps users from writing this name.
 pub const STAY: &str = "time left";
-/// A resource or a label of this name stands for all that its worker does not name. The worker of a
-/// local run has both: there is no other machine to choose.
+/// A wildcard for every resource or label that a worker does not list. The worker of a local run
+/// has both, because there is no other machine to choose.
 pub const ANY: &str = "*";
 
-/// Where the owner of a worker has put a secret.
+/// Where a worker provides a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SecretPlace {
     Variable,
@@ -25,8 +25,8 @@ pub enum SecretPlace {
 impl SecretPlace {
     const ALL: [SecretPlace; 2] = [SecretPlace::Variable, SecretPlace::File];
 
-    /// The label of a worker that has a secret there; None for names that no label can have, and
-    /// for paths, which are no names of secrets.
+    /// The label of a worker that provides this secret; None for names that are not valid in a
+    /// label, and for paths, which are not secret names.
     pub fn label(self, name: &str) -> Option<(String, String)> {
         let key = format!("{}{name}", self.word());
         let is_name = is_resource_name(&key) && !name.contains('/') && !name.starts_with('.');
@@ -50,7 +50,7 @@ impl SecretPlace {
 pub const RESOURCE_NAME_RULE: &str =
     "names have letters, digits, `-`, `_`, `.` and `/`, at most 63 of them";
 
-/// Units of memory and their bytes, in the spellings that people use.
+/// Memory units in their common spellings, with their sizes in bytes.
 const UNITS: [(&str, u64); 15] = [
     ("K", 1_000),
     ("KB", 1_000),
@@ -69,7 +69,7 @@ const UNITS: [(&str, u64); 15] = [
     ("TIB", 1 << 40),
 ];
 
-/// The requirements of a task besides its cpus. Without any, each worker fits.
+/// The requirements of a task besides its CPUs. Without any, each worker fits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Placement {
     /// [`MEMORY`] in bytes, [`GPUS`], and resources that operators name. Sorted by name; no amount
@@ -81,20 +81,20 @@ pub struct Placement {
     pub priority: i32,
 }
 
-/// The resources of the only worker that there will be.
+/// The capacity of the only worker of a local run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Room {
     pub cpu_millis: u32,
     pub amounts: Vec<(String, u64)>,
 }
 
-/// True if operators can name a resource or a label so.
+/// True for a valid name of an operator-defined resource or label.
 pub fn is_resource_name(name: &str) -> bool {
     let is_allowed = |symbol: char| symbol.is_ascii_alphanumeric() || "-_./".contains(symbol);
     (1..=63).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
-/// The amount of a resource that a worker has in all.
+/// A worker's total amount of a resource.
 pub fn amount_of(amounts: &[(String, u64)], name: &str) -> u64 {
     let find = |name: &str| amounts.iter().find(|(known, _)| known == name);
     find(name).or_else(|| find(ANY)).map_or(0, |(_, amount)| *amount)
@@ -120,13 +120,13 @@ impl Placement {
         })
     }
 
-    /// The time for which the worker has to stay; None if nobody knows.
+    /// The remaining lifetime required of the worker; None if unknown.
     pub fn stay(&self) -> Option<Span> {
         let (_, micros) = self.requires.iter().find(|(key, _)| key == STAY)?;
         micros.parse().ok().map(Span)
     }
 
-    /// The same requirements, but for a worker that stays for this time.
+    /// The same requirements with this required worker lifetime.
     pub fn with_stay(mut self, stay: Option<Span>) -> Placement {
         self.requires.retain(|(key, _)| key != STAY);
         self.requires.extend(stay.map(|stay| (STAY.to_owned(), stay.0.to_string())));
@@ -134,7 +134,7 @@ impl Placement {
         self
     }
 
-    /// The same requirements, and those for labels of secrets.
+    /// The same requirements, plus the labels for these secrets.
     pub(super) fn with_secrets(&self, place: SecretPlace, names: &[String]) -> Placement {
         let mut placement = self.clone();
         placement.requires.extend(names.iter().filter_map(|name| place.label(name)));

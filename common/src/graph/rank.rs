@@ -1,4 +1,4 @@
-//! The rank of nodes: the order of a section that decides whose output is seen.
+//! Node ranks: the topological order of a section that decides whose output is visible.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -18,7 +18,7 @@ pub(super) struct Ranking {
     arrived: Vec<u32>,
     /// The next candidate among nodes without incoming edges, in order of declaration.
     root: usize,
-    /// Nodes whose last predecessor has got its rank.
+    /// Nodes whose predecessors all have a rank.
     free: BinaryHeap<Reverse<NodeNo>>,
     /// Edges of the node ranked last that are still to be followed.
     edges: Range<usize>,

@@ -17,20 +17,20 @@ use crate::time::Span;
 /// Wire types of protobuf: the low bits of each field's tag.
 const VARINT: u64 = 0;
 const LENGTH: u64 = 2;
-/// The place of a task or composite whose reference has not been read yet.
+/// The placeholder for a task or composite index that has not been read yet.
 const UNKNOWN: u32 = u32::MAX;
 
-/// Decodes one graph from chunks of any length, and refuses bytes that are not canonical.
+/// Decodes one graph from chunks of any length, and rejects bytes that are not canonical.
 #[derive(Debug, Default)]
 pub(super) struct Reader {
     graph: Graph,
     hash: sha2::Sha256,
     /// The unread end of the last chunk: an incomplete value.
     rest: Vec<u8>,
-    /// The number of the last field that began.
+    /// The number of the last field that was started.
     field: u64,
     section: Option<OpenSection>,
-    /// The newest part that was read.
+    /// The highest level needed by what was read so far.
     pub required_level: RequiredLevel,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Reader {
 #[derive(Debug)]
 struct OpenSection {
     rows: Section,
-    /// Bytes of the section behind the current column.
+    /// Bytes of the section after the current column.
     left: u64,
     field: u64,
     column_left: usize,
@@ -186,7 +186,7 @@ impl OpenSection {
         Ok(used)
     }
 
-    /// Reserves memory for the new column, as far as its length tells the number of rows.
+    /// Reserves memory for the new column, if its length determines the number of rows.
     fn reserve(&mut self) {
         let most = self.column_left.min(SECTION_NODES_MAX);
         let (nodes, rows) = (self.rows.kinds.len(), &mut self.rows);
@@ -359,7 +359,7 @@ fn varint(bytes: &[u8]) -> Result<Option<(u64, usize)>, DecodeError> {
     Ok(None)
 }
 
-/// Decodes a message of a table, and refuses it if it would be encoded differently.
+/// Decodes a message of a table, and rejects it if it would be encoded differently.
 fn message<M: Message + Default>(body: &[u8]) -> Result<M, DecodeError> {
     let message = M::decode(body).map_err(|error| DecodeError::Malformed(error.to_string()))?;
     if message.encode_to_vec() == body { Ok(message) } else { Err(DecodeError::NotCanonical) }

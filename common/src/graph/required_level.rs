@@ -1,15 +1,15 @@
 //! The rule level that a graph needs.
 //!
 //! Old and new coordinators of one cluster must accept the same graphs. So a key that was added
-//! after level 1 is refused until the log has reached the level that introduced it.
+//! after level 1 is rejected until the log has reached the level that introduced it.
 
 use super::{DecodeError, Task};
 use crate::level::TEST_LEVEL;
 
-/// The mutex that stands in for a key of [`TEST_LEVEL`].
+/// The mutex name that simulates a key of [`TEST_LEVEL`].
 pub const TEST_LEVEL_MUTEX: &str = "dagmar-test-level";
 
-/// The key of the pipeline file with the highest level.
+/// The pipeline key that needs the highest level, with that level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RequiredLevel {
     level: u32,
@@ -24,7 +24,7 @@ impl RequiredLevel {
         RequiredLevel::default()
     }
 
-    /// Refuses the key if a log of this level does not have it.
+    /// Rejects the key if a log of this level does not have it.
     pub fn check(self, level: u32) -> Result<(), DecodeError> {
         if self.level <= level { Ok(()) } else { Err(DecodeError::NotYet { key: self.key }) }
     }

@@ -1,4 +1,4 @@
-//! Secrets of a task in the graph's message, and their rules.
+//! The wire form and the validation of a task's secrets.
 
 use super::codec::{DecodeError, malformed, plugin_from_wire, wire};
 use super::{SecretSource, Secrets, is_env_name};
@@ -16,7 +16,7 @@ pub(super) fn to_wire(secrets: &Secrets) -> Option<wire::Secrets> {
     (!secrets.is_empty()).then_some(wire::Secrets { names, masked, source, asked, others })
 }
 
-/// A source without names; None for the usual one.
+/// A source without names; None for the default source.
 pub(super) fn source_to_wire(from: &SecretSource) -> Option<wire::Secrets> {
     let is_usual = *from == SecretSource::default();
     (!is_usual).then(|| wire::Secrets { source: Some(source(from)), ..Default::default() })

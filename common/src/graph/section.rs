@@ -16,11 +16,11 @@ pub enum EdgeKind {
     OnFailure = 2,
     /// Taken on success, failed on failure, skipped if the source was skipped or cancelled.
     Needs = 3,
-    /// Ends with its source, whatever its state, for a condition that names this state.
+    /// Resolves when its source ends in any state; for a condition that refers to that state.
     State = 4,
 }
 
-/// A sub-graph with one entry and one result. Nodes stand in order of declaration.
+/// A subgraph with one entry and one result. Nodes are in order of declaration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Section {
     pub(super) names: String,
@@ -29,13 +29,13 @@ pub struct Section {
     pub(super) kinds: Vec<NodeKind>,
     /// True for the head of a chain. Heads without incoming edges start with their frame.
     pub(super) heads: Vec<bool>,
-    /// The end of each node's outgoing edges in `targets`; the next node's begin there.
+    /// The end of each node's outgoing edges in `targets`; the next node's start there.
     pub(super) edge_ends: Vec<u32>,
     pub(super) targets: Vec<NodeNo>,
     pub(super) edge_kinds: Vec<EdgeKind>,
     /// Derived: the number of edges into each node.
     pub(super) incoming: Vec<u32>,
-    /// Derived: each node's place in the order that decides whose output is seen.
+    /// Derived: each node's position in the order that decides whose output is visible.
     pub(super) ranks: Vec<Rank>,
     /// Derived by [`super::Graph::finish`]: the composite node that runs the section; None for the
     /// root.

@@ -1,5 +1,4 @@
-//! Facts that each task of a graph has to know of the others: their secrets, and the objects they
-//! return.
+//! Propagates to each task what it must know about the others: their secrets and returned objects.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +22,7 @@ fn share_objects(tasks: &mut [Task]) {
     }
 }
 
-/// Secrets of others may stand in a task's environment or in files.
+/// Other tasks' secrets may appear in a task's environment or files.
 fn mask_all_secrets(tasks: &mut [Task]) {
     let mut all: Vec<(SecretSource, BTreeSet<String>)> = Vec::new();
     for (names, source) in tasks.iter().filter_map(|task| task.secrets.declared()) {

@@ -5,7 +5,7 @@ use crate::ids::{Digest, NodeNo};
 use crate::time::Span;
 use crate::value::Value;
 
-/// A random generator with a fixed algorithm, so that seeds of found faults stay valid.
+/// A random generator with a fixed algorithm, so that failing seeds stay reproducible.
 struct Random(u64);
 
 impl Random {

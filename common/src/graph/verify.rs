@@ -1,4 +1,4 @@
-//! The rules that every graph must keep before it runs; the state machine relies on them.
+//! The invariants that a graph must satisfy before it runs; the state machine relies on them.
 
 use std::collections::HashSet;
 
@@ -19,7 +19,7 @@ use crate::limits::{
 use crate::parameter;
 use crate::time::Span;
 
-/// The first rule that a graph breaks, with its place.
+/// The first invariant that a graph violates, with its location.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum VerifyError {
     #[error("the graph has no section")]
@@ -56,7 +56,7 @@ pub enum VerifyError {
     FailFast,
 }
 
-/// The rule that a node breaks.
+/// The invariant that a node violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NodeFault {
     #[error("has a name that is not allowed")]
@@ -95,7 +95,7 @@ pub enum NameFault {
 }
 
 impl Section {
-    /// Checks what the lengths of the columns tell, before their rows are read.
+    /// Checks the lengths of the columns before their rows are read.
     pub(super) fn verify_columns(&self, section: SectionNo) -> Result<(), VerifyError> {
         let (nodes, edges) = (self.kinds.len(), self.targets.len());
         let too_many = |what, found, most| VerifyError::TooMany { section, what, found, most };
@@ -280,7 +280,7 @@ fn verify_environment(surroundings: &Environment) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Variables that describe an attempt, in the words of Magnus and runnable.
+/// Variables that describe an attempt, as Magnus and runnable name them.
 const ATTEMPT_VARIABLES: [&str; 7] = [
     "MAGNUS_RUN_ID",
     "MAGNUS_RUN_TAG",
@@ -291,7 +291,7 @@ const ATTEMPT_VARIABLES: [&str; 7] = [
     "RUNNABLE_STEP_ATTEMPT",
 ];
 
-/// The folders in which Python functions find modules, behind the directory of their step.
+/// The module search path of Python functions, after the directory of their step.
 const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 
 /// True if `env` may set this variable. Parameters and the description of an attempt have other

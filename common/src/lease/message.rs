@@ -29,7 +29,7 @@ pub enum FromWorker {
     Begun(Vec<Begun>),
     /// Ended trials. The worker keeps each until it is answered `Recorded` or `Refused`.
     Outcomes(Vec<Outcome>),
-    /// Leases that the worker gives back without an outcome; repeated until answered.
+    /// Leases that the worker returns without an outcome; resent until acknowledged.
     Returned(Vec<Returned>),
 }
 
@@ -88,7 +88,7 @@ impl ToWorker {
     }
 }
 
-/// The version of these messages, which a worker names in its hello.
+/// The protocol version, which a worker sends in its hello.
 pub const PROTOCOL: u32 = 1;
 
 /// A worker's identity, its resources, and every fence for which it still awaits an answer.
@@ -96,16 +96,16 @@ pub const PROTOCOL: u32 = 1;
 pub struct Hello {
     pub worker: WorkerId,
     pub incarnation: Incarnation,
-    /// The worker's name for people; it need not be unique.
+    /// The worker's display name; it need not be unique.
     pub name: String,
     pub cpu_millis: u32,
     /// Sorted by key.
     pub labels: Vec<(String, String)>,
-    /// The version of the worker's program, for people.
+    /// The version of the worker's binary, for display.
     pub program: String,
     /// The version of the lease messages that it speaks.
     pub protocol: u32,
-    /// Resources besides cpus, as `memory` in bytes; sorted by name.
+    /// Resources besides CPUs, as `memory` in bytes; sorted by name.
     pub resources: Vec<(String, u64)>,
     /// The worker's own `--lost-after`; None: that of the coordinator.
     pub lost_after: Option<Span>,
@@ -190,7 +190,7 @@ impl Returned {
     }
 }
 
-/// Cuts a reason that a worker gives to the length that the log takes.
+/// Truncates a worker's reason to the length that the log allows.
 pub fn bounded_reason(reason: &str) -> &str {
     let end = (0..=WORKER_REASON_BYTES_MAX).rev().find(|end| reason.is_char_boundary(*end));
     &reason[..end.unwrap_or(0)]
@@ -207,13 +207,13 @@ pub struct Start {
     pub scope: Scope,
     /// The declared types of parameters, which decide how outputs are read.
     pub kinds: Arc<ParameterKinds>,
-    /// The manifest of the project that the run brought. None: the trial runs in place.
+    /// The manifest of the run's code snapshot. None: the trial runs in place.
     pub code: Option<Digest>,
     /// For steps that handle a failure or run at the end.
     pub before: Option<Arc<Before>>,
 }
 
-/// How the steps before a handler or a closing step have ended.
+/// The upstream results that are passed to a failure handler or a closing step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Before {
     /// `succeeded`, `failed` or `cancelled`.
@@ -245,25 +245,25 @@ impl Before {
     }
 }
 
-/// The names that a map gives to its list and to each of its items. Other composites around a trial
-/// stand in the same row with empty names, because each has its scope.
+/// The names that a map gives to its list and to each item. Other enclosing composites have an
+/// entry with empty names, because each has its own scope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MapNames {
     pub list: Arc<str>,
     pub item: Arc<str>,
 }
 
-/// The identity of a trial in the words that people and tasks use.
+/// The identity of a trial as users and tasks see it.
 #[derive(Clone, Debug)]
 pub struct TrialName {
     pub run: RunNo,
     pub run_id: RunId,
-    /// The time that tells the trace of the run from those of other runs with its name.
+    /// Distinguishes the trace of the run from those of other runs with the same id.
     pub origin: WallTime,
     pub tag: Arc<str>,
     /// The dot path of the step: `step`, or `map.3.step`.
     pub path: Arc<str>,
-    /// The node in its section, which ties `Begun` and outcomes to a place in the graph.
+    /// The node in its section, which ties `Begun` and outcomes to a position in the graph.
     pub node: NodeNo,
     /// The number of the attempt, from 1.
     pub attempt: u32,

@@ -36,7 +36,7 @@ impl Outcome {
         FIXED + log + self.last_lines.len() + outputs.sum::<usize>()
     }
 
-    /// Hashes the outcome, to tell it from another one under the same fence. The hash is not
+    /// Hashes the outcome, to distinguish it from another one under the same fence. The hash is not
     /// cryptographic: a worker trusted with the trial is trusted with its outcome, too.
     pub fn digest(&self) -> u64 {
         let Outcome { fence, ending, began, took, outputs, log, last_lines } = self;
@@ -95,7 +95,7 @@ pub enum Ending {
     Cancelled,
 }
 
-/// Why a trial failed, for programs; [`Outcome::last_lines`] is for people.
+/// The machine-readable cause of a failure; [`Outcome::last_lines`] is for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum ExitReason {
     Code(u8),
@@ -106,7 +106,7 @@ pub enum ExitReason {
     NotStarted(i32),
     /// The outputs or exports could not be parsed, or were too large.
     BadOutput,
-    /// The kernel killed it because there was no memory left.
+    /// Killed by the kernel's OOM killer.
     OutOfMemory,
 }
 
@@ -119,7 +119,7 @@ pub struct OutputValue {
     pub way: OutputWay,
 }
 
-/// The way in which an output was written, which decides how the items of a map merge.
+/// How an output was written, which decides how the items of a map are merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum OutputWay {
     /// A line in the file `$DAGMAR_OUTPUT`: the items of a map make a list.
@@ -141,8 +141,8 @@ pub struct LogPlace {
 }
 
 impl LogPlace {
-    /// True if the process that kept the output died before it recorded the place; the chunks can
-    /// still be found by their fence.
+    /// True if the process that captured the output died before it recorded the range; the chunks
+    /// can still be found by their fence.
     pub fn is_cut(&self) -> bool {
         self.length == 0 && self.dropped == 0
     }

@@ -1,4 +1,4 @@
-//! The decision of a person on an approval step.
+//! The decision of a user on an approval step.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Comparing runs: where their results first differ, and what differs before it.
+//! Comparison of two runs: where their results first differ, and which inputs differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use crate::value::Value;
 use super::description::{self, KIND, ORDER, Parts};
 use super::{CodeIdentity, NodeRecord, RunLogEntry, RunRecord, words};
 
-/// The beginning of [`Difference::what`] for a parameter.
+/// The prefix of [`Difference::what`] for a parameter.
 pub const PARAMETER: &str = "parameter ";
 /// The same for the Python environment of a step.
 pub const PACKAGES_OF: &str = "packages of ";
 /// The same for the image of a step.
 pub const IMAGE_OF: &str = "image of ";
 
-/// One run, as far as a comparison needs it.
+/// The data of one run that a comparison needs.
 #[derive(Clone, Debug)]
 pub struct Side {
     pub record: RunRecord,
@@ -29,22 +29,22 @@ pub struct Side {
     pub steps: BTreeMap<Arc<str>, NodeRecord>,
 }
 
-/// A thing with its text in both runs; None where one run does not have it.
+/// An attribute with its text in both runs; None where a run does not have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
     pub what: String,
     pub texts: [Option<String>; 2],
 }
 
-/// All differences, in causal order: what a run is given stands before what its steps made of it.
+/// All differences in causal order: inputs before results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The parameters, and the keys of the pipeline. Those of the first step with another result
-    /// stand first.
+    /// The parameters and the keys of the pipeline, starting with those of the first differing
+    /// step.
     pub given: Vec<Difference>,
     /// Commits, packages, images and workers.
     pub around: Vec<Difference>,
-    /// Steps with another result, from the first one on.
+    /// Steps whose results differ, earliest first.
     pub steps: Vec<(Arc<str>, Vec<Difference>)>,
 }
 
@@ -123,7 +123,7 @@ fn pipelines(graphs: [&Graph; 2], first: &str, found: &mut Vec<Difference>) {
     }
 }
 
-/// Whether the same steps stand in another order. New ones are named by themselves.
+/// Whether the same steps are in a different order. New steps are reported separately.
 fn is_other_order(texts: &[Option<String>; 2]) -> bool {
     let names = texts.each_ref().map(|text| text.iter().flat_map(|it| it.split(", ")).collect());
     let [one, other]: [Vec<&str>; 2] = names;
@@ -142,7 +142,7 @@ pub fn general(path: &str) -> String {
     parts.collect::<Vec<_>>().join(".")
 }
 
-/// Adds other packages and images of the steps up to the first one with another result, and its
+/// Adds differences in packages and images up to the first differing step, and in that step's
 /// worker.
 fn compare_environments(pairs: &[Pair<'_>], first: Option<&str>, found: &mut Vec<Difference>) {
     let mut seen = BTreeSet::new();
@@ -164,7 +164,7 @@ fn compare_environments(pairs: &[Pair<'_>], first: Option<&str>, found: &mut Vec
     }
 }
 
-/// The code that a worker has found out for a step, such as the digest of its image.
+/// The code identities that a worker determined for a step, such as the digest of its image.
 fn identities(node: &NodeRecord) -> Texts {
     let one = |(name, value): &(Arc<str>, Value)| {
         let kind = match OutputKind::CodeIdentity.name_in(name)? {
@@ -222,7 +222,7 @@ fn in_order<'s>(one: &'s Side, other: &'s Side) -> Vec<Pair<'s>> {
     let pairs = paths.into_iter().map(|path| (path, [one, other].map(|side| side.steps.get(path))));
     let mut pairs: Vec<_> = pairs.collect();
     pairs.sort_by_key(|(_, pair)| {
-        // Steps ended before the steps that depend on them began.
+        // Steps end before their dependents start.
         let began = |node: &&NodeRecord| node.attempts.first().map(|first| first.granted);
         pair.iter().flatten().find_map(|node| began(node).or(node.ended))
     });
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_step_with_another_result_stands_first() {
+    fn the_first_differing_step_is_listed_first() {
         let mut one = side("eu", &[("z", 3, "1"), ("load", 4, "120"), ("a", 9, "5")]);
         let other = side("us", &[("z", 3, "1"), ("load", 5, "118"), ("a", 8, "6")]);
         let found = compare(&one, &other);

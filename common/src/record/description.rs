@@ -1,4 +1,4 @@
-//! The parts of a pipeline as texts, so that two pipelines can be compared key by key.
+//! Describes a pipeline as texts, so that two pipelines can be compared key by key.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::time::Span;
 
 use super::words;
 
-/// The key whose text lists the steps of a section in the order in which their values count.
+/// The key that lists the steps of a section in rank order.
 pub const ORDER: &str = "order of steps";
 /// The key that every step has.
 pub const KIND: &str = "step";
@@ -80,7 +80,7 @@ pub fn describe(graph: &Graph) -> BTreeMap<String, Parts> {
     steps
 }
 
-/// The longest unit that leaves no rest: `90s`, `2h`.
+/// Formats in the largest unit that leaves no remainder: `90s`, `2h`.
 fn exact(span: Span) -> String {
     let units = [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000)];
     let unit = units.into_iter().find(|(_, micros)| span.0.is_multiple_of(*micros));

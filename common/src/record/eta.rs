@@ -1,14 +1,14 @@
-//! The time in which a run should end, judged by earlier runs of its pipeline.
+//! Estimates when a run will end, from earlier runs of its pipeline.
 
 use super::{RunStatus, RunSummary};
 use crate::time::{Span, WallTime};
 
-/// Fewer runs tell nothing.
+/// Fewer runs give no useful estimate.
 const RUNS_MIN: usize = 3;
-/// The shortest and the longest tenth of the earlier runs do not count.
+/// The shortest and the longest tenth of the earlier runs are ignored.
 const TRIM_DIVISOR: usize = 10;
 
-/// Runs that are looked at, the newest ones.
+/// The number of recent runs to consider.
 pub const RUNS: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub enum Eta {
     Between {
         earliest: WallTime,
         latest: WallTime,
-        /// The number of earlier runs that say so.
+        /// The number of earlier runs that the estimate is based on.
         runs: usize,
     },
     /// The run has taken longer than each of these earlier ones.
@@ -26,7 +26,7 @@ pub enum Eta {
 /// None if the run has ended, or if too few runs of its pipeline have succeeded.
 pub fn eta(run: &RunSummary, earlier: &[RunSummary], now: WallTime) -> Option<Eta> {
     let is_like = |other: &&RunSummary| {
-        // The time of a retry says nothing about a whole run.
+        // The duration of a retry says nothing about a whole run.
         other.status == RunStatus::Succeeded && other.generation == 0 && other.run_id != run.run_id
     };
     let took = |other: &RunSummary| Some(other.ended?.since(other.submitted));
@@ -72,7 +72,7 @@ mod tests {
         let done =
             |(number, it): (usize, &i64)| run(number as i64, RunStatus::Succeeded, Some(*it));
         let mut earlier: Vec<RunSummary> = lengths.iter().enumerate().map(done).collect();
-        // A failure comes early and says nothing.
+        // Failed runs end early and are ignored.
         earlier.push(run(98, RunStatus::Failed, Some(1)));
         let live = run(99, RunStatus::Running, None);
         match eta(&live, &earlier, WallTime(past * SECOND))? {
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_runs_that_took_longer_than_this_one_so_far_say_when_it_ends() {
+    fn the_estimate_uses_earlier_runs_longer_than_the_elapsed_time() {
         assert_eq!(estimate(&[100, 120], 0), None);
         assert_eq!(estimate(&[100, 120, 300], 0), Some((100, 300)));
         assert_eq!(estimate(&[100, 120, 300], 110), Some((120, 300)));

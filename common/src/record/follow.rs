@@ -96,11 +96,11 @@ pub struct Reason {
     pub path: Arc<str>,
     pub sentence: String,
     pub details: Vec<String>,
-    /// The step waits for the approval of a person.
+    /// The step waits for the approval of a user.
     pub asks: bool,
 }
 
-/// A request for the output of a run.
+/// A request for the log output of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogQuestion {
     /// The dot path of a step, or of a composite or frame, which selects all steps inside; None:
@@ -108,11 +108,11 @@ pub struct LogQuestion {
     pub path: Option<Arc<str>>,
     /// None: every attempt.
     pub attempt: Option<u32>,
-    /// If true, the answer continues until the run ends.
+    /// If true, the response continues until the run ends.
     pub follow: bool,
-    /// If true, the answer ends with the step at `path`, though a retry may run that step again.
+    /// If true, the response ends with the step at `path`, though a retry may run that step again.
     pub ends_with_step: bool,
-    /// Leaves out so many bytes at the beginning of each attempt.
+    /// The number of bytes to skip at the start of each attempt.
     pub from: u64,
 }
 
@@ -143,7 +143,7 @@ pub struct LogText<B> {
 }
 
 impl LogText<&[u8]> {
-    /// The part behind the first `skipped` bytes; None if nothing is left.
+    /// The part after the first `skipped` bytes; None if nothing is left.
     pub fn behind(self, skipped: usize) -> Option<Self> {
         let bytes = self.bytes.get(skipped..).filter(|rest| !rest.is_empty())?;
         let omitted = if skipped == 0 { self.omitted } else { 0 };
@@ -161,7 +161,7 @@ impl LogText<&[u8]> {
 pub struct LogEnd {
     /// The number of bytes beyond the limit.
     pub dropped: u64,
-    /// The process that kept the output died, so the last lines may be missing.
+    /// The process that captured the output died, so the last lines may be missing.
     pub is_cut: bool,
 }
 
@@ -171,7 +171,7 @@ pub enum Stream {
     Stderr,
 }
 
-/// Selects the `limit` important of `steps`, in their original order, and counts the others.
+/// Selects up to `limit` of `steps` by importance, in their original order, and counts the others.
 ///
 /// Failed steps come first, then running ones, then the last that ended, then the first that wait.
 pub fn choose(steps: impl Iterator<Item = StepProgress>, limit: usize) -> (Vec<StepProgress>, u64) {

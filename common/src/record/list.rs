@@ -1,9 +1,9 @@
-//! Questions for lists of runs, which are answered page by page.
+//! Paginated queries for lists of runs.
 
 use super::{RunStatus, RunSummary};
 use crate::time::WallTime;
 
-/// The runs that a client wants to see, newest first.
+/// A filter for runs, which are listed newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListQuestion {
     /// Empty for runs of every status.
@@ -12,16 +12,16 @@ pub struct ListQuestion {
     pub pipeline: String,
     /// Empty for runs with every tag.
     pub tag: String,
-    /// Runs that began at this time or later.
+    /// Runs that started at this time or later.
     pub since: Option<WallTime>,
-    /// Runs that began before this time.
+    /// Runs that started before this time.
     pub until: Option<WallTime>,
     pub most: usize,
-    /// The mark at the end of the page before; empty for the first page.
+    /// The cursor from the previous page; empty for the first page.
     pub after: String,
 }
 
-/// A part of a list. It may be shorter than was asked, and still not be the last.
+/// One page of a list. It may be shorter than requested and still not be the last.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     pub runs: Vec<RunSummary>,
@@ -31,7 +31,7 @@ pub struct Page {
 
 impl ListQuestion {
     pub fn wants(&self, run: &RunSummary) -> bool {
-        // A retried run has begun twice.
+        // A retried run has two start times.
         let mut begins = run.first.into_iter().chain([run.submitted]);
         (self.statuses.is_empty() || self.statuses.contains(&run.status))
             && (self.pipeline.is_empty() || run.is_of(&self.pipeline))

@@ -41,7 +41,7 @@ pub struct RunRecord {
     pub graph: Digest,
     pub status: RunStatus,
     pub hold: Option<RunHold>,
-    /// For people only: `time limit`, `paused by …`. Programs use [`RunRecord::state`].
+    /// For display only: `time limit`, `paused by …`. Programs use [`RunRecord::state`].
     pub reason: String,
     pub submitted: WallTime,
     pub ended: Option<WallTime>,
@@ -54,8 +54,8 @@ pub struct RunRecord {
     pub last_index: LogIndex,
 }
 
-/// The code in the run's directory when steps began to run; there is one for each process that has
-/// owned the run. This is the message `dagmar.v1.CodeIdentity`.
+/// The code in the run's directory when steps started to run; there is one for each process that
+/// has owned the run. This is the message `dagmar.v1.CodeIdentity`.
 #[derive(Clone, PartialEq, Eq, prost::Message, Encode, Decode)]
 pub struct CodeIdentity {
     /// Steps that started at this time or later ran this code.
@@ -78,7 +78,7 @@ pub struct CodeIdentity {
 }
 
 impl CodeIdentity {
-    /// An identity that a worker found for one step.
+    /// An identity that a worker determined for one step.
     pub fn found(kind: &str, identifier: &str) -> Self {
         let (kind, identifier) = (kind.to_owned(), identifier.to_owned());
         CodeIdentity { kind, identifier, dependable: true, ..CodeIdentity::default() }
@@ -128,7 +128,7 @@ impl Counts {
     }
 }
 
-/// Changes counts, field by field.
+/// Implements an operator on counts, field by field.
 macro_rules! by_field {
     ($operation:ident, $name:ident, $sign:tt) => {
         impl std::ops::$operation for Counts {
@@ -147,7 +147,6 @@ macro_rules! by_field {
 by_field!(AddAssign, add_assign, +=);
 by_field!(SubAssign, sub_assign, -=);
 
-/// The status of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum NodeStatus {
     #[default]
@@ -201,7 +200,7 @@ impl NodeRecord {
         self.attempts.last().filter(|_| self.status != NodeStatus::Skipped)
     }
 
-    /// The way in which the node wrote an output.
+    /// How the node wrote an output.
     pub fn way_of(&self, output: &str) -> OutputWay {
         if self.exported.iter().any(|name| **name == *output) {
             OutputWay::Variable

@@ -1,4 +1,4 @@
-//! What a retry runs again, and what it takes over.
+//! Which steps a retry runs again, and which results it keeps.
 
 use std::collections::BTreeSet;
 

@@ -29,8 +29,8 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    /// Whether this is a run of a pipeline: its whole name, or that of its file, also without the
-    /// ending.
+    /// Whether this is a run of `pipeline`: its name, or its file name with or without the
+    /// extension.
     pub fn is_of(&self, pipeline: &str) -> bool {
         let file = self.pipeline.rsplit('/').next().unwrap_or_default();
         let stem = file.strip_suffix(".yaml").or(file.strip_suffix(".yml"));
@@ -49,7 +49,7 @@ impl RunSummary {
             reason: record.reason.clone(),
             submitted: record.submitted,
             first: match record.generation {
-                // The context of a run that repeats another one has the time of that one.
+                // A rerun inherits the time in its context from the original run.
                 0 => None,
                 _ => record.context.first_submit_time,
             },
@@ -133,7 +133,7 @@ pub fn spread<E>(
     Ok(())
 }
 
-/// Folds equal frames of a story into one entry. Keeps at most one frame and one folded entry in
+/// Folds equal frames of a run log into one entry. Keeps at most one frame and one folded entry in
 /// memory.
 #[derive(Debug, Default)]
 pub struct Folder {
@@ -214,8 +214,8 @@ impl Folder {
     }
 }
 
-/// Whether a frame is the next one of a folded entry. Most frames of a large map are, so nothing is
-/// copied to find out.
+/// Whether a frame continues a folded entry. Most frames of a large map do, so the check copies
+/// nothing.
 fn is_next(alike: &Alike, frame: &FrameRecord, nodes: &mut [NodeRecord]) -> bool {
     let key = frame.path.strip_prefix(&*alike.composite).and_then(|rest| rest.strip_prefix('.'));
     let number = key.filter(|key| !key.starts_with(['0', '+'])).and_then(|key| key.parse().ok());

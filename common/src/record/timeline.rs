@@ -13,12 +13,12 @@ use crate::value::Value;
 /// A request for the rows of one part of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TimelineQuestion {
-    /// The dot path of a composite or a frame, whose content is asked for, or of a single step;
+    /// The dot path of a composite or a frame whose content is requested, or of a single step;
     /// empty for the root.
     pub path: String,
     /// Empty for rows of every status.
     pub statuses: Vec<NodeStatus>,
-    /// Rows to leave out at the beginning.
+    /// The number of rows to skip.
     pub skip: usize,
     pub most: usize,
 }
@@ -26,7 +26,7 @@ pub struct TimelineQuestion {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Timeline {
     pub rows: Vec<Row>,
-    /// The number of rows of this part with the statuses that were asked for.
+    /// The number of rows in this part with the requested statuses.
     pub total: u64,
 }
 
@@ -40,18 +40,18 @@ pub struct Row {
     pub reason: Arc<str>,
     /// When everything before it had ended; None if it waits for others, or never runs.
     pub ready: Option<WallTime>,
-    /// The first and the last moment of the attempts here and inside. Those of earlier generations
-    /// count for a step that kept its result, and for no other row.
+    /// The start and the end of the attempts here and inside. Attempts of earlier generations count
+    /// only for a step that kept its result.
     pub began: Option<WallTime>,
     pub ended: Option<WallTime>,
     pub attempts: Vec<AttemptRecord>,
     pub outputs: Vec<(Arc<str>, Value)>,
     pub frames: u32,
-    /// The steps inside of a composite or a frame, by status.
+    /// The steps inside a composite or a frame, by status.
     pub counts: Counts,
 }
 
-/// Collects the rows of one part of a run from its story.
+/// Collects the rows of one part of a run from its run log.
 pub fn timeline<E>(
     graph: &Graph,
     record: &RunRecord,
@@ -75,16 +75,16 @@ pub fn timeline<E>(
 struct Part<'a> {
     question: &'a TimelineQuestion,
     submitted: WallTime,
-    /// The beginning of a retry: older attempts belong to an earlier generation. The first one has
-    /// no such limit, since the clocks of workers differ.
+    /// The start of a retry: older attempts belong to an earlier generation. The first generation
+    /// has no such limit, since the clocks of workers differ.
     since: WallTime,
-    /// The frames around the part, outermost first, beginning with the root.
+    /// The frames around the part, outermost first, starting with the root.
     levels: Vec<Level<'a>>,
     /// The composite whose frames are the rows.
     composite: Option<CompositeNo>,
     /// Whether the rows are iterations, each of which needs the end of the one before.
     is_loop: bool,
-    /// The rows that were asked for so far, also those on other pages.
+    /// The number of matching rows so far, including those on other pages.
     total: usize,
     /// The rows of the page. For a loop all of them.
     rows: Vec<Row>,
@@ -95,7 +95,7 @@ struct Part<'a> {
     is_inside: bool,
 }
 
-/// A frame around the part, and the ends of its nodes.
+/// An enclosing frame, and the end times of its nodes.
 struct Level<'a> {
     path: &'a str,
     graph: &'a Graph,
@@ -104,7 +104,7 @@ struct Level<'a> {
     /// The nodes by their names, for entries that do not come in the order of the nodes.
     nodes: OnceCell<HashMap<&'a str, NodeNo>>,
     ends: Vec<Option<WallTime>>,
-    /// The first beginning in each node, of this generation.
+    /// The earliest start in each node, in this generation.
     begins: Vec<Option<WallTime>>,
     /// The node that the entries are in.
     last: Option<NodeNo>,
@@ -209,7 +209,7 @@ impl<'a> Part<'a> {
         });
     }
 
-    /// Whether a path is that of a row: directly inside of the part, or the part if it is a step.
+    /// Whether a path is that of a row: directly inside the part, or the part if it is a step.
     fn is_row(&self, path: &str) -> bool {
         match self.composite {
             None if path == self.question.path => {
@@ -241,25 +241,26 @@ impl<'a> Part<'a> {
             }
         }
         if self.composite.is_some() {
-            // The iterations of a loop follow each other; all other frames could begin at once.
+            // The iterations of a loop follow each other; all other frames could start at once.
             for row in &mut self.rows {
                 row.ready = Some(begin);
                 begin = row.ended.filter(|_| self.is_loop).unwrap_or(begin);
             }
         }
         for row in &mut self.rows {
-            // Until a worker tells when an attempt began, it has begun when it could.
+            // Until a worker reports when an attempt started, assume that it started when it was
+            // ready.
             let guessed = row.ready.unwrap_or(self.submitted);
             let unknown = row.attempts.iter_mut().map(|attempt| &mut attempt.began);
             for began in unknown.chain(&mut row.began).filter(|began| began.0 <= 0) {
                 *began = guessed;
             }
-            // A part with nothing but approvals has no attempt to begin with.
+            // A part with only approvals has no attempt that gives its start.
             if row.counts.all() > 0 && row.ended.is_some() {
                 row.began = row.began.or(row.ready);
             }
             let never_ran = row.status.has_ended() && row.began.is_none();
-            // A step that waits for a person says so; others wait for the steps before them.
+            // A step that waits for an approval has a reason; others wait for their predecessors.
             let waits = row.status == NodeStatus::Waiting && row.reason.is_empty();
             if waits || never_ran {
                 row.ready = None;
@@ -307,7 +308,7 @@ impl<'a> Level<'a> {
         self.ends[node.0 as usize].filter(|_| is_approval).map(|end| end.max(ready))
     }
 
-    /// Notes the times of a node, or of a step inside of it.
+    /// Notes the times of a node, or of a step inside it.
     fn take(&mut self, path: &str, (begin, end): (Option<WallTime>, Option<WallTime>)) {
         let Some(here) = inside(path, self.path) else { return };
         if !here.contains('.') {
@@ -325,7 +326,7 @@ impl<'a> Level<'a> {
         }
     }
 
-    /// The time from which each node could run. A node without attempts ends when it begins.
+    /// The time from which each node could run. A node without attempts ends when it starts.
     fn ready_times(&self, begin: WallTime) -> Vec<WallTime> {
         let mut ready = vec![begin; self.ends.len()];
         let mut open: Vec<u32> = self.section.nodes().map(|it| self.section.incoming(it)).collect();
@@ -356,7 +357,7 @@ impl<'a> Level<'a> {
     }
 }
 
-/// The rest of a path behind the frame or composite that it is in.
+/// The rest of a path after its enclosing frame or composite.
 fn inside<'p>(path: &'p str, outer: &str) -> Option<&'p str> {
     if outer.is_empty() {
         return Some(path);

@@ -1,4 +1,4 @@
-//! The words for statuses, causes, times and sizes, in run logs and on screens.
+//! Formatting of statuses, causes, times and sizes, for run logs and for display.
 
 use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
@@ -6,7 +6,7 @@ use crate::graph::{GPUS, MEMORY, Placement, STAY, SecretPlace};
 use crate::lease::ExitReason;
 use crate::time::{Span, WallTime};
 
-/// The spelling of Magnus's run logs, with additional words for states that those lack.
+/// The spelling in Magnus's run logs, extended for states that they lack.
 pub fn run_status(status: RunStatus) -> &'static str {
     match status {
         RunStatus::Running => "PROCESSING",
@@ -51,7 +51,7 @@ pub fn attempt_status(status: AttemptStatus) -> &'static str {
     }
 }
 
-/// The word for use within a sentence.
+/// The lowercase form for use in a sentence.
 pub fn run_status_spoken(status: RunStatus) -> &'static str {
     match status {
         RunStatus::Running => "running",
@@ -65,8 +65,7 @@ pub fn paused(by: &str) -> String {
     if by.is_empty() { "paused".to_owned() } else { format!("paused by {by}") }
 }
 
-/// The state of a run that goes on when a person approves steps: the first of them, and the number
-/// of all.
+/// The state of a run that waits for approvals, given the first such step and their total number.
 pub fn asks(step: &str, all: usize) -> String {
     match all {
         0 | 1 => format!("waits for approval: {step}"),
@@ -96,7 +95,7 @@ pub fn attempt_status_spoken(status: AttemptStatus) -> &'static str {
     }
 }
 
-/// Formats milli-cpus: 1000 as "1 cpu", 500 as "0.5 cpus".
+/// Formats milli-cpus: 1000 as "1 CPU", 500 as "0.5 CPUs".
 pub fn format_cpus(millis: u64) -> String {
     let (whole, part) = (millis / 1_000, millis % 1_000);
     let number = match part {
@@ -106,7 +105,7 @@ pub fn format_cpus(millis: u64) -> String {
     if millis == 1_000 { "1 cpu".to_owned() } else { format!("{number} cpus") }
 }
 
-/// Formats an amount of a resource besides cpus: `2 gpus`, `4.0 GB of memory`, `3 licences`.
+/// Formats an amount of a resource besides CPUs: `2 gpus`, `4.0 GB of memory`, `3 licences`.
 pub fn format_amount(name: &str, amount: u64) -> String {
     match name {
         MEMORY => format!("{} of memory", format_bytes(amount)),
@@ -145,7 +144,7 @@ pub fn attempt_cause(attempt: &AttemptRecord) -> String {
     }
 }
 
-/// The cause of a failure for people: `exit 1`, `killed by SIGKILL`, `time limit`.
+/// The cause of a failure for display: `exit 1`, `killed by SIGKILL`, `time limit`.
 pub fn exit_reason(reason: ExitReason) -> String {
     match reason {
         ExitReason::Code(code) => format!("exit {code}"),
@@ -163,7 +162,7 @@ pub fn exit_reason(reason: ExitReason) -> String {
     }
 }
 
-/// The error number with which a step fails whose secret is missing.
+/// The errno of a step that fails because a secret is missing.
 const NO_KEY: i32 = 126;
 
 /// The cause of a failure for programs: `exit=1`, `signal=9`, `reason=TIME_LIMIT`.
@@ -240,7 +239,7 @@ pub fn eta(eta: Eta, now: WallTime) -> String {
     }
 }
 
-/// Formats a duration for people: `8ms`, `0.2s`, `41s`, `3m12s`, `2h05m`.
+/// Formats a duration for display: `8ms`, `0.2s`, `41s`, `3m12s`, `2h05m`.
 pub fn format_span_short(span: Span) -> String {
     let millis = span.0 / 1_000;
     let seconds = millis / 1_000;
@@ -254,7 +253,7 @@ pub fn format_span_short(span: Span) -> String {
     }
 }
 
-/// Formats a size for people: `812 bytes`, `4.1 kB`, `32.9 MB`.
+/// Formats a size for display: `812 bytes`, `4.1 kB`, `32.9 MB`.
 pub fn format_bytes(bytes: u64) -> String {
     match bytes {
         1 => "1 byte".to_owned(),
@@ -267,7 +266,7 @@ pub fn format_bytes(bytes: u64) -> String {
     }
 }
 
-/// Tells how much of an attempt's output is missing; empty if it is complete.
+/// Describes how much of an attempt's output is missing; empty if it is complete.
 pub fn missing_output(attempt: &AttemptRecord) -> String {
     match attempt.log {
         Some(log) if log.dropped > 0 => format!("{} of output dropped", format_bytes(log.dropped)),
@@ -280,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_as_people_say_them() {
+    fn sizes_are_human_readable() {
         let formatted = [1, 999, 1_000, 32_949_999, 2_500_000_000].map(format_bytes);
         assert_eq!(formatted, ["1 byte", "999 bytes", "1.0 kB", "32.9 MB", "2.5 GB"]);
     }
@@ -297,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_short_for_people() {
+    fn short_durations_are_human_readable() {
         let check = |millis, text: &str| {
             assert_eq!(format_span_short(Span::from_millis(millis)), text);
         };

@@ -1,4 +1,4 @@
-//! The rules of chains: heads, members, and steps that nothing reaches.
+//! Validation of chains: their heads, their members, and unreachable steps.
 
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
@@ -49,7 +49,7 @@ pub(super) fn plan<'t>(
     let order = cycle::order(&links);
     cycle::report(steps, &links, &order, report);
     let start = start.and_then(|(_, start)| start);
-    // A `start_at` on a cycle is reached, too, but the cycle was already reported.
+    // A `start_at` on a cycle has a predecessor too, but the cycle was already reported.
     let free_start = start.filter(|start| order.contains(start));
     report_reached_heads(steps, free_start, &links, report);
     finalizers::check(steps, &links, report);
@@ -96,8 +96,8 @@ fn find_start(
     Some(node_at(place))
 }
 
-/// Reports heads that a `next` or `on_failure` leads to: a head starts by `start_at` or `needs`
-/// alone.
+/// Reports heads that are the target of `next` or `on_failure`: only `start_at` or `needs` may
+/// start a head.
 fn report_reached_heads(
     steps: &[StepSpec<'_>],
     start: Option<NodeNo>,
@@ -128,9 +128,9 @@ fn report_reached_heads(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Chain {
     Of(NodeNo),
-    /// Reached by nothing, or only by steps that are unreached themselves.
+    /// Has no predecessors, or only unreachable ones.
     Dead,
-    /// On a cycle or behind one; the cycle was reported.
+    /// On a cycle or downstream of one; the cycle was already reported.
     Unknown,
 }
 
@@ -194,7 +194,7 @@ fn report_two_chains(
     report.add(diagnostic.note(first.span, "and from here").help(help));
 }
 
-/// Finds the nodes that can never run, and warns of each.
+/// Finds the nodes that can never run, and warns about each.
 fn report_unreached(
     steps: &[StepSpec<'_>],
     chains: &[Chain],
@@ -202,7 +202,7 @@ fn report_unreached(
     order: &[NodeNo],
     report: &mut Report<'_>,
 ) -> Vec<bool> {
-    // For each step, the unreached step that keeps it from running, if there is one.
+    // For each step, the unreachable step that blocks it, if any.
     let mut blocked_by: Vec<Option<NodeNo>> = vec![None; links.nodes()];
     let mut never = vec![false; links.nodes()];
     for node in order {

@@ -1,4 +1,4 @@
-//! Topological order of the steps, and a report of each cycle.
+//! Topological sorting of steps, and cycle reporting.
 
 use dagmar_common::ids::NodeNo;
 
@@ -7,10 +7,10 @@ use super::node_at;
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::StepSpec;
 
-/// The most steps of a cycle that a message lists; of a longer cycle it names the ends.
+/// The maximum number of steps listed for a cycle; a longer cycle is shown by its two ends.
 const LISTED_NAMES_MAX: usize = 10;
 
-/// Returns all nodes that are neither on a cycle nor behind one, predecessors first.
+/// Returns, in topological order, all nodes that are neither on a cycle nor downstream of one.
 pub(super) fn order(links: &Links) -> Vec<NodeNo> {
     let mut waiting = vec![0_u32; links.nodes()];
     for place in 0..links.nodes() {
@@ -34,7 +34,7 @@ pub(super) fn order(links: &Links) -> Vec<NodeNo> {
     order
 }
 
-/// Reports cycles one by one; no two of them share a step.
+/// Reports cycles that have no step in common.
 pub(super) fn report(
     steps: &[StepSpec<'_>],
     links: &Links,

@@ -1,4 +1,4 @@
-//! The rules of closing steps, and of clean-ups that are none.
+//! Validation of closing steps (finalizers), and of cleanup steps that should be closing steps.
 
 use dagmar_common::graph::EdgeKind;
 
@@ -41,7 +41,7 @@ pub(super) fn check(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'
     report_masked_failure(steps, links, report);
 }
 
-/// Warns where `next` and `on_failure` lead to one step: the failure then counts as handled.
+/// Warns if `next` and `on_failure` lead to the same step, because that masks the failure.
 fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Report<'_>) {
     let follows = |one: &&Link| one.kind == EdgeKind::OnFailure;
     for handler in links.all().iter().filter(follows) {

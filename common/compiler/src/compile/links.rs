@@ -9,7 +9,7 @@ use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::spec::{SectionSpec, StepSpec};
 
-/// Edges grouped by their source, each with the reference that made it.
+/// Edges grouped by source, each with the reference that created it.
 pub(super) struct Links {
     ends: Vec<usize>,
     links: Vec<Link>,
@@ -87,7 +87,7 @@ fn resolve_needs<'t>(
     report: &mut Report<'_>,
 ) {
     let Some(needs) = &step.needs else { return };
-    // One set for each step keeps a fan-in of 200,000 links linear.
+    // A set per step keeps a fan-in of 200,000 links linear.
     let mut seen = std::collections::HashMap::with_capacity(needs.names.len());
     for need in &needs.names {
         let (name, span) = (shown(step.name.value), need.span);
@@ -111,7 +111,7 @@ fn resolve_needs<'t>(
                 report_needed_terminal(&name, *need, report);
             }
             Some(from) => {
-                // A closing step waits for what it needs, but in whatever state that ends.
+                // A closing step waits for its dependencies, but runs whatever their final state.
                 let kind = if step.closes() { EdgeKind::State } else { EdgeKind::Needs };
                 links.push(Link { from, kind, to: node, span });
             }
@@ -121,7 +121,7 @@ fn resolve_needs<'t>(
     }
 }
 
-/// Adds a link from every step whose state a condition names.
+/// Adds a link from every step whose state a condition refers to.
 fn resolve_states<'t>(
     spec: &SectionSpec<'t>,
     step: &StepSpec<'t>,
@@ -145,7 +145,7 @@ fn resolve_states<'t>(
                 report.add(PendingDiagnostic::error(Code::Condition, span, message));
             }
             Some(from) => {
-                // A closing step may need it as well.
+                // A closing step may also list it in `needs`.
                 let is_known =
                     |link: &Link| (link.from, link.kind, link.to) == (from, EdgeKind::State, node);
                 if !links.iter().rev().take_while(|link| link.to == node).any(is_known) {

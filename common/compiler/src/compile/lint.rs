@@ -1,4 +1,4 @@
-//! Warnings about code that is valid but probably a mistake, beyond those of `chains`.
+//! Warnings about valid but suspicious pipelines. See also `chains`.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, ModeSpec, ParameterSpec, SectionSpec, StepKind, describe_kind};
 
-/// Warns of maps over a parameter whose declared type is not a list.
+/// Warns about maps over a parameter whose declared type is not a list.
 pub(super) fn lists<'s>(
     section: &'s SectionSpec<'_>,
     parameters: &HashMap<&str, &ParameterSpec<'_>>,
@@ -38,7 +38,7 @@ fn check_list(
     bound: &[&str],
     report: &mut Report<'_>,
 ) {
-    // Inside another map, the name can belong to that map's item.
+    // Inside another map, the name may refer to that map's item.
     let declared = parameters.get(name.value).filter(|_| !bound.contains(&name.value));
     let Some(declared) = declared else { return };
     if matches!(declared.kind, ParameterKind::List | ParameterKind::Any) {

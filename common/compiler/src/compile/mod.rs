@@ -1,4 +1,4 @@
-//! The compiler: from a typed pipeline to a graph.
+//! Lowering of a typed pipeline to a graph.
 
 mod chains;
 mod cycle;
@@ -55,7 +55,7 @@ struct Lowering {
 }
 
 impl Lowering {
-    /// Sections are numbered when they are first met, so that each stands after its parent.
+    /// Sections are numbered in pre-order, so each comes after its parent.
     fn section(&mut self, spec: SectionSpec<'_>, report: &mut Report<'_>) -> SectionNo {
         let number = SectionNo(self.graph.sections.len() as u32);
         self.graph.sections.push(Section::default());
@@ -71,7 +71,8 @@ impl Lowering {
         let conditions = spec.steps.iter().enumerate().filter_map(|(index, step)| {
             let mut condition = condition(number, node_at(index), step, &names)?;
             if plan.unreachable[index] {
-                // With states the condition would decide alone. Without, the join skips the step.
+                // A condition on states would override the edges. Without them, the join skips the
+                // step.
                 condition.states.clear();
             }
             Some(condition)
@@ -113,8 +114,8 @@ impl Lowering {
         index(&mut self.tasks, &mut self.graph.tasks, task)
     }
 
-    /// Takes over a pipeline from another file, and returns the number of its root here. Its
-    /// parameters become parameters of the run, unless this pipeline declares them itself.
+    /// Merges in a pipeline from another file, and returns the new number of its root. Its
+    /// parameters become parameters of the run, unless this pipeline declares them too.
     fn graft(&mut self, mut graph: Graph) -> SectionNo {
         for parameter in std::mem::take(&mut graph.parameters) {
             if !self.graph.parameters.iter().any(|known| known.name == parameter.name) {
@@ -124,7 +125,7 @@ impl Lowering {
         self.graph.graft(graph, |tasks, task| index(&mut self.tasks, tasks, task))
     }
 
-    /// Composites are numbered before those inside of them.
+    /// Composites are numbered in pre-order.
     fn composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
         let number = CompositeNo(self.graph.composites.len() as u32);
@@ -170,7 +171,7 @@ fn condition(
 }
 
 fn mode(spec: ModeSpec<'_>, branches: Vec<Branch>) -> CompositeMode {
-    // A section that a step writes is not there yet.
+    // A generated section does not exist yet.
     let body = branches.first().map_or(SectionNo(0), |branch| branch.body);
     match spec {
         ModeSpec::Map { iterate_on, iterate_as, index_as, max_parallel } => {

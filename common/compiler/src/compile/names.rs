@@ -1,4 +1,4 @@
-//! The names of a section: declared steps, and terminals that need no declaration.
+//! The symbol table of a section: declared steps and implicit terminals.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use crate::source::Spanned;
 use crate::spec::{StepKind, StepSpec};
 use crate::suggest::did_you_mean;
 
-/// The most step names that a message lists.
+/// The maximum number of step names in a message.
 const LISTED_MAX: usize = 8;
 
 pub(super) struct Names<'t> {
@@ -87,12 +87,11 @@ impl<'t> Names<'t> {
         }
     }
 
-    /// Finds a declared step with this name.
     pub fn declared(&self, name: &str) -> Option<NodeNo> {
         self.nodes.get(name).copied()
     }
 
-    /// Reports that the step `reference` does not exist; `what` names the place of the reference.
+    /// Reports that the step `reference` does not exist; `what` describes where it is referenced.
     pub fn report_unknown(&self, what: &str, reference: Spanned<&str>, report: &mut Report<'_>) {
         let name = reference.value;
         if report.is_full() {
@@ -123,7 +122,7 @@ impl<'t> Names<'t> {
         );
     }
 
-    /// The terminals that were created by a reference; they stand behind all declared steps.
+    /// The terminals that were created by a reference; they come after all declared steps.
     pub fn implied(self) -> Vec<(&'static str, NodeKind)> {
         self.implied
     }
@@ -134,7 +133,7 @@ impl<'t> Names<'t> {
     }
 }
 
-/// Reports a step named `success` or `fail` whose type is another one.
+/// Reports a step named `success` or `fail` that has a different type.
 fn check_reserved(step: &StepSpec<'_>, report: &mut Report<'_>) {
     let name = step.name.value;
     let is_kept = match (name, &step.kind) {

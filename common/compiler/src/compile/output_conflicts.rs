@@ -1,4 +1,4 @@
-//! A warning about two steps that return one name, where neither comes after the other.
+//! Warnings about unordered steps that return the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,8 +10,8 @@ use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{BodySpec, CompositeSpec, ModeSpec, StepKind, StepSpec};
 
-/// Compares the steps that return one name. `order` leads from each step to those behind it; steps
-/// that exclude each other are no pair.
+/// Compares the steps that return the same name. `order` is a topological order. Mutually exclusive
+/// steps do not conflict.
 pub(super) fn check(
     steps: &[StepSpec<'_>],
     links: &Links,
@@ -20,7 +20,7 @@ pub(super) fn check(
     report: &mut Report<'_>,
 ) {
     let mut writers: BTreeMap<&str, BTreeSet<NodeNo>> = BTreeMap::new();
-    // A step with a condition may be the other half of a choice.
+    // A step with a condition may be one arm of an either/or.
     for (index, step) in steps.iter().enumerate().filter(|(_, step)| step.condition.is_none()) {
         let mut names = BTreeSet::new();
         returned(&step.kind, &mut names);
@@ -47,7 +47,7 @@ pub(super) fn check(
     }
 }
 
-/// Warns of two branches of a parallel step that return one name.
+/// Warns about two branches of a parallel step that return the same name.
 pub(super) fn check_branches(composite: &CompositeSpec<'_>, report: &mut Report<'_>) {
     if !matches!(composite.mode, ModeSpec::Parallel { .. }) {
         return;
@@ -80,7 +80,7 @@ fn warn(name: &str, one: Spanned<&str>, other: Spanned<&str>, report: &mut Repor
     report.add(diagnostic.note(one.span, "the other one").help(help));
 }
 
-/// Whether edges lead from one step to another. `positions` is the place of each in an order of all.
+/// Whether there is a path from `from` to `to`. `positions` gives each step's topological index.
 fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> bool {
     let (mut open, mut seen) = (vec![from], BTreeSet::new());
     while let Some(node) = open.pop() {
@@ -96,7 +96,7 @@ fn leads_to(links: &Links, positions: &[usize], from: NodeNo, to: NodeNo) -> boo
     false
 }
 
-/// Adds the names that a step returns, those of steps inside of it included.
+/// Adds the names that a step returns, including those of nested steps.
 fn returned<'s>(kind: &'s StepKind<'_>, names: &mut BTreeSet<&'s str>) {
     match kind {
         StepKind::Task(task) => names.extend(task.returns.iter().map(|one| one.name.as_str())),

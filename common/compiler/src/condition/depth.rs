@@ -7,18 +7,17 @@
 
 use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr, IdedExpr};
 
-/// Expressions with a deeper tree are refused. Each operator, index, field, call and pair of
-/// brackets is a level.
+/// Deeper expressions are rejected. Each operator, index, field, call and pair of brackets counts
+/// as a level.
 pub(super) const DEPTH_MAX: u16 = 100;
 
-/// Three times the need of the worst text in a build without optimisation. Only the pages that
-/// are touched cost memory.
+/// Three times what the worst-case input needs in a debug build. Only touched pages cost memory.
 const STACK_BYTES: usize = 64 << 20;
 
-/// A thread with a stack of this size handles conditions without the cost of a second stack.
+/// A thread with a stack of this size evaluates conditions without allocating a second stack.
 pub const CONDITION_THREAD_STACK_BYTES: usize = 2 * STACK_BYTES;
 
-/// Runs `work` with enough stack for any expression, whichever thread calls.
+/// Runs `work` with enough stack for any expression, regardless of the calling thread.
 pub(super) fn with_stack<T>(work: impl FnOnce() -> T) -> T {
     stacker::maybe_grow(STACK_BYTES, STACK_BYTES, work)
 }
@@ -27,7 +26,7 @@ pub(super) fn too_deep() -> String {
     format!("it is nested more than {DEPTH_MAX} levels deep; compute the value in an earlier step")
 }
 
-/// Refuses a tree that is too deep, without recursion.
+/// Rejects a tree that is too deep, without recursion.
 pub(super) fn check(root: &IdedExpr) -> Result<(), String> {
     let mut level = vec![root];
     for _ in 0..DEPTH_MAX {
@@ -68,8 +67,7 @@ mod tests {
     use super::*;
     use crate::condition::{Bindings, Conditions, parse};
 
-    /// Each kind of nesting: the text that is repeated before the core, the core, and the text that
-    /// is repeated behind it.
+    /// Each kind of nesting as a repeated prefix, a core, and a repeated suffix.
     const NESTINGS: [(&str, &str, &str); 20] = [
         ("", "params.x", "[0]"),
         ("params.x[", "0", "]"),
@@ -90,7 +88,7 @@ mod tests {
         ("", "1", "+1"),
         ("", "1", "<1"),
         ("", "1", " in[]"),
-        // A count of brackets in the text would take the one in the string for the end.
+        // Naive bracket counting would mistake the one in the string for the closing one.
         ("(')'+", "''", ")"),
     ];
 

@@ -1,4 +1,4 @@
-//! The value of an expression, within bounds.
+//! Evaluation of expressions, with resource limits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,12 +10,11 @@ use dagmar_common::view::Scope;
 
 use super::{PARAMETERS, Parsed, STEPS, depth, numbers, parse};
 
-/// Parsed expressions that are kept.
 const PROGRAM_CACHE_SIZE: usize = 1_024;
-/// The most names that a message lists.
+/// The maximum number of names in a message.
 const LISTED_NAMES_MAX: usize = 8;
 
-/// Everything that an expression can look at.
+/// The variables that are visible to an expression.
 #[derive(Clone, Debug)]
 pub struct Bindings<'a> {
     pub parameters: &'a Scope,
@@ -24,10 +23,10 @@ pub struct Bindings<'a> {
     pub fails: bool,
 }
 
-/// Evaluates expressions, and remembers those that it has parsed.
+/// Evaluates expressions, and caches the parsed programs.
 pub struct Conditions {
     programs: HashMap<String, Parsed>,
-    /// The functions of the language, which take long to collect.
+    /// CEL's standard functions, which are expensive to build.
     functions: Arc<Env>,
 }
 
@@ -38,7 +37,7 @@ impl Default for Conditions {
 }
 
 impl Conditions {
-    /// The value of an expression, or why it has none.
+    /// Evaluates an expression, or explains why that failed.
     pub fn decide(&mut self, when: &str, bindings: &Bindings<'_>) -> Result<bool, String> {
         if !self.programs.contains_key(when) {
             if self.programs.len() == PROGRAM_CACHE_SIZE {
@@ -89,7 +88,7 @@ fn evaluate(
         Err(ExecutionError::NoSuchKey(name)) if references.parameters.contains(&**name) => {
             Err(no_parameter(&name, bindings.parameters))
         }
-        // The functions in `numbers` have messages for people.
+        // The functions in `operators` return user-facing messages.
         Err(ExecutionError::FunctionError { function, message }) if function.starts_with('@') => {
             Err(message)
         }
@@ -97,7 +96,7 @@ fn evaluate(
     }
 }
 
-/// The state of a step in the words of `steps.NAME.state`.
+/// The value of `steps.NAME.state` for a status.
 fn word(status: NodeStatus) -> &'static str {
     match status {
         NodeStatus::Succeeded => "succeeded",
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_value_says_why() {
+    fn evaluation_errors_explain_the_cause() {
         let names = "no parameter `nope`; there are `a b`, `city`, `n`, `rate`, `rows`";
         check("params.nope > 3", Err(names));
         check("params.n + 1", Err("its value is int, not true or false"));
@@ -233,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_conditions_take_little_time() {
+    fn ten_thousand_conditions_evaluate_quickly() {
         let parameters = scope(&[("n", "4")]);
         let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
         let mut conditions = Conditions::default();

@@ -1,4 +1,4 @@
-//! Expressions of `when`, in CEL: what they refer to, and their values.
+//! `when` expressions in CEL: parsing, reference analysis and evaluation.
 
 mod depth;
 mod evaluate;
@@ -16,10 +16,9 @@ use cel::parser::{ParseErrors, Parser};
 use dagmar_common::error::shown;
 use dagmar_common::limits::CONDITION_BYTES_MAX;
 
-/// The names under which an expression finds parameters and steps.
+/// The root variables of an expression.
 const PARAMETERS: &str = "params";
 const STEPS: &str = "steps";
-/// The states of steps.
 const STATES: [&str; 5] = ["succeeded", "failed", "skipped", "cancelled", "running"];
 /// Names of types, which can be compared with `type(x)`.
 const TYPES: [&str; 10] =
@@ -28,7 +27,7 @@ const TYPES: [&str; 10] =
 /// Everything that an expression refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
-    /// Steps whose states are named.
+    /// Steps whose states are referenced.
     pub steps: BTreeSet<String>,
     /// Parameters by name; `params` as a whole sets `is_all`.
     pub parameters: BTreeSet<String>,
@@ -37,14 +36,13 @@ pub(crate) struct References {
     pub always: bool,
 }
 
-/// An expression that can be evaluated.
+/// A validated expression.
 pub(crate) struct Parsed {
     pub expression: IdedExpr,
     pub references: References,
 }
 
-/// Checks the conditions of a graph that this compiler did not make, and names the first that
-/// cannot be evaluated.
+/// Validates the conditions of a graph that was compiled elsewhere; reports the first invalid one.
 pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
     let texts: BTreeSet<&str> = texts.into_iter().collect();
     texts.into_iter().try_for_each(|text| match parse(text) {
@@ -53,7 +51,6 @@ pub fn check_conditions<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<
     })
 }
 
-/// Parses an expression, or says what is wrong with it.
 pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
     if text.len() > CONDITION_BYTES_MAX {
         return Err(format!("it is longer than {CONDITION_BYTES_MAX} bytes"));
@@ -74,7 +71,7 @@ pub(crate) fn parse(text: &str) -> Result<Parsed, String> {
 }
 
 fn describe_errors(text: &str, errors: &ParseErrors) -> String {
-    // The parser has no type for this error. Only the wording of the refusal depends on the text.
+    // The parser has no type for this error. Only the wording of our message depends on the text.
     if errors.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
         return depth::too_deep();
     }
@@ -84,7 +81,7 @@ fn describe_errors(text: &str, errors: &ParseErrors) -> String {
 
 struct Search<'a> {
     references: References,
-    /// Variables of the loops around the current place.
+    /// The loop variables in scope.
     bound: Vec<&'a str>,
 }
 
@@ -204,7 +201,7 @@ fn member(expression: &IdedExpr) -> Option<(&str, &str)> {
     }
 }
 
-/// Refuses a comparison with a state that no step can have.
+/// Rejects a comparison with a state that no step can have.
 fn check_state(sides: &[IdedExpr]) -> Result<(), String> {
     let is_state = |side: &IdedExpr| match &side.expr {
         Expr::Select(select) => {
@@ -264,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_expression_cannot_name_is_said() {
+    fn invalid_references_are_reported() {
         check("n > 3", "there is no `n`; a parameter is `params.n`");
         check("steps.load.output", "`steps` has nothing but states: write `steps.load.state`");
         check("size(steps)", "only `steps.NAME.state` can be asked for");

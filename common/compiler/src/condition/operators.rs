@@ -1,6 +1,6 @@
-//! Functions in place of operators and loops of CEL. They do arithmetic with whole numbers and
-//! fractions together, which CEL alone refuses: a parameter that is `2` today can be `2.5`
-//! tomorrow. And they count the steps of an evaluation, so that none takes all time or memory.
+//! Replacements for CEL's operators and loops. They allow arithmetic on mixed integers and floats,
+//! which CEL rejects: a parameter that is `2` today can be `2.5` tomorrow. They also meter each
+//! evaluation to bound its time and memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,15 +12,14 @@ use cel::common::value::{CowVal, Val};
 use cel::{Context, DeclarationError, ExecutionError, FunctionContext, Value};
 
 type Function = fn(Value, Value) -> Result<Value, ExecutionError>;
-/// A function that gets CEL's own values. A [`Value`] would be a copy, and has no form for types.
+/// A function on CEL's internal values. A [`Value`] would be a copy, and cannot represent types.
 type RawFunction = Box<
     dyn for<'a, 'v> Fn(&mut FunctionContext<'a, 'v>) -> Result<CowVal<'a, 'v>, ExecutionError>
         + Send
         + Sync,
 >;
 
-/// The operators, each with the name of the function that takes its place. No expression can name
-/// that function.
+/// Each operator with the name of its replacement function, which expressions cannot call directly.
 const OPERATORS: [(&str, &str, Function); 4] = [
     (ADD, "@add", |one, other| one + other),
     (SUBSTRACT, "@subtract", |one, other| one - other),
@@ -28,20 +27,20 @@ const OPERATORS: [(&str, &str, Function); 4] = [
     (DIVIDE, "@divide", |one, other| one / other),
 ];
 
-/// The function around the list of each loop.
+/// The function that wraps the list of each loop.
 const EACH: &str = "@each";
-/// The items that all loops of one evaluation may visit, and those that sums of lists and texts may
-/// have together.
+/// The budget of one evaluation: items visited by loops, plus the lengths of concatenated lists and
+/// strings.
 const STEPS_MAX: u64 = 1_000_000;
-/// The function around each value that is copied into a list or a map. Without it, each
-/// `.map(x, [x, x])` would double the memory of an evaluation at the cost of one step.
+/// The function that wraps each value copied into a list or a map. Without it, each `.map(x, [x,
+/// x])` would double the memory of an evaluation at the cost of one step.
 const COPY: &str = "@copy";
 /// The bytes that one evaluation may copy into lists and maps.
 const COPIED_BYTES_MAX: usize = 64 << 20;
-/// The memory of a value besides its content, roughly.
+/// The approximate memory overhead of a value.
 const VALUE_BYTES: usize = 32;
 
-/// Adds the functions that [`rewrite`] expressions call, for one evaluation.
+/// Registers, for one evaluation, the functions that [`rewrite`] inserts.
 pub(super) fn add_functions(context: &mut Context<'_, '_>) -> Result<(), DeclarationError> {
     let taken = Arc::new(AtomicU64::new(0));
     let count = move |items: usize| {
@@ -103,7 +102,7 @@ fn length(value: &Value) -> usize {
     }
 }
 
-/// The expression with these functions in place of operators.
+/// Replaces the operators in an expression by the functions of this module.
 pub(super) fn rewrite(expression: &IdedExpr) -> IdedExpr {
     let mut expression = expression.clone();
     replace(&mut expression);
@@ -138,7 +137,7 @@ fn replace(expression: &mut IdedExpr) {
 
 fn replace_copied(expression: &mut IdedExpr) {
     replace(expression);
-    // These are made in place, and their own items are counted.
+    // These are built in place, and their items are counted separately.
     if !matches!(expression.expr, Expr::List(_) | Expr::Map(_)) {
         wrap(expression, COPY);
     }
@@ -150,8 +149,8 @@ fn wrap(expression: &mut IdedExpr, function: &str) {
     *expression = IdedExpr { id, expr: Expr::Call(call) };
 }
 
-/// Whether a loop adds an item to its result here, whose name no expression can have. CEL does that
-/// without a copy.
+/// Whether this call appends to a loop's accumulator, which expressions cannot name. CEL does that
+/// without copying.
 fn collects(call: &CallExpr) -> bool {
     let first = call.args.first().map(|first| &first.expr);
     matches!(first, Some(Expr::Ident(name)) if name.starts_with('@'))

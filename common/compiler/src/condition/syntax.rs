@@ -1,6 +1,6 @@
-//! The mistakes of expressions that cannot be parsed, in words for people.
+//! User-friendly messages for syntax errors in expressions.
 
-/// Words and signs of other languages, and what CEL writes instead.
+/// Keywords and operators of other languages, with their CEL equivalents.
 const CEL_EQUIVALENTS: [(&str, &str); 7] = [
     ("and", "&&"),
     ("or", "||"),
@@ -11,17 +11,17 @@ const CEL_EQUIVALENTS: [(&str, &str); 7] = [
     ("|", "||"),
 ];
 
-/// The most characters of an expression that a message repeats.
+/// The maximum number of characters that a message quotes from an expression.
 const SHOWN_MAX: usize = 30;
 
-/// Says why an expression cannot be read. The parser gave up at this line and column, from 1.
+/// Explains a syntax error at the given 1-based line and column.
 pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> String {
     let before: usize =
         text.split_inclusive('\n').take(line as usize - 1).map(|line| line.chars().count()).sum();
     let place = text.char_indices().nth(before + column as usize - 1);
     let (read, rest) = text.split_at(place.map_or(text.len(), |(place, _)| place));
     let rest = rest.trim();
-    // The parser accepts `not` as a name, and stumbles over the word behind it.
+    // The parser accepts `not` as an identifier, and fails at the next word.
     let around = [first_word(rest), read.split_whitespace().next_back().unwrap_or_default()];
     if let Some((word, sign)) = CEL_EQUIVALENTS.iter().find(|(word, _)| around.contains(word)) {
         return format!("`{word}` is written `{sign}`");
@@ -41,7 +41,7 @@ pub(super) fn describe_error(text: &str, (line, column): (isize, isize)) -> Stri
     }
 }
 
-/// The word or the sign at the beginning of a text.
+/// The word or operator at the start of a text.
 fn first_word(text: &str) -> &str {
     let is_word = text.starts_with(char::is_alphanumeric);
     let end = text.find(|one: char| one.is_whitespace() || one.is_alphanumeric() != is_word);
@@ -53,7 +53,7 @@ mod tests {
     use crate::condition::parse;
 
     #[test]
-    fn mistakes_are_told_in_words() {
+    fn syntax_errors_have_readable_messages() {
         let check = |text: &str, expected: &str| {
             assert_eq!(parse(text).err().as_deref(), Some(expected), "{text}");
         };

@@ -1,4 +1,4 @@
-//! The effect of a configuration on the steps of a pipeline.
+//! Applies a configuration to the steps of a pipeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
 impl Configuration {
-    /// The part of a configuration that counts for sections which steps write.
+    /// The part of a configuration that applies to generated sections.
     pub(crate) fn of_section(
         secrets: SecretSource,
         data_folder: Option<String>,
@@ -34,12 +34,12 @@ impl Configuration {
         }
     }
 
-    /// The source of secrets, which comes before that of the pipeline.
+    /// The secret source, which takes precedence over the pipeline's.
     pub(crate) fn secrets(&self) -> Option<SecretSource> {
         self.secrets.clone()
     }
 
-    /// Warns of patches for steps that the pipeline does not have as tasks.
+    /// Warns about patches that match no task of the pipeline.
     pub(crate) fn check_patches(&self, graph: &Graph, report: &mut Report<'_>) {
         let Some(Executor::Mocked(patches)) = &self.executor else { return };
         let is_task = |section: &Section, no| matches!(section.kind(no), NodeKind::Task(_));
@@ -62,7 +62,7 @@ impl Configuration {
         }
     }
 
-    /// Changes a step as the executor and the catalog of this configuration say.
+    /// Applies the executor and catalog settings to a step.
     pub(crate) fn apply(
         &self,
         name: &str,
@@ -84,7 +84,7 @@ impl Configuration {
                 {
                     argo.choose(&mut task.surroundings, fields.get("overrides"), report);
                 }
-                // Steps on a cluster share no folder, so their files have to travel.
+                // Steps on a cluster share no directory, so their files must be copied.
                 let is_local = report.capacity.is_some();
                 if is_local && self.catalog.as_ref().is_some_and(|store| store.kind == DO_NOTHING) {
                     task.catalog.is_optional = true;
@@ -110,14 +110,14 @@ impl Configuration {
 }
 
 impl Local {
-    /// Whether the branches of a step run at the same time; its own choice comes first.
+    /// Whether the branches of a step run concurrently; the step's own override takes precedence.
     fn is_parallel(&self, field: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
         let own = selected_override(field, "local", &self.overrides, report);
         own.and_then(|(_, own)| *own).or(self.enable_parallel)
     }
 }
 
-/// The override of an executor that a step names in its `overrides`.
+/// The executor override that a step selects in its `overrides`.
 pub(super) fn selected_override<'a, T>(
     field: Option<Field<'_>>,
     executor: &str,
@@ -143,7 +143,7 @@ pub(super) fn selected_override<'a, T>(
     found
 }
 
-/// Replaces the work of a task by its patch, or by nothing.
+/// Replaces the command of a task by its patch, or by a no-op.
 fn mock(task: &mut Task, patch: Option<&Patch>) {
     let Some(patch) = patch else {
         *task = Task { function: Function::Noop, ..Task::default() };
@@ -155,12 +155,12 @@ fn mock(task: &mut Task, patch: Option<&Patch>) {
     if let Some(returns) = &patch.returns {
         task.returns = returns.clone();
     }
-    // The steps before it may have been mocked, and have put no file.
+    // Upstream steps may have been mocked, and so stored no files.
     task.catalog.is_optional = true;
 }
 
 impl PatchCommand {
-    /// The command of the same type, if the text can be one.
+    /// A command of the same type as `old`, if the text is valid for that type.
     fn replacing(&self, old: &TaskCommand) -> TaskCommand {
         let text = match self {
             PatchCommand::Words(words) => return TaskCommand::Words(words.clone()),

@@ -1,4 +1,4 @@
-//! The executor `type: argo`: how workflows of Argo run the steps of a pipeline.
+//! Settings of the executor `type: argo`.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,26 @@ use crate::spec::fields::{Field, Fields};
 use crate::spec::keys;
 use crate::yaml::Map;
 
-/// The file that a workflow is written to, as in Magnus.
+/// The default output file, as in Magnus.
 const OUTPUT_FILE: &str = "argo-pipeline.yaml";
-/// The image that brings this program to the pods.
+/// The image that provides the `dagmar` binary to the pods.
 const DAGMAR_IMAGE: &str = concat!("dagmar-worker:", env!("CARGO_PKG_VERSION"));
 
-/// The variable of a step that names its settings. It does no harm to runs of the graph elsewhere.
+/// The environment variable that names a step's override. Other executors ignore it.
 const OVERRIDE_VARIABLE: &str = "ARGO_OVERRIDE";
 
-/// Settings for workflows of Argo.
+/// Settings for Argo Workflows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Argo {
     /// The image in which steps run.
     pub image: String,
     pub dagmar_image: String,
-    /// The beginning of the names of runs; None: that of the pipeline.
+    /// The prefix of workflow names; defaults to the name of the pipeline.
     pub name: Option<String>,
     pub output_file: String,
     /// Whether declared parameters can be given when a workflow is submitted.
     pub has_inputs: bool,
-    /// The store that all steps share; None: that of the run logs.
+    /// The store that all steps share; defaults to the run log store.
     pub store: Option<String>,
     /// Fields of the workflow's metadata and of its specification, as Argo names them.
     pub metadata: Members<String, Json>,
@@ -41,9 +41,9 @@ pub struct Argo {
     /// Fields of each container, as Kubernetes names them.
     pub container: Members<String, Json>,
     pub secrets: Vec<Secret>,
-    /// Claims of volumes, and where they are mounted.
+    /// Persistent volume claims with their mount paths.
     pub claims: Vec<(String, String)>,
-    /// Settings that single steps choose by name.
+    /// Settings that individual steps select by name.
     pub overrides: BTreeMap<String, Override>,
 }
 
@@ -54,7 +54,7 @@ pub struct Override {
     pub container: Members<String, Json>,
 }
 
-/// A variable whose value is a secret of Kubernetes.
+/// An environment variable that is set from a Kubernetes secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secret {
     pub variable: String,
@@ -62,7 +62,7 @@ pub struct Secret {
     pub key: String,
 }
 
-/// Options that go into the workflow as they are, and the names of their fields.
+/// Options that are copied into the workflow unchanged, with their field names.
 const METADATA: [&str; 3] = ["namespace", "labels", "annotations"];
 const SPEC: [(&str, &str); 5] = [
     ("service_account_name", "serviceAccountName"),
@@ -97,7 +97,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
         return None;
     };
     let mut text = |name: &str| Some(get(name)?.text(report)?.value.to_owned());
-    // A `generateName` of runnable ends with a dash, as no name in Kubernetes may.
+    // runnable's `generateName` ends with a dash, which Kubernetes names must not.
     let name = text("name").map(|name| name.trim_end_matches('-').to_owned());
     let store = text("store");
     let dagmar_image = text("dagmar_image").unwrap_or_else(|| DAGMAR_IMAGE.to_owned());
@@ -106,7 +106,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     let has_inputs = inputs.and_then(|field| field.boolean(report)) != Some(false);
     let metadata = members(&get, &METADATA.map(|name| (name, name)), report);
     let mut spec = members(&get, &SPEC, report);
-    // Files of Magnus have 0 for no limit, and Argo would start no pod.
+    // Magnus uses 0 for no limit, but Argo would then start no pods.
     spec.retain(|field, value| field != "parallelism" || *value != 0);
     let container = members(&get, &CONTAINER, report);
     let overrides = get("overrides").and_then(|field| field.map(report));
@@ -143,7 +143,7 @@ pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Arg
     })
 }
 
-/// Options under the names that Kubernetes and Argo have for them.
+/// Options under their Kubernetes and Argo field names.
 fn members<'t>(
     get: &dyn Fn(&str) -> Option<Field<'t>>,
     names: &[(&str, &str)],
@@ -155,7 +155,7 @@ fn members<'t>(
     names.iter().filter_map(one).collect()
 }
 
-/// Reads a list of mappings that have all of these keys, with texts.
+/// Reads a list of mappings that have a string for each of these keys.
 fn rows<const N: usize>(
     field: Option<Field<'_>>,
     keys: keys::Keys,
@@ -182,7 +182,7 @@ fn rows<const N: usize>(
 }
 
 impl Argo {
-    /// Notes in a task which settings its step has chosen.
+    /// Records in a task which override its step selects.
     pub(super) fn choose(
         &self,
         surroundings: &mut Environment,
@@ -195,7 +195,7 @@ impl Argo {
         }
     }
 
-    /// The settings that a task has chosen.
+    /// The override that a task selects.
     pub fn chosen_by(&self, task: &Task) -> Option<&Override> {
         let (_, name) = task.surroundings.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)

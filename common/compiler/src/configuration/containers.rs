@@ -14,17 +14,16 @@ use crate::spec::keys;
 /// The name of the executor, by which steps choose an override.
 pub(super) const NAME: &str = "local-container";
 
-/// The container of all tasks, or of those that name an override.
+/// Container settings, either the defaults or an override.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Containers {
     pub image: Option<String>,
-    /// Runs outside of containers.
+    /// Runs outside containers.
     run_in_local: Option<bool>,
     environment: BTreeMap<String, String>,
     overrides: BTreeMap<String, Containers>,
 }
 
-/// Reads the options of the executor.
 pub(super) fn read(service: &Service<'_>, report: &mut Report<'_>) -> Option<Local> {
     let options = service.options(keys::LOCAL_CONTAINER, report);
     let enable_parallel = options.as_ref().and_then(|options| is_parallel(options, report));
@@ -77,7 +76,7 @@ impl Containers {
         }
     }
 
-    /// Puts a task into its container. An image of the pipeline itself comes first.
+    /// Sets the container of a task. An image in the pipeline takes precedence.
     pub fn apply(
         &self,
         surroundings: &mut Environment,
@@ -91,7 +90,7 @@ impl Containers {
         }
         let image = own.and_then(|own| own.image.clone()).or(self.image.clone());
         surroundings.container = surroundings.container.take().or(image);
-        // A container has the Python of its image.
+        // A container uses the Python of its image.
         surroundings.python = None;
         let variables = own.iter().flat_map(|own| &own.environment).chain(&self.environment);
         for (name, value) in variables {

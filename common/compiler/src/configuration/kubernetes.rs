@@ -1,4 +1,4 @@
-//! Options that go into a workflow, checked for the types that Kubernetes and Argo have for them.
+//! Type checks for options that are passed through to Kubernetes and Argo.
 
 use serde_json::Value as Json;
 
@@ -6,13 +6,13 @@ use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::spec::fields::{Field, found};
 use crate::yaml::to_value;
 
-/// The largest number that each of these fields can have.
+/// These fields are 32-bit integers.
 const NUMBER_MAX: u64 = i32::MAX as u64;
 
 const TOLERATION: [&str; 5] = ["key", "operator", "value", "effect", "tolerationSeconds"];
 const RESOURCES: [&str; 3] = ["requests", "limits", "claims"];
 
-/// The units of Kubernetes, with their sizes.
+/// The suffixes of Kubernetes quantities, with their factors.
 const UNITS: [(&str, f64); 15] = [
     ("n", 1e-9),
     ("u", 1e-6),
@@ -31,7 +31,7 @@ const UNITS: [(&str, f64); 15] = [
     ("Ei", (1_u64 << 60) as f64),
 ];
 
-/// The size of an amount as Kubernetes writes it, such as `250m` or `2Gi`.
+/// Parses a Kubernetes quantity such as `250m` or `2Gi`.
 pub fn quantity(amount: &Json) -> Option<f64> {
     let Some(text) = amount.as_str() else { return amount.as_f64() };
     let with_unit = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, *size)));
@@ -65,7 +65,7 @@ fn mapping(
     Some(all.filter_map(|one| Some((one.key.value, read(one, report)?))).collect())
 }
 
-/// Reads labels. Those of roles often have no value, which is the empty text.
+/// Reads labels. Role labels often have no value, which means the empty string.
 fn labels(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     let all = field.map(report)?.iter().map(|(key, value)| Field { key, value });
     let mut value =

@@ -1,5 +1,4 @@
-//! Configuration files: the services that they select for a run, under the names of Magnus and
-//! runnable.
+//! Configuration files, which select the services of a run. Names follow Magnus and runnable.
 
 mod apply;
 mod argo;
@@ -28,13 +27,13 @@ pub use kubernetes::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctions;
 pub(crate) use template::placeholders;
 
-/// The services that configuration files select. A service that no file names is Dagmar's own.
+/// The services that configuration files select. Unspecified services use Dagmar's built-ins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     executor: Option<Executor>,
     run_log_store: Option<Store>,
     catalog: Option<Store>,
-    /// The folder to which patterns of files are relative in steps that name none.
+    /// The default base directory of catalog patterns.
     pub(crate) data_folder: Option<String>,
     secrets: Option<SecretSource>,
     tracker: Option<Tracker>,
@@ -44,7 +43,7 @@ pub struct Configuration {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Executor {
     Local(Local),
-    /// Another engine orders the steps.
+    /// Another engine orchestrates the steps.
     ExportTarget(Box<ExportTarget>),
     /// Steps do nothing and succeed, except those with a patch.
     Mocked(BTreeMap<String, Patch>),
@@ -59,7 +58,7 @@ pub enum ExportTarget {
 }
 
 impl ExportTarget {
-    /// The name of the engine for people.
+    /// The display name of the engine.
     pub fn name(&self) -> &'static str {
         match self {
             ExportTarget::Argo(_) => "Argo",
@@ -67,7 +66,7 @@ impl ExportTarget {
         }
     }
 
-    /// The file that is written unless another is named.
+    /// The default output file.
     pub fn output_file(&self) -> &str {
         match self {
             ExportTarget::Argo(argo) => &argo.output_file,
@@ -75,7 +74,7 @@ impl ExportTarget {
         }
     }
 
-    /// The store that the settings name for all steps.
+    /// The shared store, if the settings specify one.
     fn store(&self) -> Option<&str> {
         match self {
             ExportTarget::Argo(argo) => argo.store.as_deref(),
@@ -88,7 +87,7 @@ impl ExportTarget {
 struct Local {
     /// False: branches and items run one at a time.
     enable_parallel: Option<bool>,
-    /// The same for the steps that name one of these.
+    /// The same setting for each named override.
     overrides: BTreeMap<String, Option<bool>>,
     /// The containers in which tasks run.
     containers: Option<Box<Containers>>,
@@ -113,29 +112,28 @@ enum PatchCommand {
 struct Store {
     /// The type as the file names it.
     kind: String,
-    /// The folder that gets a copy when a run has ended.
+    /// The directory that receives a copy when a run ends.
     folder: Option<String>,
-    /// The database or plugin that gets a copy.
+    /// The database or plugin that receives a copy.
     target: Option<ServiceAddress>,
 }
 
-/// A tracking server of MLflow.
+/// An MLflow tracking server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Tracker {
-    /// One that the operator of a cluster has defined.
+    /// Defined by the cluster's operator.
     Named(String),
     Server {
         url: String,
-        /// Libraries for machine learning log by themselves.
+        /// Enables MLflow's autologging.
         is_automatic: bool,
     },
 }
 
-/// The one who is told of the end of a run.
+/// The recipient of a notification when a run ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Notifier {
-    way: ServiceAddress,
-    /// Successes are not told.
+    address: ServiceAddress,
     failures_only: bool,
 }
 
@@ -156,7 +154,7 @@ pub fn read_configuration(
 }
 
 impl Configuration {
-    /// The engine that orders the steps, if that is another one.
+    /// The external engine that orchestrates the steps, if any.
     pub fn elsewhere(&self) -> Option<&ExportTarget> {
         match &self.executor {
             Some(Executor::ExportTarget(engine)) => Some(engine),
@@ -164,7 +162,7 @@ impl Configuration {
         }
     }
 
-    /// The URL of the store that pods can reach: that of the run logs, unless another is named.
+    /// The URL of the store that pods share; defaults to the run log store.
     pub fn shared_store(&self) -> Option<&str> {
         let named = self.elsewhere().and_then(|engine| engine.store());
         let logs =
@@ -224,7 +222,7 @@ impl Configuration {
         }
     }
 
-    /// The services with a sentence each on what they do.
+    /// Each service with a one-sentence description.
     pub fn explain(&self) -> Vec<(&'static str, String)> {
         let executor = match &self.executor {
             None => "each step runs as a process, as many at once as there are cpus".to_owned(),
@@ -327,28 +325,31 @@ impl Tracker {
 
 impl Notifier {
     fn record(&self) -> NotifierConfig {
-        NotifierConfig { target: Some(self.way.clone().into()), failures_only: self.failures_only }
+        NotifierConfig {
+            target: Some(self.address.clone().into()),
+            failures_only: self.failures_only,
+        }
     }
 
     fn explain(&self) -> String {
-        let text = match &self.way {
+        let recipient = match &self.address {
             ServiceAddress::Name(name) => format!("the cluster's notifier `{name}`"),
             ServiceAddress::Url(url) => url.clone(),
             ServiceAddress::UrlVariable(name) => format!("the URL in `{name}`"),
             ServiceAddress::Plugin(plugin) => plugin.clone(),
         };
         let what = if self.failures_only { "has failed" } else { "has ended" };
-        format!("{text} is told when a run {what}")
+        format!("{recipient} is told when a run {what}")
     }
 }
 
-/// The option of a run log store that names its folder, in files and in run logs.
+/// The option that holds the directory of a run log store, in configurations and run logs.
 const LOG_FOLDER: &str = "log_folder";
 /// The same for a catalog.
 const CATALOG_LOCATION: &str = "catalog_location";
 
-/// The run log store that is a database.
+/// The type of a run log store that is a database.
 const DATABASE: &str = "database";
 
-/// The catalog that copies no files.
+/// The type of a catalog that copies no files.
 const DO_NOTHING: &str = "do-nothing";

@@ -1,4 +1,4 @@
-//! The blocks of a configuration file, one for each service.
+//! Parsing of the service blocks in a configuration file.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::spec::{keys, plugin, returns, secrets};
 use crate::suggest::did_you_mean;
 use crate::yaml::{self, Map, View};
 
-/// Types of services that Dagmar replaces by something else.
+/// Unsupported service types, each with its replacement in Dagmar.
 const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (
         &["kfp", "k8s-job", "mini-k8s-job", "slurm", "slurm-job"],
@@ -26,19 +26,19 @@ const REPLACED_TYPES: [(&[&str], &str); 4] = [
     (&["db"], "use `type: database` with a `url`"),
 ];
 
-/// Services that a `name` selects on a cluster, and the type that they then have unless given.
+/// Services that a `name` selects on a cluster, with their default types.
 const NAMED: [(&[&str], &str); 3] = [
     (&["notifier"], "webhook"),
     (&["experiment-tracker", "experiment_tracker"], "mlflow"),
     (&["run-log-store", "run_log_store", "catalog"], NAMED_STORE),
 ];
-/// The type of a store of which only the cluster knows what it is.
+/// The type of a store that is defined on the cluster.
 const NAMED_STORE: &str = "named";
 
 /// One service with its type and options.
 pub(super) struct Service<'t> {
     pub kind: Spanned<&'t str>,
-    /// The options stand under `config`, or beside the type.
+    /// The options are either under `config` or next to the type.
     options: Option<Field<'t>>,
     block: Field<'t>,
 }
@@ -131,7 +131,7 @@ impl<'t> Service<'t> {
         Some(Fields::read(self.options?.map(report)?, keys, "`config`", report))
     }
 
-    /// Reports a type that is none of `known`, with what does the same here.
+    /// Reports a type that is not in `known`, and suggests a replacement.
     fn check_kind(&self, known: &[&'static str], report: &mut Report<'_>) -> Option<&'static str> {
         if let Some(known) = known.iter().find(|known| **known == self.kind.value) {
             return Some(*known);
@@ -158,7 +158,7 @@ fn executor(service: &Service<'_>, report: &mut Report<'_>) -> Option<Executor> 
         let options = plugin::options(service.block, report);
         return plugin::read(service.kind, &options, report).map(Executor::Plugin);
     }
-    // An `emulator` runs each step as a process of its own, as Dagmar always does.
+    // An `emulator` runs each step in its own process, as Dagmar always does.
     let kinds = ["local", containers::NAME, "mocked", "emulator", "argo", "step-functions"];
     match service.check_kind(&kinds, report)? {
         containers::NAME => Some(Executor::Local(containers::read(service, report)?)),
@@ -224,10 +224,10 @@ fn patch(field: Field<'_>, report: &mut Report<'_>) -> Option<Patch> {
 
 /// Types of stores that are buckets.
 const BUCKETS: [&str; 4] = ["s3", "minio", "chunked-s3", "chunked-minio"];
-/// The server of `type: minio` that runnable expects.
+/// runnable's default endpoint for `type: minio`.
 const MINIO: &str = "http://localhost:9002";
 
-/// Reads a store. Only one of `type: file-system` has a folder for scripts to look into.
+/// Reads a store. Only `type: file-system` has a directory that scripts can inspect.
 fn store(
     service: &Service<'_>,
     kinds: &[&'static str],
@@ -264,7 +264,7 @@ fn store(
     Some(Store { kind: kind.to_owned(), folder, target: None })
 }
 
-/// Reads where a database is: its URL, or the variable that has it.
+/// Reads the address of a database: its URL, or the variable that holds it.
 fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAddress> {
     let options = service.options(keys::DATABASE, report);
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
@@ -294,7 +294,7 @@ fn database(service: &Service<'_>, report: &mut Report<'_>) -> Option<ServiceAdd
     }
 }
 
-/// Reads the folder to which the patterns of steps are relative.
+/// Reads the base directory of catalog patterns.
 fn data_folder(service: &Service<'_>, report: &mut Report<'_>) -> Option<String> {
     let options = service.options?.map(report)?;
     let (key, value) = options.iter().find(|(key, _)| key.value == "compute_data_folder")?;
@@ -326,8 +326,9 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     if plugin::is_plugin(service.kind) {
         let options = plugin::options(service.block, report);
         let when = options.iter().copied().rfind(|option| option.key.value == "when");
-        let way = ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
-        return Some(Notifier { way, failures_only: failures_only(when, report)? });
+        let address =
+            ServiceAddress::Plugin(plugin::read(service.kind, &options, report)?.to_string());
+        return Some(Notifier { address, failures_only: failures_only(when, report)? });
     }
     if service.check_kind(&[DO_NOTHING, "webhook"], report)? == DO_NOTHING {
         return None;
@@ -337,9 +338,9 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
     let (url, variable) = (text("url"), text("url_variable"));
     let failures_only = failures_only(options.and_then(|it| it.get("when")), report)?;
     if let Some(name) = name(options.as_ref(), &["url", "url_variable"], report) {
-        return Some(Notifier { way: ServiceAddress::Name(name), failures_only });
+        return Some(Notifier { address: ServiceAddress::Name(name), failures_only });
     }
-    let way = match (url, variable) {
+    let address = match (url, variable) {
         (_, Some(name)) => ServiceAddress::UrlVariable(name.value.to_owned()),
         (Some(url), None) => ServiceAddress::Url(http_url(url, "a webhook", report)?),
         (None, None) => {
@@ -351,7 +352,7 @@ fn notifier(service: &Service<'_>, report: &mut Report<'_>) -> Option<Notifier> 
             return None;
         }
     };
-    Some(Notifier { way, failures_only })
+    Some(Notifier { address, failures_only })
 }
 
 fn failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<bool> {
@@ -366,7 +367,7 @@ fn failures_only(when: Option<Field<'_>>, report: &mut Report<'_>) -> Option<boo
     Some(when.value == "failure")
 }
 
-/// Reads the name of a service that a cluster's operator has defined, which replaces `others`.
+/// Reads the name of an operator-defined service, which replaces the options in `others`.
 fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) -> Option<String> {
     let options = options?;
     let name = options.get("name")?.text(report)?;
@@ -378,7 +379,7 @@ fn name(options: Option<&Fields<'_>>, others: &[&str], report: &mut Report<'_>) 
     Some(name.value.to_owned())
 }
 
-/// Checks that a text is the address of a server.
+/// Validates the URL of an HTTP server.
 fn http_url(url: Spanned<&str>, of: &str, report: &mut Report<'_>) -> Option<String> {
     let help = if ["http://", "https://"].iter().any(|scheme| url.value.starts_with(scheme)) {
         // The two parsers that the HTTP client applies, in its order.

@@ -1,4 +1,4 @@
-//! The executor `type: step-functions`: where state machines of AWS run the steps of a pipeline.
+//! Settings of the executor `type: step-functions`.
 
 use dagmar_common::context::ExecutorConfig;
 use serde_json::{Map as Members, Value as Json};
@@ -9,18 +9,18 @@ use crate::spec::fields::Field;
 use crate::spec::keys;
 use crate::yaml::View;
 
-/// Settings for state machines of AWS Step Functions.
+/// Settings for AWS Step Functions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StepFunctions {
     pub cluster: String,
-    /// The definition of the tasks of ECS in which steps run.
+    /// The ECS task definition in which steps run.
     pub task_definition: String,
     /// The name of the container in it.
     pub container: String,
     pub launch_type: String,
     pub output_file: String,
     pub store: Option<String>,
-    /// Fields of the network, as AWS names them.
+    /// The network configuration, with AWS's field names.
     pub network: Members<String, Json>,
 }
 
@@ -68,7 +68,7 @@ fn texts(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     all.map(|one| Some(one.text(report)?.value)).collect()
 }
 
-/// Reads `true` or `false`, or the words that AWS has for them.
+/// Reads `true` or `false`, or AWS's equivalents.
 fn switch(field: Field<'_>, report: &mut Report<'_>) -> Option<Json> {
     if let View::Scalar(scalar) = field.value.view()
         && ["ENABLED", "DISABLED"].contains(&scalar.text)

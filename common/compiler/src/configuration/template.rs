@@ -1,4 +1,4 @@
-//! Templates such as `$name` and `${name}`, filled in as Python's `string.Template` does.
+//! Substitution of `$name` and `${name}`, as in Python's `string.Template`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(super) fn first_name(text: &str) -> Option<String> {
     first
 }
 
-/// Values for all names in a text: each stands for itself.
+/// Maps each name in a text to a placeholder for itself.
 pub(crate) fn placeholders(text: &str) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
     replace(text, |name| {
@@ -59,7 +59,7 @@ fn replace<'v>(text: &str, mut value_of: impl FnMut(&str) -> Option<Cow<'v, str>
     filled + rest
 }
 
-/// The name at the beginning of a text; empty if there is none.
+/// The name at the start of a text; empty if there is none.
 fn name_at(text: &str) -> &str {
     let is_inner = |one: char| one.is_ascii_alphanumeric() || one == '_';
     if text.starts_with(|one: char| one.is_ascii_digit()) {

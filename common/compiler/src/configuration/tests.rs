@@ -79,7 +79,7 @@ fn buckets_are_urls_in_the_run_log() {
 }
 
 #[test]
-fn services_that_dagmar_lacks_are_refused_with_what_does_the_same() {
+fn unsupported_services_are_rejected_with_a_replacement() {
     #[track_caller]
     fn check(text: &str, expected: &str) {
         let found = read(&[text]).expect_err("it is refused");
@@ -134,7 +134,7 @@ dag:
 }
 
 #[test]
-fn a_patch_that_no_task_has_is_named() {
+fn an_unused_patch_is_reported() {
     let configuration = read(&["executor: {type: mocked, patches: {laod: {command: x}}}"]);
     let configuration = Arc::new(configuration.expect("it is sound"));
     let pipeline = "steps: {load: {command: y}}";

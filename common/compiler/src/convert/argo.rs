@@ -1,4 +1,4 @@
-//! The options that Magnus and runnable have for workflows of Argo, and that Dagmar has elsewhere.
+//! Conversion of the Argo options of Magnus and runnable.
 
 use super::edits::{Edit, add_before, apply, comment_out, remove};
 use super::files::{find, map_of, maps_in, syntax_errors, text_of, walk, with_root};
@@ -9,10 +9,10 @@ use crate::spec::keys;
 use crate::yaml::{Map, View, Yaml, to_value};
 
 const VOLUMES: &str = "custom_volumes";
-/// Mappings in which runnable has options, and which Dagmar does not have.
+/// Mappings that group options in runnable, and do not exist in Dagmar.
 const GROUPS: [&str; 5] = ["defaults", "argoWorkflow", "metadata", "spec", "templateDefaults"];
 
-/// Options of runnable, and their names here.
+/// runnable's options with their names in Dagmar.
 const MOVED: [(&str, &str); 13] = [
     (VOLUMES, "persistent_volumes"),
     ("defaults.image", "image"),
@@ -29,7 +29,7 @@ const MOVED: [(&str, &str); 13] = [
     ("argoWorkflow.spec.activeDeadlineSeconds", "max_workflow_duration_in_seconds"),
 ];
 
-/// Options that a person has to replace, and how.
+/// Options that must be migrated by hand, with instructions.
 const REPLACED: [(&str, &str); 12] = [
     ("env", "write `env` in the steps"),
     ("active_deadline_seconds", "write `timeout` in the steps"),
@@ -45,7 +45,7 @@ const REPLACED: [(&str, &str); 12] = [
     ("parallelism", "write `max_parallel` in the map or the parallel step"),
 ];
 
-/// Gives the options of runnable their names and places.
+/// Renames and moves runnable's options.
 pub fn translate(conversion: &mut Conversion) {
     let original = conversion.text.clone();
     respell_overrides(conversion);
@@ -80,12 +80,12 @@ fn respell_overrides(conversion: &mut Conversion) {
     conversion.text = apply(old, edits);
 }
 
-/// Makes comments of the options that a person has to replace, and says what does the same here.
+/// Comments out the options that must be migrated by hand, and names their replacements.
 fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     let (old, before) = (&conversion.text, unsupported_options(original));
     let left = unsupported_options(old);
     let mut edits: Vec<_> = left.iter().filter_map(|it| comment_out(old, it.entry)).collect();
-    // An alias can lead into a group, which becomes a comment as a whole.
+    // An alias can point into a group that is commented out as a whole.
     edits.sort_by_key(|edit| edit.range.start);
     edits.dedup_by(|inner, outer| inner.range.start < outer.range.end);
     let new = apply(old, edits);
@@ -107,12 +107,12 @@ fn comment_out_unsupported(conversion: &mut Conversion, original: &str) {
     }
 }
 
-/// An option that means nothing here, at least in its place.
+/// An option that Dagmar does not support, at least in this position.
 struct UnsupportedOption {
     path: String,
     /// The offset of its key.
     key: u32,
-    /// The offset of the entry that has to go: the option, or its outermost group.
+    /// The offset of the entry to remove: the option, or its outermost group.
     entry: usize,
 }
 
@@ -150,7 +150,7 @@ fn collect_unsupported(
     }
 }
 
-/// Whether runnable takes both names for one option, as `nodeSelector` and `node_selector`.
+/// Whether runnable treats both names as one option, like `nodeSelector` and `node_selector`.
 fn is_same(one: &str, other: &str) -> bool {
     one.replace('_', "").eq_ignore_ascii_case(&other.replace('_', ""))
 }
@@ -160,8 +160,8 @@ fn option<'t>(map: Map<'t>, name: &str) -> Option<(Spanned<&'t str>, Yaml<'t>)> 
     map.iter().find(|(key, _)| is_same(key.value, name))
 }
 
-/// Asks for the store that all steps share. A variable stands for it, as for the image in the old
-/// files. Their volume is no default, since the machine that compiles seldom has that volume.
+/// Adds the shared store as a variable, like the image in the old files. Their volume is not used
+/// as the default, because it is rarely mounted on the machine that compiles the pipeline.
 pub fn ask_for_store(conversion: &mut Conversion) {
     let (old, mut edit) = (&conversion.text, None);
     with_root(old, |root| {
@@ -192,7 +192,7 @@ fn options(root: Yaml<'_>) -> Option<Map<'_>> {
     found
 }
 
-/// The edits that move one option up, and remove the mappings that held nothing else.
+/// The edits that move an option up and remove the mappings left empty.
 fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>> {
     let mut names = old.split('.');
     let top = option(options, names.next()?).filter(|_| find(options, new).is_none())?;
@@ -200,7 +200,7 @@ fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>
     for name in names {
         let holder = map_of(last.1)?;
         let entry = option(holder, name)?;
-        // An alias leads to an earlier place, which others may need.
+        // An alias points to an earlier node, which other aliases may need.
         if entry.0.span.start < last.0.span.start {
             return None;
         }
@@ -214,7 +214,7 @@ fn moved(text: &str, options: Map<'_>, old: &str, new: &str) -> Option<Vec<Edit>
     Some(vec![remove(text, gone.0.span.start as usize, gone.1.span().end as usize), added])
 }
 
-/// The volumes of runnable as `persistent_volumes`. None if a claim is only for reading.
+/// Converts runnable's volumes to `persistent_volumes`. None if a claim is read-only.
 fn volumes(text: &str, list: Yaml<'_>) -> Option<String> {
     let View::List(list) = list.view() else { return None };
     let mut all = Vec::new();

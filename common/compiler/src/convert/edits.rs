@@ -1,4 +1,4 @@
-//! Changes of a YAML text that leave the rest of it, with its comments, as it was.
+//! Edits of a YAML text that preserve its layout and comments.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ pub struct Edit {
 /// Applies edits that do not overlap.
 pub fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     edits.sort_by_key(|edit| std::cmp::Reverse(edit.range.start));
-    // An alias leads to the place of its anchor again.
+    // An alias yields the same edits as its anchor.
     edits.dedup();
     let mut text = text.to_owned();
     for edit in edits {
@@ -21,14 +21,14 @@ pub fn apply(text: &str, mut edits: Vec<Edit>) -> String {
     text
 }
 
-/// The line of an offset, without its end.
+/// The line that contains an offset, without its line break.
 fn line(text: &str, at: usize) -> Range<usize> {
     let start = text[..at].rfind('\n').map_or(0, |end| end + 1);
     let end = text[at..].find('\n').map_or(text.len(), |end| at + end);
     start..end
 }
 
-/// Whether the entry with this key stands in a block, with nothing before it on its line.
+/// Whether this key is in block style, with nothing before it on its line.
 fn is_block(text: &str, key: usize) -> bool {
     text[line(text, key).start..key].chars().all(|symbol| symbol == ' ')
 }
@@ -39,7 +39,7 @@ pub fn remove(text: &str, key: usize, end: usize) -> Edit {
     Edit { range, new: String::new() }
 }
 
-/// Makes comments of the lines of an entry. None if the entry stands in no block.
+/// Comments out an entry. None if it is not in block style.
 pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
     let range = is_block(text, key).then(|| block(text, key))?;
     let indent = &text[range.start..key];
@@ -47,7 +47,7 @@ pub fn comment_out(text: &str, key: usize) -> Option<Edit> {
     Some(Edit { range, new: format!("{indent}# {rest}") })
 }
 
-/// The lines of an entry: that of its key, and those below that stand deeper or are its list.
+/// The lines of an entry: its key, and the following lines that are indented more or are its list.
 fn block(text: &str, key: usize) -> Range<usize> {
     let first = line(text, key);
     let indent = key - first.start;
@@ -68,7 +68,7 @@ fn block(text: &str, key: usize) -> Range<usize> {
     first.start..end
 }
 
-/// An entry in braces, with one of the commas around it.
+/// An entry of a flow mapping, with one adjacent comma.
 fn between_commas(text: &str, key: usize, end: usize) -> Range<usize> {
     let rest = &text[end..];
     let behind = rest.trim_start();
@@ -89,13 +89,13 @@ pub fn add(text: &str, key: usize, end: usize, entry: &str) -> Edit {
     Edit { range: end..end, new: format!(", {entry}") }
 }
 
-/// Adds an entry before another one. None if that one stands in no block.
+/// Adds an entry before another one. None if that one is not in block style.
 pub fn add_before(text: &str, key: usize, entry: &str) -> Option<Edit> {
     let at = line(text, key).start;
     is_block(text, key).then(|| Edit { range: at..at, new: format!("{}{entry}\n", &text[at..key]) })
 }
 
-/// Removes a key and moves what it holds to its place. None if that is not written as a block.
+/// Replaces a key by its content. None if the content is not in block style.
 pub fn unwrap(text: &str, key: usize, inner: usize) -> Option<Vec<Edit>> {
     if !is_block(text, inner) || !is_block(text, key) || line(text, key) == line(text, inner) {
         return None;

@@ -1,4 +1,4 @@
-//! The rules for pipelines and for configurations.
+//! Conversion rules for pipelines and configurations.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::diagnostic::{Diagnostics, Report, Severity};
 use crate::source::{Source, Span, Spanned};
 use crate::yaml::{self, Map, View, Yaml};
 
-/// A step of a conversion: what it says, and the edits that it wants.
+/// A conversion rule: a summary for the user, and a function that computes the edits.
 struct Rule {
     summary: &'static str,
     edits: fn(&str, Map<'_>) -> Vec<Edit>,
@@ -38,14 +38,14 @@ const CONFIGURATIONS: [Rule; 2] = [
     Rule { summary: "secrets come from `type: env`", edits: secrets },
 ];
 
-/// Options that Dagmar accepts and does not need.
+/// Options that Dagmar accepts and ignores.
 const IGNORED_OPTIONS: [(&str, &str); 3] = [
     ("auto_remove_container", "containers are always removed"),
     ("object_serialisation", "objects are always pickled"),
     ("pickler", "objects are always pickled"),
 ];
 
-/// Whether the document has one of these keys at its top.
+/// Whether the document has one of these top-level keys.
 pub fn has_key(text: &str, names: &[&str]) -> bool {
     let mut has_one = false;
     with_root(text, |root| {
@@ -54,7 +54,7 @@ pub fn has_key(text: &str, names: &[&str]) -> bool {
     has_one
 }
 
-/// The mistakes in a text that is no YAML.
+/// The errors in a text that is not valid YAML.
 pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<Note>> {
     let source = Source::new(path, text);
     let mut report = Report::new(&source);
@@ -63,7 +63,7 @@ pub fn syntax_errors(path: &str, text: &str) -> Option<Vec<Note>> {
     found.has_errors().then(|| notes(&found))
 }
 
-/// Converts a pipeline. A file with mistakes stays as it is, and the mistakes are what is left.
+/// Converts a pipeline. A file with errors is left unchanged, and the errors are reported.
 pub fn pipeline(path: &str, text: &str) -> Conversion {
     let compile = |text: &str| {
         let configuration = Arc::new(Configuration::default());
@@ -90,7 +90,7 @@ pub fn pipeline(path: &str, text: &str) -> Conversion {
 pub fn configuration(path: &str, text: &str) -> Conversion {
     let read = |text: &str| {
         let files = [(path.to_owned(), text.to_owned())];
-        // The environment of the run has the values.
+        // The values come from the environment at run time.
         read_configuration(&files, &placeholders(text))
     };
     let unchanged = Conversion { text: text.to_owned(), ..Conversion::default() };
@@ -102,7 +102,7 @@ pub fn configuration(path: &str, text: &str) -> Conversion {
     let (before, found) = read(&conversion.text);
     let mut left = notes(&found);
     if conversion.text != text {
-        // Notes name lines of the old file.
+        // Notes refer to lines of the original file.
         left.iter_mut().for_each(|note| note.lines.clear());
     }
     conversion.left.extend(left);
@@ -149,7 +149,7 @@ impl Conversion {
     }
 }
 
-/// Mistakes and warnings, with the help that they offer.
+/// Errors and warnings with their help texts.
 fn notes(found: &Diagnostics) -> Vec<Note> {
     let note = |one: &crate::Diagnostic| {
         let help = one.help.iter().map(|help| format!("; {help}")).collect::<String>();
@@ -159,7 +159,7 @@ fn notes(found: &Diagnostics) -> Vec<Note> {
     found.iter().map(note).collect()
 }
 
-/// Looks at a document as a tree.
+/// Parses a document and calls `look` with its root.
 pub fn with_root(text: &str, look: impl FnOnce(Yaml<'_>)) {
     let source = Source::new("", text);
     if let Some(tree) = yaml::load(text, &mut Report::new(&source)) {
@@ -235,7 +235,7 @@ fn replace(span: Span, new: &str) -> Edit {
     Edit { range: span.start as usize..span.end as usize, new: new.to_owned() }
 }
 
-/// Gives a key another name in all these mappings, unless that one is taken.
+/// Renames a key in all these mappings, unless the new name is taken.
 fn rename(maps: Vec<Map<'_>>, old: &str, new: &str) -> Vec<Edit> {
     let maps = maps.into_iter().filter(|map| find(*map, new).is_none());
     maps.filter_map(|map| Some(replace(find(map, old)?.0.span, new))).collect()

@@ -1,5 +1,5 @@
-//! Files of Magnus and runnable in the words of Dagmar. Each rule changes the text and keeps the
-//! comments; a change stays only if the file still means the same.
+//! Migration of Magnus and runnable files to Dagmar. Each rule edits the text and preserves
+//! comments; an edit is applied only if the meaning of the file is unchanged.
 
 mod argo;
 mod edits;
@@ -15,7 +15,8 @@ use programs::program;
 
 use crate::spec::keys;
 
-/// Converts a file: a Python program by its name, a pipeline or a configuration by its keys.
+/// Converts a file. Python programs are detected by name, pipelines and configurations by their
+/// keys.
 pub fn convert(path: &Path, text: &str) -> Conversion {
     let name = path.display().to_string();
     if path.extension().is_some_and(|ending| ending == "py") {
@@ -33,20 +34,19 @@ pub fn convert(path: &Path, text: &str) -> Conversion {
     }
 }
 
-/// The result of a conversion.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Conversion {
     pub text: String,
     pub translated: Vec<Note>,
-    /// Things that a person has to decide, each with the reason.
+    /// Issues that the user must resolve, each with the reason.
     pub left: Vec<Note>,
-    /// Whether the file is no YAML, so that nothing is known of it.
+    /// The file is not valid YAML, so its kind is unknown.
     pub is_unreadable: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// Lines of the old file, from 1.
+    /// 1-based lines of the original file.
     pub lines: Vec<usize>,
     pub text: String,
 }

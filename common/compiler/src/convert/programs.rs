@@ -1,4 +1,4 @@
-//! Programs that define pipelines, or steps that use the API: they import `dagmar` instead.
+//! Rewrites the imports of Python programs and steps to use `dagmar`.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use super::{Conversion, Note};
 
 const INTERFACE: &str = include_str!("../../../../sdk/python/src/dagmar/__init__.py");
 const LEGACY_PACKAGES: [&str; 2] = ["magnus", "runnable"];
-/// The package with the plugins of runnable.
+/// The package of runnable's plugins.
 const PLUGINS: &str = "extensions";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
@@ -16,7 +16,7 @@ pub fn program(text: &str) -> Conversion {
     let mut conversion = Conversion::default();
     let (mut edits, mut at, mut lines) = (Vec::new(), 0, Vec::new());
     let code = code(text);
-    // The names by which the program knows the old package.
+    // The names to which the old package is bound.
     let mut packages = Vec::new();
     for (number, line) in (1..).zip(code.split_inclusive('\n')) {
         let start = at + line.len() - line.trim_start().len();
@@ -82,7 +82,7 @@ fn import<'a>(
     };
     let new = match (&module[old.len()..], name) {
         (inner @ ("" | ".sdk"), Some(_)) => format!("dagmar{inner}"),
-        // The rest of the program knows the module by its old name.
+        // The rest of the program refers to the module by its old name.
         ("", None) => format!("dagmar as {old}"),
         (".sdk", None) => format!("dagmar.sdk, dagmar as {old}"),
         _ => {
@@ -105,7 +105,7 @@ fn unknown_attributes<'a>(line: &'a str, packages: &[&str]) -> Vec<&'a str> {
     names.filter(|name| !name.starts_with("__") && !is_exported(name)).collect()
 }
 
-/// The text with blanks for strings, comments and a byte order mark. All else keeps its place.
+/// Blanks out strings, comments and a byte order mark, preserving all offsets.
 fn code(text: &str) -> String {
     let mut code = text.replace(BYTE_ORDER_MARK, &" ".repeat(BYTE_ORDER_MARK.len())).into_bytes();
     for place in strings_and_comments(text).into_iter().flatten() {
@@ -130,7 +130,7 @@ fn strings_and_comments(text: &str) -> Vec<Range<usize>> {
         let quote = if rest.starts_with(&triple) { &triple } else { quote };
         at = begin + quote.len();
         while at < text.len() && !text[at..].starts_with(quote) {
-            // A string in single quotes ends with its line, if it is not whole.
+            // An unterminated single-quoted string ends with its line.
             if quote.len() == 1 && text[at..].starts_with('\n') {
                 break;
             }
@@ -159,7 +159,7 @@ impl Names {
     /// `rest` is the [`code`] behind the module.
     fn after(rest: &str) -> Names {
         let names = rest.trim_start().strip_prefix("import").unwrap_or_default().trim_start();
-        // Each line that goes on behind a backslash keeps its length.
+        // Joining continuation lines preserves their length.
         let before = rest.len() - names.len();
         let names = names.replace("\\\n", "  ").replace("\\\r\n", "   ");
         let end = if names.starts_with('(') {
@@ -175,7 +175,7 @@ impl Names {
         Names { offered, unknown, length: before + end }
     }
 
-    /// Takes the names that `dagmar` has from there. Others stay in a statement of their own.
+    /// Imports from `dagmar` the names that it exports. The others stay in a separate statement.
     fn import_from_dagmar(&self, text: &str, start: usize, place: usize, module: &str) -> Edit {
         let (end, new) = (place + module.len(), "dagmar".to_owned());
         if self.unknown.is_empty() {
@@ -193,7 +193,7 @@ fn first_word(name: &str) -> &str {
     name.split_whitespace().next().unwrap_or_default()
 }
 
-/// Whether the package has this name: in its `__all__`, or as the module `names`.
+/// Whether the package exports this name: in its `__all__`, or as the module `names`.
 fn is_exported(name: &str) -> bool {
     let all = INTERFACE.split_once("__all__ = [").map_or("", |(_, rest)| rest);
     let all = all.split(']').next().unwrap_or_default();

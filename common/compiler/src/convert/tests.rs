@@ -1,4 +1,4 @@
-//! Tests of conversions: what changes, what stays, and what is left to a person.
+//! Tests of conversions: what changes, what stays, and what is left to the user.
 
 use std::path::Path;
 
@@ -97,7 +97,7 @@ dag:
 }
 
 #[test]
-fn a_pipeline_with_mistakes_stays_as_it_is() {
+fn a_pipeline_with_errors_is_not_converted() {
     let text =
         "dag:\n  start_at: a\n  steps:\n    a: {type: as-is}\n    b: {type: task, comand: c}\n";
     let conversion = pipeline("p.yaml", text);
@@ -107,7 +107,7 @@ fn a_pipeline_with_mistakes_stays_as_it_is() {
 }
 
 #[test]
-fn services_get_their_names_and_strangers_are_told() {
+fn services_are_renamed_and_unknown_ones_reported() {
     let text = "\
 run-log-store: {type: file-system} # here
 pipeline-executor:
@@ -133,7 +133,7 @@ pickler: {type: pickle}
 }
 
 #[test]
-fn a_file_that_is_no_yaml_is_not_taken_for_parameters() {
+fn invalid_yaml_is_not_mistaken_for_a_parameters_file() {
     let conversion = convert(Path::new("broken.yaml"), "not: yaml: [\n");
     assert!(conversion.is_unreadable);
     assert_eq!(conversion.left[0].lines, [1], "{conversion:?}");

@@ -47,7 +47,7 @@ codes! {
     Cycle = "E0113",
     /// The name of a step is not allowed.
     StepName = "E0114",
-    /// A section has a second success or fail, or one with keys of other steps.
+    /// A section has a second success or fail step, or one with keys of other step types.
     Terminal = "E0115",
     StartAt = "E0116",
     /// A step has `needs` and is also reached by `next` or `on_failure`.
@@ -59,7 +59,7 @@ codes! {
     Duration = "E0120",
     MissingKey = "E0122",
     Command = "E0123",
-    /// Two keys mean the same.
+    /// Two synonymous keys are both present.
     TwoKeys = "E0124",
     /// The file cannot be read.
     File = "E0126",
@@ -76,7 +76,7 @@ codes! {
     MutexName = "E0134",
     /// `env` cannot set this variable, or not to this value.
     Variable = "E0135",
-    /// A condition cannot be read, or names what does not exist.
+    /// A condition has a syntax error, or refers to something that does not exist.
     Condition = "E0150",
     /// A closing step is reached, needed or followed by a step that is not closing.
     Closing = "E0151",
@@ -84,13 +84,13 @@ codes! {
     Service = "E0152",
     /// A `$name` in a configuration has no value.
     Template = "E0153",
-    /// The times or the time zone of a schedule cannot be read.
+    /// The cron expression or the time zone of a schedule is invalid.
     Schedule = "E0154",
-    /// A pattern in `catalog` is malformed, or leads out of the directory of the step.
+    /// A pattern in `catalog` is malformed, or escapes the directory of the step.
     CatalogPath = "E0160",
-    /// Nothing leads to a step.
+    /// A step is unreachable.
     Unreached = "E0201",
-    /// A key beside `dag:` resembles a key of the language.
+    /// A key next to `dag:` resembles a key of the language.
     BesideDag = "E0202",
     /// Tasks cannot see a parameter under its plain name.
     HiddenParameter = "E0203",
@@ -98,15 +98,15 @@ codes! {
     UndeclaredParameter = "E0204",
     /// A map iterates over a parameter whose declared type is not a list.
     NoList = "E0205",
-    /// A key `x-…` among the steps looks like a step, but is a note.
+    /// An `x-…` key among the steps looks like a step, but is an annotation.
     Note = "E0206",
-    /// `next` and `on_failure` lead to one step, so no failure of the step before counts.
+    /// `next` and `on_failure` lead to the same step, which masks the failure.
     TurnsGreen = "E0207",
-    /// Two steps return one name, and neither comes after the other.
+    /// Two unordered steps return the same name.
     TwoWriters = "E0208",
     /// A configuration has a patch for a step that the pipeline does not have.
     UnusedPatch = "E0209",
-    /// A step needs more cpus than the worker has.
+    /// A step needs more CPUs than the worker has.
     NeverFits = "E0217",
 }
 

@@ -1,4 +1,4 @@
-//! Diagnostics: errors and warnings about a text, each with a code, a place and help.
+//! Diagnostics: errors and warnings about a text, each with a code, a location and help.
 
 mod code;
 pub(crate) mod origin;
@@ -21,7 +21,7 @@ use crate::source::{Source, Span};
 use crate::spec::implicit::ImplicitRequests;
 use origin::Origins;
 
-/// The most diagnostics kept for one text; further ones are only counted.
+/// The maximum number of diagnostics for one text; further ones are only counted.
 pub const DIAGNOSTICS_MAX: usize = 1_000;
 /// Lines longer than this are not shown, only their number.
 const EXCERPT_LINE_BYTES_MAX: usize = 4 << 10;
@@ -34,21 +34,21 @@ pub enum Severity {
     Warning,
 }
 
-/// One error or warning. Holds a copy of the lines it shows, so that the text need not be kept.
+/// An error or warning. Owns a copy of the lines it shows, so it can outlive the text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     pub severity: Severity,
     pub code: Code,
-    /// One sentence that names the mistake.
+    /// One sentence that names the error.
     pub message: String,
-    /// The place in the text; None for an argument, for example.
+    /// The location in the text; None for a command-line argument, for example.
     pub place: Option<Place>,
-    /// A way to correct the mistake.
+    /// A suggested fix.
     pub help: Option<String>,
     excerpts: Vec<Excerpt>,
 }
 
-/// A place in a file. Line and column count from 1; columns count characters.
+/// A location in a file. Line and column are 1-based; columns count characters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub file: String,
@@ -98,7 +98,7 @@ impl Diagnostics {
         retained + self.omitted[severity as usize]
     }
 
-    /// A mistake in a file that is no text.
+    /// An error about a file that cannot be read as text.
     pub fn of_file(code: Code, message: String, help: &str) -> Self {
         let source = Source::new("", "");
         let mut report = Report::new(&source);
@@ -129,7 +129,7 @@ impl<'a> IntoIterator for &'a Diagnostics {
     }
 }
 
-/// A diagnostic whose line and column are not known yet.
+/// A diagnostic whose span is not yet resolved to a line and column.
 #[derive(Debug)]
 pub(crate) struct PendingDiagnostic {
     severity: Severity,
@@ -159,13 +159,13 @@ impl PendingDiagnostic {
         }
     }
 
-    /// Creates a diagnostic about something outside of any text.
+    /// For a diagnostic that does not refer to a source text.
     pub fn without_location(mut self) -> Self {
         self.span = None;
         self
     }
 
-    /// Marks another place.
+    /// Adds a labelled secondary span.
     pub fn note(mut self, span: Span, label: impl Into<String>) -> Self {
         self.notes.push((span, label.into()));
         self
@@ -188,26 +188,26 @@ pub(crate) struct Report<'a> {
     pub source: &'a Source<'a>,
     /// The resources of the worker that will run the pipeline, if there is only one.
     pub capacity: Option<Room>,
-    /// The file that is compiled, and those that led to it; None if other files are not read.
+    /// The stack of files being compiled; None if nested files are not allowed.
     pub files: Option<Files>,
-    /// The text is a section that a step wrote.
+    /// The text is a generated section.
     pub is_written: bool,
     /// The configuration of the run.
     pub configuration: Arc<Configuration>,
-    /// The steps that may still be read.
+    /// The remaining budget of steps.
     pub steps_left: usize,
-    /// The lines of the program that has written the text.
+    /// The lines of the program that generated the text.
     pub origins: Origins,
     /// Diagnostics of nested files.
     pub nested: Diagnostics,
     /// The nested files that were read, with the digest of each.
     pub read: BTreeMap<String, Digest>,
-    /// The secrets and files for which modules ask, by the file of each.
+    /// The secrets and files that Python modules request, cached by path.
     pub asked: BTreeMap<PathBuf, ImplicitRequests>,
     found: Vec<(u32, Diagnostic)>,
     omitted: [usize; 2],
     /// Diagnostics reported so far. The content of an anchor is read again for each alias, but its
-    /// mistakes are reported once.
+    /// errors are reported once.
     seen: HashSet<(Code, Option<Span>, String)>,
 }
 
@@ -254,13 +254,13 @@ impl<'a> Report<'a> {
         self.found.push((pending.span.map_or(0, |span| span.start), diagnostic));
     }
 
-    /// The place of a span, in the program that has written the text if there is one.
+    /// The location of a span, mapped to the generating program if there is one.
     pub fn place_of(&self, span: Span) -> Place {
         let (place, _) = self.locate(Some(span), Vec::new());
         place.unwrap_or_else(|| self.source.place_of(span))
     }
 
-    /// Finds place and excerpts, in the program that has written the text if there is one.
+    /// Resolves location and excerpts, mapped to the generating program if there is one.
     fn locate(&self, span: Option<Span>, marks: Vec<Marked>) -> (Option<Place>, Vec<Excerpt>) {
         let Some(origin) = span.and_then(|span| self.origins.find(self.source, span)) else {
             let place = span.map(|span| self.source.place_of(span));
@@ -275,7 +275,7 @@ impl<'a> Report<'a> {
         (Some(place), excerpts(&program, vec![(line, None, true)]))
     }
 
-    /// Counts steps that are read; false if they are too many.
+    /// Charges steps to the budget; false if it is exhausted.
     pub fn take_steps(&mut self, steps: usize) -> bool {
         let left = self.steps_left.checked_sub(steps);
         self.steps_left = left.unwrap_or(0);
@@ -312,7 +312,8 @@ fn excerpts(source: &Source<'_>, marks: Vec<Marked>) -> Vec<Excerpt> {
         if bounds.len() > EXCERPT_LINE_BYTES_MAX {
             continue;
         }
-        // Marks end with their first line, so that a mistake in a long mapping marks its beginning.
+        // Marks are cut at the end of their first line, so an error in a long mapping marks its
+        // start.
         let start = (span.start as usize).min(bounds.end);
         let range = start..(span.end as usize).clamp(start, bounds.end);
         let near = all.iter_mut().find(|excerpt| {

@@ -1,14 +1,14 @@
-//! Lines of programs that write pipelines, which diagnostics name instead of the written text.
+//! Source maps for generated pipelines: diagnostics point to the program instead of its output.
 
 use std::path::Path;
 
 use crate::file::read_file;
 use crate::source::{Source, Span};
 
-/// The key with which a program marks what it writes: `x-written-at: report.py:12`.
+/// The key with which a program marks its output: `x-written-at: report.py:12`.
 pub(crate) const KEY: &str = "x-written-at";
 
-/// The marks of one text, the inner ones before those around them.
+/// The origins in one text, innermost first.
 #[derive(Debug, Default)]
 pub(crate) struct Origins(Vec<(Span, Origin)>);
 
@@ -20,7 +20,7 @@ pub(crate) struct Origin {
 }
 
 impl Origins {
-    /// Adds the mark of a mapping. A text that names no line is a note of the user.
+    /// Records the origin of a mapping. A value without a line number is a user's annotation.
     pub fn add(&mut self, mapping: Span, mark: &str) {
         let named = mark.rsplit_once(':').and_then(|(file, line)| {
             Some(Origin { file: file.to_owned(), line: line.parse().ok()? })
@@ -28,8 +28,8 @@ impl Origins {
         self.0.extend(named.map(|origin| (mapping, origin)));
     }
 
-    /// Finds the line that wrote the text at `span`. The name of a step stands before its mapping,
-    /// on the same line.
+    /// Finds the line that generated the text at `span`. The name of a step precedes its mapping on
+    /// the same line.
     pub fn find(&self, source: &Source<'_>, span: Span) -> Option<&Origin> {
         let holds = |(mapping, _): &&(Span, Origin)| {
             let line = source.line_range(source.line_of(mapping.start));

@@ -7,7 +7,7 @@ use dagmar_common::error::visible;
 
 use super::{Diagnostic, Diagnostics, Severity};
 
-/// The most diagnostics that are shown; the last line counts the others.
+/// The maximum number of diagnostics shown; the last line counts the rest.
 const SHOWN_MAX: usize = 50;
 const WIDTH: usize = 80;
 
@@ -35,7 +35,7 @@ impl Diagnostics {
         out
     }
 
-    /// The last line: `3 errors, nothing submitted.`
+    /// The summary line: `3 errors, nothing submitted.`
     pub fn closing(&self) -> Option<String> {
         let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         let counted = match (errors, warnings) {

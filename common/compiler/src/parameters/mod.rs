@@ -1,4 +1,5 @@
-//! The initial parameters of a run: defaults, then a file, the environment, and arguments.
+//! The initial parameters of a run. Precedence, lowest first: defaults, file, environment,
+//! arguments.
 
 mod sources;
 #[cfg(test)]
@@ -20,7 +21,7 @@ use crate::suggest::did_you_mean;
 #[derive(Clone, Debug, Default)]
 pub struct Declarations {
     pub parameters: Vec<Parameter>,
-    /// The place of each declaration; empty if the places are not known.
+    /// The location of each declaration; empty if unknown.
     pub places: Vec<Place>,
     /// False if errors in the file may hide some declarations.
     pub are_all: bool,
@@ -37,7 +38,7 @@ pub struct Given<'a> {
     pub arguments: &'a [String],
     /// Values from a program, which keep their types.
     pub values: Option<&'a Map<String, Json>>,
-    /// Whether a later run may give the values that are missing.
+    /// Whether missing values may be supplied later, when a run starts.
     pub is_for_later: bool,
 }
 
@@ -70,7 +71,7 @@ pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial
     sources::from_environment(given.environment, declared, &mut values, &mut report);
     sources::from_arguments(given.arguments, declared, &mut values, &mut report);
     sources::from_program(given.values, declared, &mut values, &mut report);
-    // A parameter whose value was refused is not reported as missing, too.
+    // A parameter with an invalid value is not also reported as missing.
     let had_errors = report.has_errors();
     for parameter in parameters.iter().filter(|_| !had_errors && !given.is_for_later) {
         if !values.contains_key(parameter.name.as_str()) {
@@ -103,7 +104,7 @@ impl<'a> Declared<'a> {
         self.find(name).map_or(ParameterKind::Any, |parameter| parameter.kind)
     }
 
-    /// Warns of a name that the pipeline does not declare, if it declares any.
+    /// Warns about a name that the pipeline does not declare, if it declares any.
     fn check_is_known(&self, name: &str, report: &mut Report<'_>) {
         if self.are_all && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());

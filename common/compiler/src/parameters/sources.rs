@@ -35,7 +35,7 @@ pub(super) fn from_file(
             return;
         }
     };
-    // In a file of JSON a number needs no sign in its exponent, and YAML takes `1e5` for text.
+    // JSON needs no sign in an exponent, whereas YAML reads `1e5` as a string.
     let json: Map<String, Json> = serde_json::from_str(source.text).unwrap_or_default();
     for (name, value) in map.iter() {
         if !parameter::is_name(name.value) {
@@ -55,8 +55,7 @@ pub(super) fn from_file(
     }
 }
 
-/// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are in small
-/// letters.
+/// Reads `DAGMAR_PRM_name`, and the variables of Magnus and runnable, whose names are lowercased.
 pub(super) fn from_environment(
     environment: &[(String, String)],
     declared: &Declared<'_>,
@@ -82,7 +81,7 @@ pub(super) fn from_environment(
     }
 }
 
-/// Reads arguments `name=value`, with each name once.
+/// Reads `name=value` arguments; a name may occur only once.
 pub(super) fn from_arguments(
     arguments: &[String],
     declared: &Declared<'_>,
@@ -118,7 +117,7 @@ pub(super) fn from_arguments(
     }
 }
 
-/// Takes values that a program gives. Only a number can stand for a text.
+/// Takes typed values from a program. The only coercion is from a number to a string.
 pub(super) fn from_program(
     given: Option<&Map<String, Json>>,
     declared: &Declared<'_>,

@@ -44,7 +44,7 @@ fn check(file: &str, environment: &[(&str, &str)], arguments: &[&str], expected:
     assert_eq!(found, expected);
 }
 
-/// Checks code, message, help and place of each diagnostic.
+/// Checks code, message, help and location of each diagnostic.
 #[track_caller]
 fn refused(file: &str, environment: &[(&str, &str)], arguments: &[&str], expected: &[&str]) {
     let initial = initial(PIPELINE, file, environment, arguments);
@@ -66,7 +66,7 @@ fn refused(file: &str, environment: &[(&str, &str)], arguments: &[&str], expecte
 const REST: [&str; 6] = ["flag=false", "free=null", "list=[1]", "n=4", "name=\"x\"", "rate=0.5"];
 
 #[test]
-fn defaults_below_the_file_below_the_environment_below_arguments() {
+fn precedence_is_defaults_then_file_then_environment_then_arguments() {
     check("", &[], &["name=x"], &REST);
     let n = |value: &'static str| {
         let mut all = REST;
@@ -80,7 +80,7 @@ fn defaults_below_the_file_below_the_environment_below_arguments() {
 }
 
 #[test]
-fn variables_of_magnus_give_names_in_small_letters() {
+fn magnus_variables_give_lowercase_names() {
     let environment = [("MAGNUS_PRM_NAME", "m"), ("RUNNABLE_PRM_NAME", "r"), ("MAGNUS_PRM_N", "1")];
     let mut expected = REST;
     expected[3] = "n=1";

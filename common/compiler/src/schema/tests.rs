@@ -1,4 +1,4 @@
-//! Tests of the schema: it accepts every example, and refuses what the compiler refuses.
+//! Tests of the schema: it accepts every example, and rejects what the compiler rejects.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::diagnostic::Report;
 use crate::source::Source;
 use crate::yaml;
 
-/// Finds the first fault of a value, for the keywords that [`schema`] uses.
+/// Finds the first violation in a value. Supports only the keywords that [`schema`] uses.
 fn violation(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<String> {
     let Some(schema) = schema.as_object() else {
         return (schema == &json!(false)).then(|| format!("{place} is not allowed"));
@@ -74,7 +74,7 @@ fn violation(root: &Json, schema: &Json, value: &Json, place: &str) -> Option<St
             return found;
         }
     }
-    // A mapping from names of the user has no `properties`.
+    // A mapping with user-defined keys has no `properties`.
     let allows_unknown =
         !schema.contains_key("properties") && schema.contains_key("additionalProperties");
     if allows_unknown { properties(root, schema, value, place) } else { None }
@@ -133,7 +133,7 @@ fn every_example_fits_the_schema() {
 }
 
 #[test]
-fn mistakes_do_not_fit_the_schema() {
+fn invalid_pipelines_violate_the_schema() {
     #[track_caller]
     fn refused(text: &str, expected: &str) {
         let found = check(text).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The key `catalog` of a task: the files that it gets, and those that it hands on.
+//! The `catalog` key of a task: the artifacts that it gets and puts.
 
 use dagmar_common::data::Pattern;
 use dagmar_common::graph::Catalog;
@@ -54,7 +54,7 @@ fn read_patterns(field: Field<'_>, folder: Option<&str>, report: &mut Report<'_>
     for item in list.iter() {
         let Some(text) = (Field { key: field.key, value: item }).text(report) else { continue };
         let pattern = match folder {
-            // An absolute name would replace the folder, so it is checked as it stands.
+            // An absolute path would replace the directory, so it is validated unchanged.
             Some(folder) if !text.value.starts_with('/') => {
                 format!("{}/{}", folder.trim_end_matches('/'), text.value)
             }

@@ -37,7 +37,7 @@ pub(crate) fn read(
         Some(Some(kind @ (CommandType::Python | CommandType::Lambda))) => {
             return read_function(field, kind, step, defaults, report);
         }
-        // Files of Magnus and runnable mean Python where they say nothing.
+        // In Magnus and runnable, the default command type is Python.
         None if defaults.is_magnus && is_function_path(field) => {
             return read_function(field, CommandType::Python, step, defaults, report);
         }
@@ -70,7 +70,7 @@ const COMMAND_TYPES: [&str; 4] = ["shell", "python", "notebook", "python-lambda"
 enum CommandType {
     Shell,
     Python,
-    /// An expression of Python that is a function.
+    /// A Python lambda expression.
     Lambda,
     Notebook,
 }
@@ -80,7 +80,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     let name = kind.value;
     match name {
         "shell" => return Some(CommandType::Shell),
-        // Python tells by itself whether a function is asynchronous.
+        // Async functions are detected at run time.
         "python" | "async-python" => return Some(CommandType::Python),
         "python-lambda" => return Some(CommandType::Lambda),
         "notebook" => return Some(CommandType::Notebook),
@@ -99,7 +99,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     None
 }
 
-/// Whether the command is `package.module.function`, which is not the name of a program.
+/// Whether the command looks like `package.module.function` rather than a program.
 fn is_function_path(field: Field<'_>) -> bool {
     let View::Scalar(scalar) = field.value.view() else { return false };
     PythonFunction::is_path(scalar.text.trim())

@@ -7,7 +7,7 @@ use unicode_normalization::UnicodeNormalization;
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 
-/// Refuses the later of two names that look the same, since nobody could tell which is meant.
+/// Rejects the later of two names that look the same, since readers could not distinguish them.
 pub(crate) fn check<'t>(
     names: impl IntoIterator<Item = Spanned<&'t str>>,
     report: &mut Report<'_>,
@@ -29,7 +29,7 @@ pub(crate) fn check<'t>(
     }
 }
 
-/// Writes characters outside of ASCII as code points.
+/// Writes characters outside ASCII as code points.
 fn bytes(name: &str) -> String {
     let escaped = name.chars().flat_map(|symbol| {
         if symbol.is_ascii() {

@@ -1,4 +1,4 @@
-//! The surroundings of tasks, for a step or a whole file: `env`, `working_dir`, `shell`, `python`.
+//! Task settings that steps inherit from their file: `env`, `working_dir`, `shell`, `python`.
 
 use dagmar_common::graph::{
     Environment, PythonFunction, SecretSource, Shell, is_env_name, is_image,
@@ -18,27 +18,26 @@ pub(crate) struct Defaults<'t> {
     pub is_magnus: bool,
     pub surroundings: Environment,
     pub shell: Shell,
-    /// The interpreter of Python functions, or the folder of its virtual environment.
+    /// The interpreter of Python functions, or the directory of its virtual environment.
     pub python: Option<String>,
-    /// Names under which Python functions can import the API of Dagmar, beside its own.
+    /// Module aliases under which Python functions can import the Dagmar API.
     pub import_as: Vec<String>,
-    /// Each Python function gets an interpreter of its own, instead of a fork.
+    /// Each Python function gets a fresh interpreter instead of a fork.
     pub is_cold: bool,
     /// Modules that are imported before Python functions are forked.
     pub ahead: Vec<String>,
-    /// The time limit of the branches around a task, which no task exceeds.
+    /// The time limit of the enclosing branches, which caps that of each task.
     pub time_limit: Option<Span>,
     /// Where the secrets of tasks are looked up.
     pub secrets: SecretSource,
     /// The sections that steps can use by name.
     pub sections: Option<Map<'t>>,
-    /// The names of those around the current step.
+    /// The names of the sections that enclose the current step.
     pub using: Vec<&'t str>,
 }
 
 impl Defaults<'_> {
-    /// The defaults of a file with `dag:`, whose functions import the API under the names of its
-    /// ancestors.
+    /// The defaults of a file with `dag:`, whose functions import the API as Magnus or runnable.
     pub fn magnus() -> Self {
         let import_as = ["magnus", "runnable"].map(str::to_owned).into();
         Defaults { is_magnus: true, import_as, ..Defaults::default() }
@@ -50,7 +49,7 @@ impl Defaults<'_> {
         Defaults { time_limit, ..self.clone() }
     }
 
-    /// Returns these defaults with the keys of a step or a file on top of them.
+    /// Returns these defaults overridden by the keys of a step or a file.
     pub fn with(&self, fields: &Fields<'_>, report: &mut Report<'_>) -> Self {
         let mut all = self.clone();
         if let Some(field) = fields.get("env") {
@@ -91,7 +90,7 @@ impl Defaults<'_> {
     }
 }
 
-/// The shorter one of two time limits, of which each can be absent.
+/// The shorter of two optional time limits.
 pub(super) fn shorter(one: Option<Span>, other: Option<Span>) -> Option<Span> {
     one.into_iter().chain(other).min()
 }
@@ -139,7 +138,7 @@ pub(super) fn read_path(field: Field<'_>, report: &mut Report<'_>) -> Option<Str
     Some(path.value.to_owned())
 }
 
-/// Reads the image of a container. An empty value or `false` takes back that of the file.
+/// Reads a container image. An empty value or `false` unsets the file's default.
 fn read_image(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     if let View::Scalar(scalar) = field.value.view()
         && (scalar.is_null() || scalar.text == "false")

@@ -20,7 +20,7 @@ pub(crate) struct Field<'t> {
     pub value: Yaml<'t>,
 }
 
-/// Whether a key is an error: keys of users and of other engines are none.
+/// Whether a key is an error. User annotations and keys of other engines are allowed.
 fn is_rejected(key: &str, keys: Keys) -> bool {
     let is_foreign = keys.known.contains(&"next") && keys::EXECUTOR_OVERRIDE_KEYS.contains(&key);
     !key.starts_with("x-") && !is_foreign && !keys.known.contains(&key)
@@ -64,7 +64,7 @@ impl<'t> Fields<'t> {
         Some(Field { key, value })
     }
 
-    /// Returns the given one of two keys that mean the same.
+    /// Returns whichever of two synonymous keys is present.
     pub fn either(&self, one: &str, other: &str, report: &mut Report<'_>) -> Option<Field<'t>> {
         match (self.get(one), self.get(other)) {
             (Some(first), Some(second)) => {
@@ -104,7 +104,7 @@ impl<'t> Field<'t> {
         }
     }
 
-    /// True if the key stands there without a value.
+    /// True if the key has no value.
     pub fn is_empty(self) -> bool {
         matches!(self.value.view(), View::Scalar(scalar) if scalar.is_null())
     }
@@ -133,7 +133,7 @@ impl<'t> Field<'t> {
         }
     }
 
-    /// Reads a whole number within these bounds.
+    /// Reads an integer in `min..=max`.
     pub fn unsigned(self, min: u64, max: u64, report: &mut Report<'_>) -> Option<u64> {
         let number = match self.value.view() {
             View::Broken => return None,

@@ -1,8 +1,8 @@
-//! Code that was written for Magnus: the secrets and the files for which it asks while it runs.
+//! Detection of the secrets and files that Magnus code requests at run time.
 //!
-//! There, a step declares no secret, and its code can get every file of the run. So the names and
-//! patterns that stand in the code count as declared. None of them has to be there: perhaps nothing
-//! asks for it.
+//! In Magnus, steps do not declare secrets and can get any file of the run. So the names and
+//! patterns that appear in the code count as declared. They are all optional, because the code may
+//! never request them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -16,11 +16,11 @@ use crate::file::read_file;
 
 /// The name under which such code imports the API.
 const MAGNUS: &str = "magnus";
-/// The folders of a program, where its steps find modules, too.
+/// The variable with a program's directories, which are on the module path of its steps.
 const PYTHON_PATH: &str = "DAGMAR_PYTHONPATH";
 /// Modules beyond this number are not read.
 const MODULES_MAX: usize = 1_000;
-/// Variables of every login, which no code means by a secret.
+/// Standard login variables, which are never meant as secrets.
 const LOGIN_VARIABLES: [&str; 9] =
     ["HOME", "LANG", "LOGNAME", "PATH", "PWD", "SHELL", "TERM", "TMPDIR", "USER"];
 
@@ -64,7 +64,7 @@ pub(super) fn read(
     while let Some(path) = left.pop_front() {
         let Ok(mut text) = read_file(&path) else { continue };
         if path.extension().is_some_and(|ending| ending == "ipynb") {
-            // Each line of a cell is a string of JSON.
+            // Each line of a cell is a JSON string.
             text = text.replace("\\\"", "'").replace("\\n", "\n").replace('"', "\n");
         }
         asked.add(&text, source);
@@ -92,8 +92,8 @@ impl ImplicitRequests {
                 Some(name) => {
                     self.secrets.extend(Some(name).filter(|it| is_env_name(it)).map(str::to_owned))
                 }
-                // The code computes the name, most often from texts that stand beside the call. To
-                // ask a program for each of them would take time.
+                // The code computes the name, usually from string literals near the call. Querying
+                // an external source for each of them would be slow.
                 None if source.is_asked() => {}
                 None => {
                     let texts = text.split(['"', '\'']);
@@ -109,8 +109,8 @@ impl ImplicitRequests {
     }
 }
 
-/// The first argument of each call of a function; None if it is no plain text. An import under
-/// another name counts as such a call.
+/// The first argument of each call of a function; None if it is not a string literal. An aliased
+/// import counts as such a call.
 fn calls<'t>(text: &'t str, function: &str, argument: &str) -> Vec<Option<&'t str>> {
     let is_word = |one: char| one.is_alphanumeric() || one == '_';
     let uses = text.match_indices(function);
@@ -162,7 +162,7 @@ fn imports(text: &str) -> Vec<String> {
     found
 }
 
-/// The file of a module in a folder. Behind its name may stand those of things in it.
+/// The file of a module in a directory. `name` may end with attributes of the module.
 fn module(folder: &Path, name: &str) -> Option<PathBuf> {
     let name = name.trim_end_matches(".*");
     if !PythonFunction::is_module(name) {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_texts_in_calls_are_what_code_asks_for() {
+    fn string_literals_in_calls_count_as_requests() {
         check("x = get_secret('A') + magnus.get_secret( secret_name = \"B\" )", &["A", "B"], &[]);
         check(
             "get_from_catalog('**/*'); get_from_catalog(name=\"a.csv\", x)",
@@ -212,7 +212,7 @@ mod tests {
         );
         check("from magnus import get_secret, get_from_catalog\nprint('A')", &[], &[]);
         check("forget_secret('A')", &[], &[]);
-        // A name or a pattern that the code computes can be any.
+        // A computed name or pattern can be anything.
         check("get_from_catalog(f'{x}.csv')", &[], &["**"]);
         check("get_from_catalog('a' + x)", &[], &["**"]);
         check("from magnus import get_from_catalog as get", &[], &["**"]);
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notebook_asks_as_the_modules_do_that_it_imports() {
+    fn a_notebook_inherits_the_requests_of_its_imports() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path();
         fs::create_dir_all(folder.join("lib")).unwrap();
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn imports_name_modules_and_what_may_be_one() {
+    fn imports_yield_all_possible_module_names() {
         let text = "import a.b as c, d  # e\nif x:\n    from f import (g,\n  h as i)\n\
                     from . import j\nfrom ..k import l\nx = 'from m'\n";
         assert_eq!(imports(text), ["a.b", "d", "f.g", "f.h", ".j", "..k.l"]);

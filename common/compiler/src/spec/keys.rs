@@ -4,9 +4,8 @@
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keys {
     pub known: &'static [&'static str],
-    /// Keys that are planned and refused with a message that says so.
+    /// Keys that are planned, and rejected with a message that says so.
     pub later: &'static [&'static str],
-    /// True if unknown keys are allowed.
     pub allows_unknown: bool,
 }
 
@@ -54,7 +53,7 @@ pub(crate) const SECTION: Keys = Keys {
     allows_unknown: false,
 };
 
-/// Keys of steps that choose a configuration of Magnus's executors. Nothing here reads them.
+/// Keys that select settings of Magnus's executors.
 pub(crate) const EXECUTOR_OVERRIDE_KEYS: &[&str] = &["overrides", "executor_config"];
 
 const PLANNED_STEP_KEYS: &[&str] =
@@ -138,7 +137,7 @@ pub(crate) const PARALLEL: Keys = Keys {
     allows_unknown: false,
 };
 
-/// A pipeline in a file of its own: `type: dag`.
+/// A nested pipeline file: `type: dag`.
 pub(crate) const FILE: Keys = Keys {
     known: &[
         "type",
@@ -155,7 +154,7 @@ pub(crate) const FILE: Keys = Keys {
     allows_unknown: false,
 };
 
-/// A section that is used by its name: `type: section`.
+/// A reference to a named section: `type: section`.
 pub(crate) const USE: Keys = Keys {
     known: &[
         "type",
@@ -208,7 +207,7 @@ pub(crate) const LOOP: Keys = Keys {
     allows_unknown: false,
 };
 
-/// The types of steps whose keys others lack, for messages.
+/// Step types with keys of their own, for messages about misplaced keys.
 pub(crate) const OWNERS: &[(&str, Keys)] = &[
     ("map", MAP),
     ("parallel", PARALLEL),
@@ -219,7 +218,6 @@ pub(crate) const OWNERS: &[(&str, Keys)] = &[
     ("task", TASK),
 ];
 
-/// The tables of everything that is no step.
 #[cfg(test)]
 pub(crate) const NON_STEP_TABLES: &[Keys] = &[
     PIPELINE,
@@ -246,7 +244,7 @@ pub(crate) const NON_STEP_TABLES: &[Keys] = &[
     SCHEDULE,
 ];
 
-/// A stub ignores most keys, but refuses those that would change whether it runs.
+/// A stub ignores most keys, but rejects those that would change whether it runs.
 pub(crate) const STUB: Keys = Keys {
     known: &["type", "next", "on_failure", "needs", "when", "enabled"],
     later: &[],
@@ -270,7 +268,7 @@ pub(crate) const RETRY: Keys =
 pub(crate) const BACKOFF: Keys =
     Keys { known: &["first", "most"], later: &[], allows_unknown: false };
 
-/// Other keys are resources that operators name.
+/// Other keys are operator-defined resources.
 pub(crate) const RESOURCES: Keys =
     Keys { known: &["cpus", "memory", "gpus"], later: &[], allows_unknown: true };
 
@@ -302,7 +300,7 @@ pub(crate) const CONFIGURATION: Keys = Keys {
     allows_unknown: false,
 };
 
-/// One service. Its options stand under `config`, or beside the type.
+/// One service. Its options are either under `config` or next to the type.
 pub(crate) const SERVICE: Keys =
     Keys { known: &["type", "config"], later: &[], allows_unknown: true };
 
@@ -413,7 +411,7 @@ pub(crate) const NAMED_STORE: Keys =
 pub(crate) const DATABASE: Keys =
     Keys { known: &["type", "name", "url", "url_variable"], later: &[], allows_unknown: false };
 
-/// Credentials come from the environment, so that they stand in no file.
+/// Credentials come from the environment, to keep them out of files.
 pub(crate) const BUCKET: Keys = Keys {
     known: &["type", "bucket", "s3_bucket", "prefix", "endpoint_url", "compute_data_folder"],
     later: &[],

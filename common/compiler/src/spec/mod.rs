@@ -93,7 +93,7 @@ pub(crate) enum StepKind<'t> {
     Broken,
 }
 
-/// A step that holds sections.
+/// A step that contains sections.
 #[derive(Debug)]
 pub(crate) struct CompositeSpec<'t> {
     pub mode: ModeSpec<'t>,
@@ -104,7 +104,7 @@ pub(crate) struct CompositeSpec<'t> {
 
 #[derive(Debug)]
 pub(crate) struct BranchSpec<'t> {
-    /// Empty where the only branch has no name.
+    /// Empty for a single unnamed branch.
     pub name: &'t str,
     pub body: BodySpec<'t>,
 }
@@ -112,11 +112,11 @@ pub(crate) struct BranchSpec<'t> {
 #[derive(Debug)]
 pub(crate) enum BodySpec<'t> {
     Section(SectionSpec<'t>),
-    /// A pipeline from a file of its own, compiled already.
+    /// A nested pipeline file, already compiled.
     File(Box<Graph>),
 }
 
-/// The keys of one type of composite, its branches aside.
+/// The settings of each type of composite, except its branches.
 #[derive(Debug)]
 pub(crate) enum ModeSpec<'t> {
     Map {
@@ -131,7 +131,7 @@ pub(crate) enum ModeSpec<'t> {
     Nested {
         with: Vec<Given>,
     },
-    /// The only mode without a branch: a step writes it.
+    /// The only mode without a branch: a step generates the section.
     Written {
         parameter: String,
         with: Vec<Given>,
@@ -157,7 +157,7 @@ impl StepSpec<'_> {
         references.is_some_and(|references| references.failure || references.always)
     }
 
-    /// The steps whose states its condition names.
+    /// The steps whose states its condition refers to.
     pub fn states(&self) -> impl Iterator<Item = &str> {
         let condition = self.condition.iter();
         condition.flat_map(|condition| &condition.references.steps).map(String::as_str)

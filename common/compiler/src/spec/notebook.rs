@@ -28,7 +28,7 @@ pub(crate) fn read(
     let mut text = |key: &str| step.get(key).and_then(|field| field.text(report));
     let (output, tag) = (text("notebook_output_path"), text("output_cell_tag"));
     let output_path = output.map_or_else(|| format!("{stem}_out{SUFFIX}"), |it| it.value.into());
-    // The executed notebook is handed on like any other file.
+    // The executed notebook is stored like any other artifact.
     if let Err(why) = Pattern::check(&output_path) {
         let message = format!("`{}` cannot hold the executed notebook: {why}", shown(&output_path));
         let place = output.map_or(path.span, |output| output.span);

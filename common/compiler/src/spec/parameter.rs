@@ -50,8 +50,8 @@ pub(crate) fn describe_kind(kind: ParameterKind) -> &'static str {
     }
 }
 
-/// Reads a value as its declared type; None if it does not fit. The type also decides about the
-/// text of a plain scalar: `1.10` can be text, and `1e5` a number.
+/// Reads a value as its declared type; None if it does not match. The type also disambiguates plain
+/// scalars: `1.10` can be a string, and `1e5` a number.
 pub(crate) fn read_typed(kind: ParameterKind, yaml: Yaml<'_>, value: Value) -> Option<Value> {
     match yaml.view() {
         _ if kind.fits(&value) => Some(value),
@@ -80,8 +80,7 @@ pub(crate) fn read<'t>(field: Field<'t>, report: &mut Report<'_>) -> Vec<Paramet
             View::Map(map) if is_declaration(map) || is_misspelled(map) => {
                 read_declaration(name, map, report)
             }
-            // A plain value declares its own type: with a text as default, `-p version=1.10` is
-            // text.
+            // A plain default implies the type: if it is a string, so is `-p version=1.10`.
             _ => to_value(value, report).map(|default| ParameterSpec {
                 name,
                 kind: ParameterKind::of(&default),
@@ -108,8 +107,7 @@ fn is_declaration(map: Map<'_>) -> bool {
     has_only_ours && !is_empty
 }
 
-/// True if a mapping has almost the keys of a declaration, and so is probably one with a typing
-/// mistake.
+/// True if a mapping has almost the keys of a declaration, which suggests a typo.
 fn is_misspelled(map: Map<'_>) -> bool {
     map.iter().any(|(key, value)| match nearest(key.value, keys::PARAMETER.known.iter().copied()) {
         Some("type") => is_kind(value),

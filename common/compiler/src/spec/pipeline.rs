@@ -146,7 +146,7 @@ pub(crate) fn read_section<'t>(
     Some(SectionSpec { span: field.key.span, start_at, steps, fail_fast: fail_fast == Some(true) })
 }
 
-/// Warns of a note (`x-…`) among the steps that looks like a step.
+/// Warns about an annotation (`x-…`) among the steps that looks like a step.
 fn warn_of_note(name: Spanned<&str>, value: Yaml<'_>, report: &mut Report<'_>) {
     if matches!(value.view(), View::Map(_)) && !value.has_anchor() {
         let message = format!("`{}` is a note, not a step", shown(name.value));
@@ -181,8 +181,8 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
     report.add(PendingDiagnostic::error(Code::StepName, name.span, message).help_if(help));
 }
 
-/// Warns of keys beside `dag` that resemble keys of the language. Others are allowed, since they
-/// hold anchors.
+/// Warns about keys next to `dag` that resemble keys of the language. Others are allowed, since
+/// they hold anchors.
 fn warn_beside_dag(top: Map<'_>, report: &mut Report<'_>) {
     for (key, value) in top.iter() {
         let name = key.value;

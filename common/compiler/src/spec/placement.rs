@@ -1,4 +1,4 @@
-//! The placement of a task: `resources` besides cpus, `requires`, `priority`.
+//! The placement of a task: `resources` besides CPUs, `requires`, `priority`.
 
 use dagmar_common::graph::{
     self, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, amount_of, is_resource_name, parse_bytes,
@@ -10,7 +10,7 @@ use super::fields::{Field, Fields, found};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
-/// Words for resources that have another name here.
+/// Resource names that users may try, with the correct ones.
 const RESOURCE_ALIASES: [(&str, &str); 10] = [
     ("cpu", "cpus"),
     ("cpus", "cpus"),
@@ -41,7 +41,7 @@ pub(crate) fn read(step: &Fields<'_>, placement: &mut Placement, report: &mut Re
     }
 }
 
-/// Reads the resources besides cpus.
+/// Reads the resources besides CPUs.
 pub(crate) fn read_amounts(
     resources: &Fields<'_>,
     placement: &mut Placement,
@@ -57,7 +57,7 @@ pub(crate) fn read_amounts(
             _ if !check_resource_name(field, report) => continue,
             _ => field.unsigned(0, u64::from(u32::MAX), report),
         };
-        // Nothing of a resource is no requirement.
+        // An amount of zero is not a requirement.
         let Some(amount) = amount.filter(|amount| *amount > 0) else { continue };
         warn_if_unschedulable(field, amount, report);
         placement.amounts.push((name.to_owned(), amount));
@@ -65,7 +65,7 @@ pub(crate) fn read_amounts(
     placement.amounts.sort();
 }
 
-/// Another word for one of ours is a mistake, not a resource that no worker has.
+/// Reports an alias of a built-in resource, which would otherwise be a resource that no worker has.
 fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     let name = field.key.value;
     let lower = name.to_ascii_lowercase();
@@ -84,7 +84,7 @@ fn check_resource_name(field: Field<'_>, report: &mut Report<'_>) -> bool {
     true
 }
 
-/// Warns if this machine alone runs the pipeline, and does not have so much.
+/// Warns if the pipeline runs locally and this machine has less than `amount`.
 fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>) {
     let name = field.key.value;
     let Some(here) = report.capacity.as_ref().map(|capacity| amount_of(&capacity.amounts, name))

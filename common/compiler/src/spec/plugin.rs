@@ -12,7 +12,7 @@ pub(crate) fn is_plugin(kind: Spanned<&str>) -> bool {
     kind.value.starts_with(Plugin::PREFIX)
 }
 
-/// The options of a plugin: those beside its type, then those under `config`.
+/// The options of a plugin: those next to its type, then those under `config`.
 pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Field<'t>> {
     let mut fields = |field: Field<'t>| {
         let all = field.map(report).into_iter().flat_map(|map| map.iter());
@@ -25,7 +25,7 @@ pub(crate) fn options<'t>(block: Field<'t>, report: &mut Report<'_>) -> Vec<Fiel
     options
 }
 
-/// Only the plugin knows which options it has, so it gets all of them unchecked.
+/// Only the plugin knows its options, so all of them are passed on unchecked.
 pub(crate) fn read(
     kind: Spanned<&str>,
     options: &[Field<'_>],

@@ -10,7 +10,6 @@ use super::{keys, placement};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::yaml::View;
 
-/// The policy of a task.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     pub max_attempts: u32,
@@ -55,7 +54,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     let exclusive = step.get("exclusive").and_then(|field| field.boolean(report));
     let idempotent = step.get("idempotent").and_then(|field| field.boolean(report));
     policy.care = Care {
-        // While a lost process may still run, nobody else may hold its mutex.
+        // While a lost process may still be running, no other may acquire its mutex.
         exclusive: exclusive == Some(true) || policy.mutex.is_some(),
         once: idempotent == Some(false),
     };
@@ -82,7 +81,7 @@ fn read_retry<'t>(
     if let View::Scalar(scalar) = retry.value.view()
         && scalar.unsigned().is_some()
     {
-        // Magnus 0.4 wrote the number of attempts alone.
+        // In Magnus 0.4, `retry` was just the number of attempts.
         policy.max_attempts = read_attempts(retry, report).unwrap_or(1);
         return Some(retry);
     }
@@ -99,7 +98,7 @@ fn read_retry<'t>(
     attempts
 }
 
-/// Reads the exit codes after which another attempt is worth it.
+/// Reads the retryable exit codes.
 fn read_exit_codes(field: Field<'_>, report: &mut Report<'_>) -> Vec<u8> {
     let list = field.list(report);
     let codes = list.into_iter().flat_map(|list| list.iter()).filter_map(|value| {
@@ -121,7 +120,7 @@ fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
         let first = field.duration(report)?;
-        return Some(Backoff { first, max: BACKOFF_MOST_DEFAULT.max(first) });
+        return Some(Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
     };
     let fields = Fields::read(map, keys::BACKOFF, "`backoff`", report);
     let Some(first) = fields.get("first") else {
@@ -135,15 +134,15 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
     let first = first.duration(report);
     let Some(field) = fields.get("most") else {
-        return first.map(|first| Backoff { first, max: BACKOFF_MOST_DEFAULT.max(first) });
+        return first.map(|first| Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
     };
-    let (max, first) = (field.duration(report)?, first?);
-    if max < first {
+    let (most, first) = (field.duration(report)?, first?);
+    if most < first {
         let message = "`most` is shorter than `first`";
         report.add(PendingDiagnostic::error(Code::Duration, field.value.span(), message));
         return None;
     }
-    Some(Backoff { first, max })
+    Some(Backoff { first, most })
 }
 
 fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>) {
@@ -179,14 +178,14 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
     }
 }
 
-/// Reads a number of cpus with at most three decimals as milli-cpus.
+/// Reads a number of CPUs with at most three decimals as milli-cpus.
 fn parse_cpus(text: &str) -> Option<u32> {
-    let (unsigned, part) = text.split_once('.').unwrap_or((text, ""));
+    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
     let all_digits = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
-    if unsigned.is_empty() || part.len() > 3 || !all_digits(unsigned) || !all_digits(part) {
+    if whole.is_empty() || part.len() > 3 || !all_digits(whole) || !all_digits(part) {
         return None;
     }
-    format!("{unsigned}{part:0<3}").parse().ok()
+    format!("{whole}{part:0<3}").parse().ok()
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub(crate) fn read(field: Field<'_>, report: &mut Report<'_>) -> Vec<Return> {
     returns
 }
 
-/// The files in which a function hands on objects. Only a function can return one.
+/// The files that carry returned objects. Only a Python function can return one.
 pub(crate) fn objects_of(
     returns: &[Return],
     field: Option<Field<'_>>,

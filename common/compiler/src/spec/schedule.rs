@@ -1,4 +1,4 @@
-//! The key `schedule`: the times at which a pipeline runs by itself.
+//! The `schedule` key: when a pipeline runs automatically.
 
 use dagmar_common::schedule::{CronExpression, Schedule};
 use jiff::tz::TimeZone;
@@ -45,7 +45,7 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<Schedule
 fn time_zone(field: Field<'_>, report: &mut Report<'_>) -> Option<String> {
     let text = field.text(report)?;
     let zone = TimeZone::get(text.value).ok();
-    // The name as systemd wants it, whose case counts.
+    // The canonical name, because systemd is case-sensitive.
     let name = zone.and_then(|zone| zone.iana_name().map(str::to_owned));
     if name.is_none() {
         let message = format!("there is no time zone `{}`", shown(text.value));

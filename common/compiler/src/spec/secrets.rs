@@ -1,4 +1,4 @@
-//! Secrets: the names that a step declares, and the source in which a file looks them up.
+//! Secrets: the names that a step declares, and the source that provides them.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::source::Spanned;
 use crate::suggest::did_you_mean;
 use crate::yaml::View;
 
-/// The types of sources; behind the first of each line its names in Magnus and runnable.
+/// The source types, each followed by its aliases in Magnus and runnable.
 const TYPES: [&[&str]; 5] = [
     &["env", "env-secrets", "env-secrets-manager", "do-nothing"],
     &["dotenv"],
@@ -40,7 +40,7 @@ pub(crate) fn read_names(field: Field<'_>, report: &mut Report<'_>) -> Vec<Strin
     names
 }
 
-/// The secrets of a task that declares `names`, and whose code asks for others while it runs.
+/// The secrets of a task that declares `names`, and whose code requests others at run time.
 pub(super) fn of_task(
     names: Vec<String>,
     asked: BTreeSet<String>,
@@ -51,7 +51,7 @@ pub(super) fn of_task(
     if secrets.is_empty() { secrets } else { Secrets { source: source.clone(), ..secrets } }
 }
 
-/// Reads `{type: dotenv, location: .env}`. As in Magnus, all but the type may stand in `config`.
+/// Reads `{type: dotenv, location: .env}`. As in Magnus, the options may be nested in `config`.
 pub(crate) fn read_source(field: Field<'_>, report: &mut Report<'_>) -> Option<SecretSource> {
     if let View::List(_) = field.value.view() {
         let message = "here `secrets` says where secrets are looked up, such as `{type: dotenv}`";

@@ -1,4 +1,4 @@
-//! One step of a section, of whatever type.
+//! Parsing of a step of any type.
 
 use dagmar_common::graph::{Function, Task, TaskCommand};
 use dagmar_common::limits::CONDITION_BYTES_MAX;
@@ -72,7 +72,7 @@ pub(crate) fn read<'t>(
     step
 }
 
-/// Returns the type; None if it was refused.
+/// Returns the type; None if it was rejected.
 fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<&'static str> {
     let kind = field.text(report)?;
     // Magnus once called a stub `as-is`.
@@ -104,7 +104,7 @@ fn keys_of(kind: Option<&str>) -> (Keys, &'static str) {
     }
 }
 
-/// Reads `enabled` and `when`; a step that is switched off needs no other condition.
+/// Reads `enabled` and `when`; a disabled step needs no other condition.
 fn read_condition(fields: &Fields<'_>, report: &mut Report<'_>) -> Option<Box<ConditionSpec>> {
     let when = fields.get("when").and_then(|field| Some((field, field.text(report)?)));
     let parsed = when.and_then(|(field, text)| match condition::parse(text.value) {
@@ -204,7 +204,7 @@ fn read_task<'t>(
         fields.get(key).map_or_else(Vec::new, |field| catalog::patterns(field, report))
     };
     let mut surroundings = own.surroundings;
-    // A container has the Python of its image.
+    // A container uses the Python of its image.
     surroundings.python.take_if(|_| surroundings.container.is_some());
     StepKind::Task(Box::new(Task {
         function,

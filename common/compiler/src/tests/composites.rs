@@ -72,7 +72,7 @@ fn a_conditional_has_a_default() {
 }
 
 #[test]
-fn what_a_composite_lacks_is_said() {
+fn missing_keys_of_a_composite_are_reported() {
     check(
         "steps:\n  p: {type: parallel}\n  c: {type: conditional}\n  l: {type: loop}\n  \
          s: {type: section}\n  d: {type: dag}\n",
@@ -167,7 +167,7 @@ fn a_file_can_be_a_step_of_another() {
     assert_eq!(graph.verify(), Ok(()));
     assert_eq!(graph.path(SectionNo(3), NodeNo(0), &[0, 0, 7]), "load.dag.a.dag.m.7.work");
     assert_eq!(graph.parameters[0].name, "day");
-    // The mistakes of all files are told, each with its own place.
+    // Errors in all files are reported, each with its own location.
     write("parts/b.yaml", "steps: {m: {type: stup}}\n");
     let found = compile_file(&main, text, None, Arc::default()).diagnostics.render(false);
     assert!(found.contains("parts/b.yaml:1:19"), "{found}");

@@ -6,7 +6,7 @@ use dagmar_common::ids::{NodeNo, SectionNo};
 use super::{check, format_section, graph};
 
 #[test]
-fn conditions_stand_in_a_table_of_their_own() {
+fn conditions_are_stored_in_a_separate_table() {
     let text = "steps:\n  p:\n    type: parallel\n    when: params.n > 3\n    branches:\n      \
         x: {steps: {a: {type: stub, enabled: false}}}\n  b: {type: stub, enabled: true}\n";
     let graph = graph(text);
@@ -41,7 +41,7 @@ fn closing_steps_head_chains_of_their_own() {
 }
 
 #[test]
-fn what_closing_steps_refuse() {
+fn invalid_closing_steps_are_rejected() {
     check(
         "steps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub, when: always(), next: report}\n  report: {type: stub}\n",
@@ -62,7 +62,7 @@ fn what_closing_steps_refuse() {
 }
 
 #[test]
-fn a_clean_up_that_hides_failures_is_told() {
+fn a_cleanup_that_masks_failures_gets_a_warning() {
     check(
         "start_at: a\nsteps:\n  a: {type: stub, next: clean, on_failure: clean}\n  \
          clean: {type: stub}\n",
@@ -78,7 +78,7 @@ fn a_clean_up_that_hides_failures_is_told() {
 }
 
 #[test]
-fn faults_of_conditions() {
+fn invalid_conditions_are_reported() {
     let faulty = |when: &str, expected: &str| {
         let text = format!("steps:\n  a: {{type: stub, when: {when}}}\n  b: {{type: stub}}\n");
         check(&text, &[expected]);
@@ -101,7 +101,7 @@ fn faults_of_conditions() {
 }
 
 #[test]
-fn an_approval_asks_people_once_its_condition_is_true() {
+fn an_approval_is_requested_once_its_condition_is_true() {
     let text = "steps:
   a: {type: approval, message: really?}
   b: {type: approval, when: params.n > 3}

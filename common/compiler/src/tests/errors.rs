@@ -1,4 +1,4 @@
-//! Tests of errors: every kind of mistake, with its position and message.
+//! Tests of errors: every kind of error, with its position and message.
 
 use super::{check, graph, messages};
 
@@ -11,7 +11,7 @@ fn nothing_to_read() {
     check("42", &["1:1 E0104 a pipeline is a mapping with `steps`, found an integer"]);
     check("- a\n", &["1:1 E0104 a pipeline is a mapping with `steps`, found a list"]);
     check("name: x\n", &["1:1 E0122 there are no `steps` here"]);
-    // The key belongs to the user, so it is no misspelt one.
+    // The key is an annotation, not a misspelling.
     check("x-steps: {a: 1}\n", &["1:1 E0122 there are no `steps` here"]);
     check("dag:\n  name: x\n", &["1:1 E0122 there are no `steps` here"]);
     check("dag:\n", &["1:1 E0104 `dag` wants a mapping, found nothing"]);
@@ -173,7 +173,7 @@ fn cycles_are_named_in_the_order_in_which_they_would_run() {
         &[&format!("3:3 E0113 cycle: a → b → a {help}")],
     );
     check("steps: {a: {type: stub, next: a}}\n", &[&format!("1:9 E0113 cycle: a → a {help}")]);
-    // Mixed kinds of links, two separate cycles, and a step behind one of them.
+    // Mixed kinds of links, two separate cycles, and a step after one of them.
     check(
         "steps:\n  h: {type: stub, on_failure: i}\n  i: {type: stub, next: h}\n  \
          p: {type: stub, needs: [q]}\n  q: {type: stub, needs: [p]}\n  \
@@ -314,7 +314,7 @@ fn terminals() {
 }
 
 #[test]
-fn all_faults_of_a_file_come_at_once_errors_first() {
+fn all_diagnostics_are_reported_at_once_errors_first() {
     let text = "dag:\n  start_at: a\n  steps:\n    a: {type: stubb}\n    b: {type: stub}\n    \
         c: {command: []}\nstep: 1\n";
     check(
@@ -363,7 +363,7 @@ fn a_thousand_diagnostics_are_kept_and_all_are_counted() {
 }
 
 #[test]
-fn a_configuration_is_no_pipeline() {
+fn a_configuration_is_rejected_as_a_pipeline() {
     check(
         "executor: {type: local}\ncatalog: {type: file-system}\n",
         &["1:1 E0104 this is a configuration, not a pipeline (give it to a run with `dagmar run \
@@ -372,7 +372,7 @@ fn a_configuration_is_no_pipeline() {
 }
 
 #[test]
-fn a_misspelt_end_has_a_suggestion() {
+fn a_misspelt_terminal_has_a_suggestion() {
     let message = "`next` of `a` names `sucess`, which does not exist (did you mean `success`?)";
     check(
         "dag: {start_at: a, steps: {a: {type: stub, next: sucess}}}\n",

@@ -83,7 +83,7 @@ fn a_file_of_magnus() {
 }
 
 #[test]
-fn a_step_overrides_the_surroundings_of_its_file() {
+fn a_step_overrides_the_defaults_of_its_file() {
     let text = "env: {B: 1.10, A: yes}\nworking_dir: data\nshell: bash\nsteps:\n  \
         a: {command: x}\n  b: {command: x, env: {B: '', C: 2}, working_dir: /tmp, shell: sh}\n  \
         c: {command: [x]}\n  d: {command: x, shell: [python3, -c]}\n";
@@ -148,7 +148,7 @@ fn tasks_keep_every_key() {
 }
 
 #[test]
-fn maps_nest_and_are_numbered_as_they_are_met() {
+fn nested_maps_are_numbered_in_preorder() {
     let text = "steps:\n  m:\n    type: map\n    iterate_on: rows\n    iterate_as: row\n    \
         index_as: i\n    max_parallel: 4\n    branch:\n      steps:\n        n:\n          \
         type: map\n          iterate_on: row\n          iterate_as: cell\n          \

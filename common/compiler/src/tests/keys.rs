@@ -40,7 +40,7 @@ fn unknown_keys_have_a_suggestion_or_a_list() {
 }
 
 #[test]
-fn free_keys_are_free() {
+fn annotation_keys_are_accepted() {
     graph(
         "x-notes: {any: thing}\nsteps:\n  x-template: 1\n  a: {type: stub, colour: red, x-y: 1}\n  \
          b: {command: x, x-owner: me, retry: {max_attempts: 2, x-why: flaky}}\n",

@@ -14,7 +14,7 @@ use dagmar_common::graph::{EdgeKind, Graph, NodeKind, Section};
 
 use crate::compile;
 
-/// Formats each diagnostic in one line: place, code, message, and help in parentheses.
+/// Formats each diagnostic in one line: location, code, message, and help in parentheses.
 fn messages(text: &str) -> Vec<String> {
     let compiled = compile("p.yaml", text);
     assert_eq!(compiled.graph.is_none(), compiled.diagnostics.has_errors());

@@ -127,7 +127,7 @@ fn notebooks() {
 }
 
 #[test]
-fn objects_travel_as_files_between_functions() {
+fn objects_are_passed_between_functions_as_files() {
     let all = graph(
         "steps:\n  a: {command_type: python, command: m.a, returns: [{name: x, kind: object}]}\n  \
          b: {command_type: python, command: m.b}\n  c: {command: x}\n",

@@ -158,7 +158,7 @@ impl<'t> Loader<'_, '_, 't> {
         self.place(subtree, 1, open.anchor, whole_span)
     }
 
-    /// Notes the line of the program that has written a mapping, which is its first entry.
+    /// Records the program line that generated a mapping, which is given in its first entry.
     fn note_origin(&mut self, span: Span, content: &Content<'t>) {
         let Content::Map(entries) = content else { return };
         let Some((key, value)) = entries.first() else { return };
@@ -177,8 +177,8 @@ impl<'t> Loader<'_, '_, 't> {
         self.place(subtree, subtree.size, 0, span)
     }
 
-    /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk over the
-    /// tree, which for an alias includes all nodes of its anchor.
+    /// Adds a finished node to its parent. `added_nodes` is the number of nodes it adds to a walk
+    /// over the tree, which for an alias includes all nodes of its anchor.
     fn place(&mut self, subtree: Subtree, added_nodes: u64, anchor: usize, span: Span) -> bool {
         if anchor != 0 {
             self.anchors.insert(anchor, subtree);
@@ -308,7 +308,7 @@ impl<'t> Loader<'_, '_, 't> {
         }
     }
 
-    /// True if the scalar has no explicit type. Tags of programming languages are refused.
+    /// True if the scalar has no explicit type. Tags of programming languages are rejected.
     fn check_tag(&mut self, tag: Option<&Tag>, span: Option<Span>, is_plain: bool) -> bool {
         let Some(tag) = tag else { return is_plain };
         match tag.core_suffix() {
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_of_yaml_itself() {
+    fn invalid_yaml_is_reported() {
         refused("a: 1\na: 2\n", &["2:1 E0103 `a` appears twice in one mapping"]);
         refused("a: *nope\n", &["1:4 E0108 `*nope` has no anchor before it"]);
         refused("x: &a [*a]\n", &["1:8 E0108 this alias is inside its own anchor"]);

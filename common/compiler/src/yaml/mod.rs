@@ -77,7 +77,7 @@ impl<'t> Tree<'t> {
         Yaml { tree: self, id: self.root }
     }
 
-    /// Replaces texts; those for which `change` returns None stay.
+    /// Replaces the text of each scalar for which `change` returns Some.
     pub fn rewrite(&mut self, change: impl Fn(&str) -> Option<String>) {
         for node in &mut self.nodes {
             if let Content::Text { text, .. } = &mut node.content

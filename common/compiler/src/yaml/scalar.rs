@@ -40,7 +40,7 @@ impl<'t> Scalar<'t> {
         }
     }
 
-    /// Reads a plain whole number in decimal. Leading zeros are refused, since they can mean octal.
+    /// Reads a plain decimal integer. Leading zeros are rejected, since they can mean octal.
     pub fn unsigned(self) -> Option<u64> {
         let is_decimal = self.text.bytes().all(|byte| byte.is_ascii_digit());
         let leads_with_zero = self.text.len() > 1 && self.text.starts_with('0');
@@ -128,7 +128,7 @@ fn decimal(text: &str) -> Option<String> {
     let sign = if text.starts_with('-') { "-" } else { "" };
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     let (mantissa, power) = unsigned.split_at(unsigned.find(['e', 'E']).unwrap_or(unsigned.len()));
-    let (unsigned, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let (whole, part) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let has_power = !power.is_empty();
     let is_power = |power: &str| {
@@ -136,26 +136,25 @@ fn decimal(text: &str) -> Option<String> {
         !digits.is_empty() && is_digits(digits)
     };
     let is_decimal = (mantissa.contains('.') || has_power)
-        && !(unsigned.is_empty() && part.is_empty())
-        && !(unsigned.len() > 1 && unsigned.starts_with('0'))
-        && is_digits(unsigned)
+        && !(whole.is_empty() && part.is_empty())
+        && !(whole.len() > 1 && whole.starts_with('0'))
+        && is_digits(whole)
         && is_digits(part)
         && (!has_power || is_power(power));
     fn or_zero(digits: &str) -> &str {
         if digits.is_empty() { "0" } else { digits }
     }
     let point = if mantissa.contains('.') { format!(".{}", or_zero(part)) } else { String::new() };
-    is_decimal.then(|| format!("{sign}{}{point}{power}", or_zero(unsigned)))
+    is_decimal.then(|| format!("{sign}{}{point}{power}", or_zero(whole)))
 }
 
-/// Converts a node to a value. Returns None and reports an error for values that JSON does not
-/// have.
+/// Converts a node to a value. Reports an error and returns None if JSON cannot represent it.
 pub(crate) fn to_value(yaml: Yaml<'_>, report: &mut Report<'_>) -> Option<Value> {
     let mut json = String::new();
     write_json(yaml, &mut json, report).then(|| Value::from_spelled(json))
 }
 
-/// Appends a node to `out`; false if a part of it has no JSON.
+/// Appends a node to `out`; false if JSON cannot represent a part of it.
 fn write_json(yaml: Yaml<'_>, out: &mut String, report: &mut Report<'_>) -> bool {
     let mut is_whole = true;
     match yaml.view() {

@@ -1,17 +1,16 @@
-//! JSON as YAML text for people: blocks, with quotes only where they are needed.
+//! Formats JSON as readable YAML: block style, with quotes only where needed.
 
 use std::fmt::Write;
 
 use serde_json::Value as Json;
 
-/// Writes a document. Short lists and mappings of scalars stand on one line.
+/// Writes a document. Short lists and mappings of scalars are written on one line.
 pub fn write(value: &Json) -> String {
     let mut out = String::new();
     block(value, 0, &mut out);
     out
 }
 
-/// The longest list or mapping on one line.
 const INLINE_WIDTH_MAX: usize = 80;
 
 fn block(value: &Json, depth: usize, out: &mut String) {
@@ -27,7 +26,7 @@ fn block(value: &Json, depth: usize, out: &mut String) {
             for value in list {
                 let start = out.len();
                 block(value, depth + 1, out);
-                // The first line of the item stands behind its dash.
+                // The first line of the item follows its dash.
                 out.replace_range(start..start + 2 * depth + 2, &format!("{indent}- "));
             }
         }
@@ -70,7 +69,7 @@ fn inline(value: &Json) -> Option<String> {
     }
 }
 
-/// A scalar between brackets, where commas would end it.
+/// A scalar in a flow collection, where a comma would end it.
 fn flow(value: &Json) -> String {
     match value {
         Json::String(text) if text.contains([',', '[', ']', '{', '}']) => value.to_string(),
@@ -78,14 +77,14 @@ fn flow(value: &Json) -> String {
     }
 }
 
-/// A string without quotes if every reader takes it for the same string.
+/// Leaves a string unquoted if every parser reads it as the same string.
 fn scalar(value: &Json) -> String {
     let Json::String(text) = value else { return value.to_string() };
     let is_plain = |one: char| one.is_ascii_alphanumeric() || "/._-=() ".contains(one);
     let is_word = text.starts_with(|one: char| one.is_ascii_alphabetic() || one == '/')
         && text.chars().all(is_plain)
         && !text.ends_with(' ');
-    // Words that some readers take for something else.
+    // Words that some parsers do not read as strings.
     const SPECIAL: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     let is_special = SPECIAL.iter().any(|word| text.eq_ignore_ascii_case(word));
     if is_word && !is_special { text.clone() } else { value.to_string() }
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_written_for_people() {
+    fn documents_are_formatted_readably() {
         let value = json!({
             "kind": "Workflow", "empty": {}, "on": "yes", "time": "12:30",
             "spec": {"list": [{"name": "a b", "args": ["x,y", 1, true]}, ["z"]]},

@@ -1,8 +1,8 @@
-//! Graphs as workflows of Argo.
+//! Export to Argo Workflows.
 //!
-//! Argo only orders the steps: a task of the workflow begins when those before it have ended. Each
-//! of them runs `dagmar execute-step`, which decides by the rules of the coordinator whether the
-//! step runs, and with which values.
+//! Argo only orders the steps: a task starts when its predecessors have ended. Each task runs
+//! `dagmar execute-step`, which applies the coordinator's rules to decide whether the step runs,
+//! and with which values.
 
 mod pods;
 mod resources;
@@ -60,10 +60,12 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
     let ExportRequest { graph, schedule, .. } = request;
     let mut writer = Writer { graph, argo, request, templates: Vec::new(), names: BTreeSet::new() };
     let steps = writer.section(SectionNo(0), "steps");
-    // A failed step must not end the workflow before its closing steps: its end says how it went.
+    // A failed step must not end the workflow before the closing steps; the exit handler reports
+    // the result.
     let continue_on = json!({ "failed": true, "error": true });
     let all = json!({ "name": "steps", "template": steps, "continueOn": continue_on });
-    // A terminated workflow has no end. It fails at this step, and would else count as succeeded.
+    // A terminated workflow skips its exit handler. It fails at this step; otherwise it would count
+    // as succeeded.
     let last = json!({ "name": "not-terminated", "template": "pause" });
     writer.templates.insert(0, json!({ "name": "run", "steps": [[all], [last]] }));
     writer.templates.push(json!({ "name": "pause", "suspend": { "duration": "1" } }));
@@ -83,8 +85,8 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
         spec[key] = value.clone();
     }
     if let Some(limit) = graph.time_limit {
-        let limit = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
-        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(limit).into();
+        let configured = spec["activeDeadlineSeconds"].as_u64().unwrap_or(u64::MAX);
+        spec["activeDeadlineSeconds"] = limit.0.div_ceil(1_000_000).min(configured).into();
     }
     spec["templates"] = writer.templates.into();
     let name = argo.name.clone().unwrap_or_else(|| label(request.name));
@@ -109,8 +111,8 @@ fn workflow(argo: &Argo, request: ExportRequest<'_>) -> String {
     write_yaml(&whole)
 }
 
-/// The tasks that can run when the workflow has ended, with their paths. After a stop, these are
-/// also the closing steps inside of composites.
+/// The tasks that can run in the exit handler, with their paths. After a stop, these include the
+/// closing steps inside composites.
 fn closing(graph: &Graph) -> impl Iterator<Item = (String, &Task)> {
     graph.steps().filter(|(path, _)| graph.closes(&path.replace(".*.", ".0.")))
 }
@@ -120,12 +122,12 @@ struct Writer<'a> {
     argo: &'a Argo,
     request: ExportRequest<'a>,
     templates: Vec<Json>,
-    /// Names of templates that come from steps. Those of all others have no number.
+    /// Template names derived from steps. The names of all other templates contain no number.
     names: BTreeSet<String>,
 }
 
 impl Writer<'_> {
-    /// A name that no other template has.
+    /// Returns a unique template name.
     fn name(&mut self, mut candidate: String) -> String {
         while !self.names.insert(candidate.clone()) {
             candidate.push_str("-x");
@@ -153,7 +155,7 @@ impl Writer<'_> {
     }
 }
 
-/// A name that Kubernetes accepts: small letters, digits and dashes.
+/// A name that Kubernetes accepts: lowercase letters, digits and dashes.
 fn label(name: &str) -> String {
     let stem = name.rsplit('/').next().unwrap_or_default();
     let stem = stem.strip_suffix(".yaml").or(stem.strip_suffix(".yml")).unwrap_or(stem);
@@ -164,5 +166,5 @@ fn label(name: &str) -> String {
     if clean.is_empty() { "dagmar".to_owned() } else { clean.to_owned() }
 }
 
-/// Argo adds to the names of workflows, and they are names of pods, too.
+/// Argo appends a suffix to workflow names, and uses them in pod names.
 const NAME_MAX: usize = 40;

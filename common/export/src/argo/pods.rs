@@ -7,17 +7,17 @@ use serde_json::{Value as Json, json};
 
 use super::{Writer, closing, resources};
 
-/// The volume for the program and the files of a step.
+/// The volume for the `dagmar` binary and the files of a step.
 const VOLUME: &str = "dagmar";
 const MOUNT_PATH: &str = "/dagmar";
 /// The file in which `dagmar execute-step` writes the frames of a composite.
 const FRAMES: &str = "frames.json";
-/// The file whose text Argo shows beside a failed pod.
+/// The file whose text Argo shows next to a failed pod.
 const MESSAGE: &str = "message.txt";
-/// The beginning of the annotations that carry the values of parameters.
+/// The prefix of the annotations that carry parameter values.
 const INPUT: &str = "dagmar-parameter-";
 
-/// Variables that come with the credentials of a store, and that anybody may read.
+/// Variables that accompany the credentials of a store but are not secret.
 const PUBLIC_VARIABLES: [&str; 4] =
     ["AWS_REGION", "AWS_DEFAULT_REGION", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 
@@ -26,7 +26,7 @@ impl Writer<'_> {
     pub fn task(&mut self, number: TaskNo) -> String {
         let task = self.graph.task(number).clone();
         let mut template = self.pod("", Some(&task));
-        // Most tasks differ only in what `dagmar execute-step` knows by itself.
+        // Most tasks differ only in what `dagmar execute-step` looks up itself.
         for known in &self.templates {
             template["name"] = known["name"].clone();
             if *known == template {
@@ -39,7 +39,7 @@ impl Writer<'_> {
         name
     }
 
-    /// The template that finds out which frames of a composite run.
+    /// The template that determines which frames of a composite run.
     pub fn open_template(&self) -> Json {
         let mut template = self.pod("open", Some(&Task::default()));
         if let Some(args) = template["container"]["args"].as_array_mut() {
@@ -51,15 +51,15 @@ impl Writer<'_> {
         template
     }
 
-    /// A template that executes the step of its input, or without a task, ends the run.
+    /// A template that executes the step given as its input or, without a task, finalizes the run.
     pub fn pod(&self, name: &str, task: Option<&Task>) -> Json {
         let args = self.step_arguments(task.is_some());
         let mut template = json!({ "name": name });
         if task.is_some() {
             template["inputs"] = json!({ "parameters": [{ "name": "step" }] });
         }
-        // A failed step exits with 1, and the end of a cancelled run with 3. Any other exit is that
-        // of the pod, and uses no attempt.
+        // A failed step exits with 1, and finalizing a cancelled run with 3. Any other exit code is
+        // a pod failure, and does not use up an attempt.
         if task.is_none_or(|task| !task.care.once) {
             template["retryStrategy"] = json!({
                 "limit": "4",
@@ -68,7 +68,7 @@ impl Writer<'_> {
                     "lastRetry.status == 'Error' || !(asInt(lastRetry.exitCode) in [1, 3])",
             });
         }
-        // The pod that ends the run has all closing steps.
+        // The pod that finalizes the run executes all closing steps.
         let tasks =
             task.map_or_else(|| closing(self.graph).map(|(_, it)| it).collect(), |it| vec![it]);
         let task = tasks.first().copied();
@@ -80,7 +80,7 @@ impl Writer<'_> {
         let claims =
             claims.map(|(place, (_, path))| json!({ "name": claim(place), "mountPath": path }));
         let mounts: Vec<Json> = std::iter::once(own.clone()).chain(claims).collect();
-        // The program comes from its own image, so that any image with the tools of a step will do.
+        // The binary is copied from its own image, so that steps can use any image.
         template["initContainers"] = json!([{
             "name": "dagmar",
             "image": self.argo.dagmar_image,
@@ -116,7 +116,7 @@ impl Writer<'_> {
         template
     }
 
-    /// The resources of a pod: those of all pods, then those of its override, then its own.
+    /// The resources of a pod: the defaults, then its override, then the step's own.
     fn resources(&self, task: Option<&Task>) -> Option<Json> {
         let chosen = task.and_then(|task| self.argo.chosen_by(task));
         let chosen = chosen.and_then(|chosen| chosen.container.get("resources"));
@@ -137,7 +137,8 @@ impl Writer<'_> {
         if has_step {
             args.extend(["--", "{{inputs.parameters.step}}"]);
         } else if self.graph.time_limit.is_some() {
-            // Argo stops the steps at the limit. The end has to tell that from `argo stop`.
+            // Argo stops the steps at the time limit. The exit handler must distinguish that from
+            // `argo stop`.
             args.extend(["--began", "{{workflow.creationTimestamp}}"]);
         }
         args.into()
@@ -152,16 +153,16 @@ impl Writer<'_> {
         std::iter::once(own).chain(claims).collect()
     }
 
-    /// The values of parameters. Kubernetes would change `$$` and `$(NAME)` in them if they stood
-    /// in the variables themselves.
+    /// The parameter values. Kubernetes would expand `$$` and `$(NAME)` in them if they were set
+    /// directly as variables.
     fn annotations(&self) -> Json {
         let values =
             self.inputs().map(|input| format!("{{{{workflow.parameters.{}}}}}", input.name));
         values.enumerate().map(|(place, value)| (format!("{INPUT}{place}"), value)).collect()
     }
 
-    /// The parameters that were given to the workflow, and secrets. Each pod has all secrets, so as
-    /// to mask them; `dagmar execute-step` gives a secret that steps name only to these.
+    /// The workflow's parameters and secrets. Every pod gets all secrets in order to mask them;
+    /// `dagmar execute-step` passes a declared secret only to the steps that declare it.
     fn environment(&self, tasks: &[&Task]) -> Vec<Json> {
         let given = self.inputs().enumerate().map(|(place, input)| {
             let field = json!({ "fieldPath": format!("metadata.annotations['{INPUT}{place}']") });
@@ -173,7 +174,7 @@ impl Writer<'_> {
                 || !self.graph.tasks.iter().any(|task| names(task, name))
         };
         let secrets = self.argo.secrets.iter().map(|secret| {
-            // A missing secret keeps only those pods from starting whose steps need it.
+            // A missing secret blocks only the pods whose steps need it.
             let optional = !is_for(&secret.variable);
             let reference = json!({ "name": secret.name, "key": secret.key, "optional": optional });
             json!({ "name": secret.variable, "valueFrom": { "secretKeyRef": reference } })

@@ -22,16 +22,16 @@ pub fn merged<'a>(layers: impl Iterator<Item = &'a Json>) -> Option<Json> {
     all
 }
 
-/// Where a request and its limit contradict each other, gives both the amount of the last layer.
+/// If a request and its limit conflict, sets both to the amount of the last layer.
 fn reconcile(all: &mut Json, last: &Json) {
     let Some(limits) = all.get("limits").and_then(Json::as_object).cloned() else { return };
     for (name, limit) in limits {
         let Some(request) = all.get("requests").and_then(|it| it.get(&name)).cloned() else {
             continue;
         };
-        let Some((request, limit)) = quantity(&request).zip(quantity(&limit)) else { continue };
-        // Kubernetes wants both to be equal for a device.
-        if limit < request || name == GPU && limit > request {
+        let Some((min, max)) = quantity(&request).zip(quantity(&limit)) else { continue };
+        // Kubernetes requires both to be equal for a device.
+        if max < min || name == GPU && max > min {
             if last["requests"][&name].is_null() {
                 all["requests"][&name] = limit;
             } else {
@@ -41,7 +41,7 @@ fn reconcile(all: &mut Json, last: &Json) {
     }
 }
 
-/// The resources that a step asks for; None if it says nothing of them.
+/// The resources that a step requests, if any.
 pub fn of_task(task: &Task) -> Option<Json> {
     let mut own = Json::Null;
     if task.resources.cpu_millis != 1_000 {

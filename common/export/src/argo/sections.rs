@@ -7,12 +7,12 @@ use serde_json::{Value as Json, json};
 use super::{Writer, label};
 use crate::escaped;
 
-/// The end of a step for which another one waits, as far as Argo can see it.
+/// The result that a task requires of a predecessor, as far as Argo can observe it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequiredResult {
     Succeeded,
     Failed,
-    /// Any end. `dagmar execute-step` then skips the step if the rules say so.
+    /// Any result. `dagmar execute-step` then skips the step if the rules require it.
     Ended,
 }
 
@@ -59,7 +59,7 @@ impl Writer<'_> {
             template["inputs"] = json!({ "parameters": [{ "name": "path" }] });
         }
         if tasks.is_empty() {
-            // Argo wants at least one task. This template ends at once, without a pod.
+            // Argo requires at least one task. This template ends immediately, without a pod.
             template["suspend"] = json!({ "duration": "0" });
         } else {
             template["dag"] = json!({ "tasks": tasks });
@@ -87,7 +87,7 @@ impl Writer<'_> {
         });
         let tasks = match &composite.mode {
             CompositeMode::Nested { .. } => vec![frame("dag", &bodies[0], "dag")],
-            // Written sections are refused before.
+            // Generated sections were rejected earlier.
             CompositeMode::Parallel { .. } | CompositeMode::Written { .. } => {
                 branches.map(|(_, branch)| branch).collect()
             }
@@ -139,7 +139,7 @@ impl Writer<'_> {
         composite.sections().into_iter().map(one).collect()
     }
 
-    /// The task that finds out which frames of a composite run.
+    /// The task that determines which frames of a composite run.
     fn open(&mut self) -> Json {
         if !self.templates.iter().any(|template| template["name"] == "open") {
             let template = self.opener();
@@ -149,8 +149,8 @@ impl Writer<'_> {
         json!({ "name": "open", "template": "open", "arguments": { "parameters": path } })
     }
 
-    /// Whether a node is a task of the workflow. Stubs and ends need no pod, and the closing steps
-    /// of the whole run belong to its end.
+    /// Whether a node is a task of the workflow. Stubs and terminals need no pod, and top-level
+    /// closing steps run in the exit handler.
     fn has_pod(&self, section: SectionNo, node: NodeNo) -> bool {
         let closes = || {
             let condition = self.graph.condition(section, node);
@@ -161,7 +161,7 @@ impl Writer<'_> {
             && !(section == SectionNo(0) && closes())
     }
 
-    /// The steps for which a node waits, as an expression of Argo.
+    /// The dependencies of a node, as an Argo `depends` expression.
     fn depends(&self, number: SectionNo, node: NodeNo) -> String {
         let section = self.graph.section(number);
         let condition = self.graph.condition(number, node);
@@ -190,7 +190,8 @@ impl Writer<'_> {
         ends.join(if is_chain && !decides_alone { " || " } else { " && " })
     }
 
-    /// Finds the tasks before a node, also behind stubs. `required` is set behind one.
+    /// Finds the tasks that precede a node, looking through stubs. `required` is set once a stub
+    /// has been passed.
     fn sources(
         &self,
         number: SectionNo,
@@ -218,16 +219,16 @@ impl Writer<'_> {
     }
 }
 
-/// The frames that the task `open` has found.
+/// The frames that the `open` task has determined.
 const FRAMES: &str = "{{tasks.open.outputs.parameters.frames}}";
 
-/// An expression that is true when a task has ended, however that was.
+/// An expression that is true when a task has ended with any result.
 fn ended(task: &str) -> String {
     let states = ["Succeeded", "Failed", "Errored", "Skipped", "Omitted"];
     format!("({})", states.map(|state| format!("{task}.{state}")).join(" || "))
 }
 
-/// The name of a node in its template. Numbers keep names apart that look alike to Argo.
+/// The name of a node in its template. Numbers disambiguate names that normalize to the same one.
 fn task_name(section: &Section, node: NodeNo) -> String {
     let own = label(section.name(node));
     let numbered = |node: NodeNo| format!("step-{}-{}", node.0, label(section.name(node)));

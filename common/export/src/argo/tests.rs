@@ -43,7 +43,7 @@ fn order(steps: &str) -> String {
 }
 
 #[test]
-fn tasks_wait_for_the_ends_that_let_them_run() {
+fn tasks_depend_on_the_results_that_let_them_run() {
     let text = "
 start_at: a
 steps:
@@ -57,7 +57,7 @@ steps:
 }
 
 #[test]
-fn any_end_will_do_where_argo_cannot_know() {
+fn any_result_is_accepted_where_argo_cannot_decide() {
     let text = "
 steps:
   a: {command: x}
@@ -94,7 +94,7 @@ fn a_step_chooses_settings_of_its_own() {
 }
 
 #[test]
-fn options_stand_where_argo_reads_them() {
+fn options_are_written_where_argo_reads_them() {
     let options = "namespace: team, service_account_name: runner, node_selector: {disk: fast}";
     let schedule = "schedule: {cron: '0 6 * * *', time_zone: Europe/Oslo}";
     let workflow = exported(&format!("{schedule}\nsteps: {{a: {{command: x}}}}"), options);

@@ -1,4 +1,4 @@
-//! The states of composites: they ask which frames run, and run the machine of a section in each.
+//! The states of composites: they determine which frames run, and run a section's machine in each.
 
 use dagmar_common::graph::{Composite, CompositeMode};
 use dagmar_common::ids::CompositeNo;
@@ -16,7 +16,7 @@ impl Writer<'_> {
         let bodies: Vec<_> = bodies.map(|body| self.section(body, &PathContext::Frame)).collect();
         let own = self.enter(step, &path(step, context));
         match &composite.mode {
-            // Written sections are refused before.
+            // Generated sections were rejected earlier.
             CompositeMode::Nested { .. }
             | CompositeMode::Parallel { .. }
             | CompositeMode::Written { .. } => {
@@ -105,9 +105,9 @@ impl Writer<'_> {
         chain(vec![into, (self.name(&format!("{step}: steps")), inside(body))])
     }
 
-    /// A state that gives a path to those behind it.
+    /// A state that passes a path to the following states.
     fn enter(&mut self, step: &str, path: &str) -> (String, Json) {
-        // A path that is a literal alone is no expression.
+        // A purely literal path is not an expression.
         let (field, path) = match path.strip_prefix('\'').and_then(|it| it.strip_suffix('\'')) {
             Some(literal) => ("path", literal.to_owned()),
             None => ("path.$", path.to_owned()),
@@ -116,8 +116,8 @@ impl Writer<'_> {
         (self.name(&format!("{step}: path")), json!({ "Type": "Pass", "Parameters": inputs }))
     }
 
-    /// The states that find out which frames run: a container writes them to the shared store,
-    /// each time to a new object.
+    /// The states that determine which frames run: a container writes them to the shared store, to
+    /// a new object each time.
     fn open(&mut self, step: &str) -> [(String, Json); 3] {
         let inputs = json!({
             "parameters.$": "$.parameters", "path.$": "$.path", "answer.$": "States.UUID()",

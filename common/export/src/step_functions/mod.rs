@@ -1,8 +1,8 @@
-//! Graphs as state machines of AWS Step Functions.
+//! Export to AWS Step Functions.
 //!
-//! As for Argo, a state only orders: it runs `dagmar execute-step` in a container, which decides
-//! by the rules of the coordinator. The language has no graphs, so the steps of a section run in
-//! rounds: all those of a round end before the next one begins.
+//! As with Argo, states only order the steps: each runs `dagmar execute-step` in a container, which
+//! applies the coordinator's rules. The States Language has no DAGs, so the steps of a section run
+//! in rounds: all steps of a round end before the next round starts.
 
 mod frames;
 mod states;
@@ -18,8 +18,9 @@ use serde_json::{Map as Members, Value as Json, json};
 
 use crate::{ExportRequest, Exporter, Limitation, as_text};
 
-/// The time after the limit of a pipeline at which AWS gives up. The containers keep the limit
-/// itself, because no state runs after the timeout of a machine, not even the end of the run.
+/// How long after the pipeline's time limit AWS aborts the execution. The containers enforce the
+/// limit itself, because no state runs after a machine times out, not even the one that finalizes
+/// the run.
 const TIMEOUT_MARGIN_SECONDS: u64 = 24 * 3_600;
 
 impl Exporter for StepFunctions {
@@ -91,9 +92,9 @@ fn machine(settings: &StepFunctions, request: ExportRequest<'_>) -> String {
     format!("{whole:#}\n")
 }
 
-/// The place of a section, from which its states know the paths of their steps.
+/// Where a section runs, which determines how its states compute step paths.
 enum PathContext {
-    /// The whole run.
+    /// The top level of the run.
     Run,
     /// A frame, whose path is in the input of each state.
     Frame,
@@ -103,7 +104,7 @@ struct Writer<'a> {
     graph: &'a Graph,
     settings: &'a StepFunctions,
     request: ExportRequest<'a>,
-    /// Names of states, which have to differ in the whole machine.
+    /// State names, which must be unique in the whole machine.
     names: BTreeSet<String>,
 }
 
@@ -111,7 +112,7 @@ struct Writer<'a> {
 const NAME_MAX: usize = 80;
 
 impl Writer<'_> {
-    /// A name that no other state has.
+    /// Returns a unique state name.
     fn name(&mut self, candidate: &str) -> String {
         let candidate: String = candidate.chars().take(NAME_MAX - 10).collect();
         let numbered = (2..).map(|number| format!("{candidate} {number}"));
@@ -136,7 +137,7 @@ fn chain(states: Vec<(String, Json)>) -> Json {
     json!({ "StartAt": names.first(), "States": linked })
 }
 
-/// A state that runs one machine, and passes its own input on whatever happens there.
+/// A state that runs a machine and passes its own input through, whatever the result.
 fn inside(machine: Json) -> Json {
     json!({ "Type": "Parallel", "Branches": [machine], "ResultPath": null })
 }

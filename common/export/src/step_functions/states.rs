@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use super::{PathContext, Writer, chain, inside};
 use crate::escaped;
 
-/// How often a lost container is started again, as on Argo. After that its step fails.
+/// How often a lost container is restarted, as on Argo. After that its step fails.
 const RESTARTS_MAX: u32 = 4;
 
 impl Writer<'_> {
@@ -30,13 +30,13 @@ impl Writer<'_> {
         chain(rounds)
     }
 
-    /// The steps of a section in rounds: each waits for steps of earlier rounds alone.
+    /// The steps of a section in rounds: each depends only on steps of earlier rounds.
     fn rounds(&self, number: SectionNo) -> Vec<Vec<NodeNo>> {
         let section = self.graph.section(number);
         let mut place = vec![0_usize; section.len() as usize];
         let closes =
             |node| self.graph.condition(number, node).is_some_and(|it| it.closing.is_some());
-        // Each pass moves what waits for a step behind it; a graph without cycles needs no more.
+        // Each pass moves steps after their dependencies. One pass per node is enough for a DAG.
         for _ in section.nodes() {
             let before = place.clone();
             for node in section.nodes() {
@@ -53,7 +53,7 @@ impl Writer<'_> {
         let mut rounds = vec![Vec::new(); 2 * last];
         for node in section.nodes().filter(|node| is_step(section, *node)) {
             match (closes(node), number == SectionNo(0)) {
-                // The closing steps of the whole run belong to its end.
+                // Top-level closing steps run when the run is finalized.
                 (true, true) => {}
                 (true, false) => rounds[last + place[node.0 as usize]].push(node),
                 (false, _) => rounds[place[node.0 as usize]].push(node),
@@ -63,7 +63,7 @@ impl Writer<'_> {
         rounds
     }
 
-    /// The machine of one step, which always succeeds: what a failure means is decided elsewhere.
+    /// The machine of one step. It always succeeds, because failures are handled elsewhere.
     fn step(&mut self, number: SectionNo, node: NodeNo, context: &PathContext) -> Json {
         let section = self.graph.section(number);
         let (step, kind) = (section.name(node).to_owned(), section.kind(node));
@@ -74,7 +74,7 @@ impl Writer<'_> {
                 let task = self.graph.task(task).clone();
                 self.container(Some((path(&step, context), Some(&task))))
             }
-            // An approval is exported only if it is switched off.
+            // An approval is exported only if it is disabled.
             NodeKind::Approval(_) | NodeKind::Stub | NodeKind::Success | NodeKind::Fail => {
                 json!({ "Type": "Pass" })
             }
@@ -88,8 +88,8 @@ impl Writer<'_> {
         json!({ "StartAt": name, "States": { &name: state, &ended: { "Type": "Succeed" } } })
     }
 
-    /// A state that executes the step at a path in a container, or without one, ends the run.
-    /// Without a task it finds out which frames of a composite run.
+    /// A state that executes the step at a path in a container or, without a step, finalizes the
+    /// run. Without a task it determines which frames of a composite run.
     pub fn container(&self, step: Option<(String, Option<&Task>)>) -> Json {
         let (store, plan) = (self.request.store, self.request.plan.to_string());
         let words = ["execute-step", "--store", store, "--plan", &plan, "--run"].map(quoted);
@@ -98,8 +98,8 @@ impl Writer<'_> {
         if self.graph.time_limit.is_some() {
             words.extend([quoted("--began"), "$$.Execution.StartTime".to_owned()]);
         }
-        // A retry cannot ask for the exit code, so a step that has failed exits with 0. The end of
-        // a failed run must not, and would run its closing steps again.
+        // A retry rule cannot match on the exit code, so a failed step exits with 0. Finalizing a
+        // failed run must not exit with 0, so a retry would run its closing steps again.
         let is_repeated =
             step.as_ref().is_some_and(|(_, task)| task.is_none_or(|it| !it.care.once));
         if is_repeated {
@@ -166,7 +166,7 @@ pub fn path(step: &str, context: &PathContext) -> String {
     }
 }
 
-/// A text in an expression.
+/// Quotes a string for use in an expression.
 pub fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
 }

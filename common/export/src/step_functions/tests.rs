@@ -29,7 +29,7 @@ fn machine_with(steps: &str, options: &str, store: &str) -> Result<String, Vec<U
 }
 
 #[test]
-fn all_steps_that_no_machine_can_have_are_named_at_once() {
+fn all_unsupported_steps_are_reported_at_once() {
     let steps = "
 steps:
   a: {command: x, mutex: db}
@@ -74,7 +74,7 @@ fn a_lost_container_is_started_again_unless_its_step_must_not_run_twice() {
 }
 
 #[test]
-fn a_parameter_that_can_be_no_input_is_refused_with_its_place() {
+fn a_parameter_that_cannot_be_an_input_is_rejected_with_its_location() {
     let text = "steps: {a: {command: x}}\nparameters: {my-p: 1, größe: 3}";
     let unsupported = machine(text).expect_err("its value would be lost");
     let describe =

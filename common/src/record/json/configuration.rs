@@ -124,7 +124,7 @@ fn fields<W: Write>(json: &mut JsonWriter<W>, object: &Json) -> io::Result<()> {
     present(object).try_for_each(|(key, value)| recorded(json, key, value))
 }
 
-/// Writes a recorded value with the page's indentation.
+/// Writes a recorded value with the indentation of the document.
 fn recorded<W: Write>(json: &mut JsonWriter<W>, key: &str, value: &Json) -> io::Result<()> {
     json.key(key)?;
     any(json, value)
@@ -281,7 +281,7 @@ fn task<W: Write>(json: &mut JsonWriter<W>, task: &Task) -> io::Result<()> {
         }
         json.end_array()?;
     }
-    environment(json, &task.environment)?;
+    environment(json, &task.surroundings)?;
     if !task.catalog.is_empty() {
         json.object_field("catalog")?;
         texts(json, "get", &task.catalog.get)?;

@@ -17,7 +17,7 @@ use super::{CodeIdentity, Counts, NodeRecord, RunLogEntry, RunRecord, spread, wo
 use crate::graph::Graph;
 use crate::time::WallTime;
 
-/// The data for the beginning and the end of a run log.
+/// The data for the header and the trailer of a run log.
 #[derive(Clone, Copy, Debug)]
 pub struct Page<'a> {
     pub record: &'a RunRecord,

@@ -23,7 +23,7 @@ impl<'a> Names<'a> {
         self.kind_in(SectionNo(0), path)
     }
 
-    /// The word for one frame of the composite at a dot path; None where its number says nothing.
+    /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
     pub fn word_for_frame(&self, path: &str) -> Option<&'static str> {
         let Some(NodeKind::Composite(composite)) = self.kind(path) else { return None };
         match &self.graph.composite(composite).mode {

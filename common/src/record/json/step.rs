@@ -1,4 +1,4 @@
-//! One step of a run log: the fields before its branches, and those behind them.
+//! One step of a run log: the fields before and after its branches.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub(super) fn head<W: Write>(
     json.object_field("branches")
 }
 
-/// Writes the fields behind `branches` and closes the step.
+/// Writes the fields after `branches` and closes the step.
 pub(super) fn tail<W: Write>(json: &mut JsonWriter<W>, node: &NodeRecord) -> io::Result<()> {
     json.array_field("data_catalog")?;
     let got = node.deciding().map_or(&[][..], |attempt| &attempt.parameters);
@@ -108,7 +108,7 @@ fn data<W: Write>(json: &mut JsonWriter<W>, stage: &str, file: &DataFile) -> io:
     json.end_object()
 }
 
-/// Writes parameters as one object. Files stand in the step's `data_catalog`.
+/// Writes parameters as one object. Files are listed in the step's `data_catalog`.
 pub(super) fn values<W: Write>(
     json: &mut JsonWriter<W>,
     name: &str,
@@ -157,7 +157,7 @@ fn write_attempt<W: Write>(
     json.text_field("worker", &attempt.worker)?;
     json.text_field("last_lines", &attempt.last_lines)?;
     json.key("log")?;
-    // A cut-off log has no known place.
+    // The range of a truncated log is unknown.
     match attempt.log.filter(|place| !place.is_cut()) {
         None => json.raw("null")?,
         Some(log) => {
@@ -178,9 +178,9 @@ fn write_attempt<W: Write>(
     json.end_object()
 }
 
-/// Writes the parameters of the attempt: the initial ones, overlaid by what it saw beyond them.
+/// Writes the parameters of the attempt: the initial ones, overlaid by those it saw in addition.
 ///
-/// Long initial values are replaced by a remark. They are at the top of the page; a list of a
+/// Long initial values are replaced by a note. They are at the top of the run log; a list of a
 /// million items would otherwise be repeated a million times.
 fn seen<W: Write>(
     json: &mut JsonWriter<W>,

@@ -1,4 +1,4 @@
-//! A run in one JSON object, as lists and notices have it.
+//! The JSON summary of a run, as used in listings and notifications.
 
 use std::io::{self, Write};
 

@@ -8,7 +8,7 @@ use crate::graph::{
 use crate::ids::{CompositeNo, SectionNo, TaskNo};
 use crate::record::fixture;
 
-/// The graph of the story in `fixture`.
+/// The graph of the run log in `fixture`.
 pub(in crate::record) fn graph() -> Graph {
     let task = |text: &str| Task {
         function: Function::Process(TaskCommand::Script {
@@ -111,7 +111,7 @@ fn the_run_log_has_the_keys_of_magnus_in_their_order_and_then_ours() {
 }
 
 #[test]
-fn items_of_a_map_stand_under_branches_with_their_text() {
+fn map_items_are_listed_under_branches_with_their_text() {
     let page = page(fixture::run_log(), false).unwrap();
     let map = &page["steps"]["m"];
     assert_eq!(map["step_type"], "map");
@@ -168,7 +168,7 @@ fn a_long_initial_value_is_not_repeated_at_each_attempt() {
 }
 
 #[test]
-fn a_story_out_of_order_is_refused() {
+fn entries_out_of_order_are_rejected() {
     let mut run_log = fixture::run_log();
     run_log.remove(2);
     let refused = page(run_log, false).unwrap_err();

@@ -56,7 +56,7 @@ fn version_1_keeps_its_bytes() {
     assert_eq!(bytes, golden("manifest-v1.bin", &bytes));
 }
 
-/// A small entry must not expand into a story without end, or into items without numbers.
+/// A small entry must not expand into an unbounded run log, or into items without numbers.
 #[test]
 fn folded_frames_out_of_bounds_are_refused() {
     let alike = |first: u32, count: u32, labels: usize| Alike {
@@ -81,7 +81,7 @@ fn folded_frames_out_of_bounds_are_refused() {
 }
 
 #[test]
-fn a_long_story_is_cut_into_segments_below_the_bound() {
+fn a_long_run_log_is_split_into_bounded_segments() {
     let mut writer = SegmentWriter::default();
     let mut names = Vec::new();
     let text: Arc<str> = "x".repeat(60 << 10).into();

@@ -108,7 +108,7 @@ fn a_closing_step_is_ready_when_its_section_has_ended() {
 }
 
 #[test]
-fn a_step_whose_beginning_is_not_known_yet_began_when_it_could() {
+fn an_unreported_start_defaults_to_the_ready_time() {
     let rows = rows_with("extract", (None, false), |node| {
         node.status = NodeStatus::Leased;
         node.attempts.iter_mut().for_each(|attempt| attempt.began = WallTime::default());
