@@ -3,11 +3,11 @@
 use dagmar_common::graph::EdgeKind;
 use dagmar_common::ids::NodeNo;
 
-use super::closing;
 use super::cycle;
+use super::finalizers;
 use super::links::{self, Link, Links};
 use super::names::Names;
-use super::{node_at, writers};
+use super::{node_at, output_conflicts};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::spec::{SectionSpec, StepSpec};

@@ -8,7 +8,7 @@ use cel::{Context, Env, ExecutionError, Value};
 use dagmar_common::record::NodeStatus;
 use dagmar_common::view::Scope;
 
-use super::{PARAMETERS, Parsed, STEPS, depth, numbers, parse};
+use super::{PARAMETERS, Parsed, STEPS, depth, operators, parse};
 
 const PROGRAM_CACHE_SIZE: usize = 1_024;
 /// The maximum number of names in a message.

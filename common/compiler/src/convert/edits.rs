@@ -78,7 +78,7 @@ fn between_commas(text: &str, key: usize, end: usize) -> Range<usize> {
     }
 }
 
-/// Adds an entry behind another one that ends at `end`.
+/// Adds an entry after another one that ends at `end`.
 pub fn add(text: &str, key: usize, end: usize, entry: &str) -> Edit {
     if is_block(text, key) {
         let indent = " ".repeat(key - line(text, key).start);

@@ -151,12 +151,12 @@ fn is_in(module: &str, package: &str) -> bool {
 struct Names {
     offered: Vec<String>,
     unknown: Vec<String>,
-    /// The length of the statement behind the module.
+    /// The length of the statement after the module.
     length: usize,
 }
 
 impl Names {
-    /// `rest` is the [`code`] behind the module.
+    /// `rest` is the [`code`] after the module.
     fn after(rest: &str) -> Names {
         let names = rest.trim_start().strip_prefix("import").unwrap_or_default().trim_start();
         // Joining continuation lines preserves their length.

@@ -5,7 +5,7 @@ use dagmar_common::parameter;
 use dagmar_common::value::Value;
 
 use super::fields::{Field, Fields};
-use super::{forms, keys};
+use super::{confusables, keys};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;
 use crate::suggest::{did_you_mean, nearest};

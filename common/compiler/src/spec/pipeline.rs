@@ -5,7 +5,7 @@ use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
 use super::defaults::Defaults;
 use super::fields::{Field, Fields};
-use super::{PipelineSpec, SectionSpec, forms, keys, parameter, schedule, secrets, step};
+use super::{PipelineSpec, SectionSpec, confusables, keys, parameter, schedule, secrets, step};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::{Span, Spanned};
 use crate::suggest::nearest;

@@ -7,7 +7,7 @@ use super::defaults::{Defaults, shorter};
 use super::fields::{Field, Fields};
 use super::keys::{self, Keys};
 use super::{ConditionSpec, NeedsSpec, StepKind, StepSpec};
-use super::{asked, catalog, command, composite, policy, returns, secrets};
+use super::{catalog, command, composite, implicit, policy, returns, secrets};
 use crate::condition::{self, References};
 use crate::diagnostic::{Code, PendingDiagnostic, Report, shown};
 use crate::source::Spanned;

@@ -131,7 +131,7 @@ fn tasks_keep_every_key() {
         Function::Process(TaskCommand::Script { text: text.to_owned(), shell: Shell::Sh })
     };
     assert_eq!(task(0).function, script("echo one\necho two\n"));
-    let backoff = Backoff { first: Span::from_secs(2), max: Span::from_secs(300) };
+    let backoff = Backoff { first: Span::from_secs(2), most: Span::from_secs(300) };
     assert_eq!(task(0).backoff, Some(backoff));
     assert_eq!((task(0).max_attempts, task(0).time_limit), (3, Some(Span::from_secs(90))));
     assert_eq!(task(0).resources, Resources { cpu_millis: 500 });
@@ -139,7 +139,7 @@ fn tasks_keep_every_key() {
     assert_eq!(task(1).function, Function::Process(TaskCommand::Words(words)));
     assert_eq!((task(1).max_attempts, task(1).time_limit), (2, Some(Span::from_millis(500))));
     assert_eq!(task(2).function, script("true"));
-    let backoff = Backoff { first: Span::from_secs(1), max: Span::from_secs(60) };
+    let backoff = Backoff { first: Span::from_secs(1), most: Span::from_secs(60) };
     assert_eq!(task(2).backoff, Some(backoff));
     assert_eq!(task(3).care, Care { exclusive: true, once: true });
     assert!(task(4).care.is_none());

@@ -332,7 +332,7 @@ impl<'t> Loader<'_, '_, 't> {
 
     fn report_syntax(&mut self, error: &ScanError, text: &str) {
         let mut offset = error.marker().byte_offset().unwrap_or_default().min(text.len());
-        // The parser reports the position behind the tab that causes the error.
+        // The parser reports the position after the tab that causes the error.
         offset -= usize::from(text[..offset].ends_with('\t'));
         let length = text[offset..].chars().next().map_or(0, char::len_utf8);
         let span = Span::new(offset..offset + length);
