@@ -142,7 +142,7 @@ impl Writer<'_> {
     /// The task that determines which frames of a composite run.
     fn open(&mut self) -> Json {
         if !self.templates.iter().any(|template| template["name"] == "open") {
-            let template = self.opener();
+            let template = self.open_template();
             self.templates.push(template);
         }
         let path = json!([{ "name": "step", "value": "{{inputs.parameters.path}}" }]);
