@@ -54,7 +54,11 @@ impl GraphFile {
     pub fn into_compiled(self) -> Compiled {
         let parameters = self.graph.parameters.clone();
         Compiled {
-            declarations: Some(Declarations { parameters, places: Vec::new(), are_all: true }),
+            declarations: Some(Declarations {
+                parameters,
+                places: Vec::new(),
+                is_exhaustive: true,
+            }),
             graph: Some(self.graph),
             diagnostics: Diagnostics::default(),
             schedule: None,

@@ -7,7 +7,7 @@ use clap_complete::engine::{PathCompleter, ValueCompleter as _};
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 
 use dagmar_common::error::Error;
-use dagmar_common::record::timeline::TimelineQuestion;
+use dagmar_common::record::timeline::TimelineQuery;
 
 use crate::options::ColorChoice;
 use crate::reference::bracketed;
@@ -64,7 +64,7 @@ fn names(text: &str) -> Result<Vec<String>, Error> {
     let (part, _) = path.rsplit_once(['.', '[']).unwrap_or_default();
     let target = session.resolve(&format!("{run}/{part}"))?;
     let path = target.path.unwrap_or_default();
-    let query = TimelineQuestion { path, most: STEPS_MAX, ..TimelineQuestion::default() };
+    let query = TimelineQuery { path, most: STEPS_MAX, ..TimelineQuery::default() };
     let rows = session.service.timeline(&target.run, &query)?.rows;
     Ok(rows.iter().map(|row| format!("{run}/{}", bracketed(&row.path))).collect())
 }

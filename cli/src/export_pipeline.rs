@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use dagmar_common::error::{Code, Error, shell_word, shown};
+use dagmar_common::error::{Code, Error, shell_quote, shown};
 use dagmar_common::graph::{self, Graph, Parameter, ParameterKind, SecretSource};
 use dagmar_common::record::words;
 use dagmar_common::value::Value;
@@ -92,7 +92,7 @@ pub fn export(
         }
     }
     out.flush()?;
-    let next = exporter(&engine).submit_command(&shell_word(&name), schedule.is_some());
+    let next = exporter(&engine).submit_command(&shell_quote(&name), schedule.is_some());
     session.hint(&format!("  next   {next}"));
     Ok(Exit::Success)
 }

@@ -7,11 +7,11 @@ use crossbeam_channel::{Receiver, after, at, never, select};
 use serde_json::json;
 
 use dagmar_api::{Completion, Foreground, RunService, StartMode, Started, new_request_id};
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunState;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery};
 use dagmar_daemon::clock;
 use dagmar_proto::v1::RunPlan;
 use dagmar_standalone::signals;
@@ -280,7 +280,7 @@ pub fn retry_hint(run: &RunId, status: RunStatus, unknown_step: Option<String>) 
     (status == RunStatus::Failed).then(|| match unknown_step {
         None => format!("  again  dagmar retry {run}    keeps the results that are still valid"),
         Some(step) => {
-            let step = shell_word(&step);
+            let step = shell_quote(&step);
             format!("  again  dagmar retry {run} --step {step}    it may have run already")
         }
     })
@@ -324,14 +324,14 @@ fn engine_stopped(service: &dyn RunService, run: &RunId) -> Error {
 
 /// Output of steps, printed on stdout while the run goes on.
 struct StepOutput {
-    pieces: Receiver<Result<LogPiece, Error>>,
+    pieces: Receiver<Result<LogFragment, Error>>,
     is_open: bool,
     printer: OutputPrinter<BufWriter<Stdout>>,
 }
 
 impl StepOutput {
     fn open(runs: &dyn RunService, run: &RunId, is_wanted: bool) -> Result<StepOutput, Error> {
-        let question = LogQuestion { follow: true, ..LogQuestion::default() };
+        let question = LogQuery { follow: true, ..LogQuery::default() };
         let pieces = if is_wanted { runs.logs(run, question)? } else { never() };
         let is_terminal = std::io::stdout().is_terminal();
         let style = OutputStyle { is_terminal, ..OutputStyle::default() };
@@ -340,7 +340,7 @@ impl StepOutput {
     }
 
     /// Prints one piece; None if there are no more. If stdout is closed, the run continues.
-    fn print(&mut self, piece: Option<Result<LogPiece, Error>>) {
+    fn print(&mut self, piece: Option<Result<LogFragment, Error>>) {
         let printed = match piece {
             Some(Ok(piece)) => self.printer.print(&piece, &mut |_| {}),
             // Unreadable output is reported by `logs`, with all details.

@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use dagmar_common::graph::parse_bytes;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::RunSummary;
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::time::Span;
 use dagmar_common::time::WallTime;
 use std::path::PathBuf;
@@ -75,19 +75,19 @@ impl RunFilter {
     }
 
     /// The query for the runs that may match. It does not tell interrupted runs from running ones.
-    pub fn query(&self) -> ListQuestion {
+    pub fn query(&self) -> ListRunsQuery {
         let status = |state: &StateChoice| match state {
             StateChoice::Running | StateChoice::Interrupted => RunStatus::Running,
             StateChoice::Done => RunStatus::Succeeded,
             StateChoice::Failed => RunStatus::Failed,
             StateChoice::Cancelled => RunStatus::Cancelled,
         };
-        ListQuestion {
+        ListRunsQuery {
             statuses: self.state.iter().map(status).collect(),
             pipeline: self.pipeline.clone().unwrap_or_default(),
             tag: self.tag.clone().unwrap_or_default(),
             since: self.since,
-            ..ListQuestion::default()
+            ..ListRunsQuery::default()
         }
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value as Json};
 
 use dagmar_common::context::RunContext;
-use dagmar_common::graph::{self, Room};
+use dagmar_common::graph::{self, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::schedule::Schedule;
 use dagmar_common::value::Value;
@@ -38,7 +38,7 @@ pub struct PipelineSource {
     /// Whether only the graph is wanted. Values of parameters are checked, and may be missing.
     pub is_for_later: bool,
     /// Resources of the worker that will run the pipeline, if it is the one of a local run.
-    pub room: Option<Room>,
+    pub room: Option<LocalCapacity>,
     pub with_color: bool,
 }
 

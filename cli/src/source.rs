@@ -4,10 +4,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::output::OutputKind;
-use dagmar_common::parameter::{self, PREFIXES, name_behind};
+use dagmar_common::parameter::{self, PREFIXES, name_after_prefix};
 use dagmar_common::record::RunRecord;
 use dagmar_common::value::Value;
 use serde_json::Value as Json;
@@ -128,7 +128,7 @@ fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf,
         Some(file) if file.extension().is_some_and(|it| it == "py") => {
             let name = file.display();
             let message = format!("{name} is a Python program, and this command reads YAML");
-            let run = format!("python {}", shell_word(&file.to_string_lossy()));
+            let run = format!("python {}", shell_quote(&file.to_string_lossy()));
             Err(Error::new(Code::Usage, message)
                 .with_help(format!("{run}    if it runs a pipeline of its own"))
                 .with_help(format!("dagmar run -- {run}    runs it as the only step")))
@@ -138,9 +138,11 @@ fn choose(session: &Session, verb: &str, file: Option<&Path>) -> Result<PathBuf,
             let name = file.display();
             let error = Error::new(Code::NoPipelineFile, format!("there is no file {name}"));
             Err(match similar(root, file) {
-                Some(similar) => error
-                    .with_detail(format!("did you mean {}?", similar.display()))
-                    .with_help(format!("dagmar {verb} {}", shell_word(&similar.to_string_lossy()))),
+                Some(similar) => {
+                    error.with_detail(format!("did you mean {}?", similar.display())).with_help(
+                        format!("dagmar {verb} {}", shell_quote(&similar.to_string_lossy())),
+                    )
+                }
                 None => error.with_help(format!("dagmar {verb} path/to/file.yaml")),
             })
         }
@@ -187,7 +189,8 @@ pub fn environment() -> Vec<(String, String)> {
 /// another pipeline; a variable that the step has changed is meant for this one.
 fn is_inherited(variable: &str, text: &str, outer: &serde_json::Map<String, Json>) -> bool {
     let is_known = |name: &str| outer.contains_key(name);
-    let mut names = PREFIXES.iter().filter_map(|prefix| name_behind(prefix, variable, is_known));
+    let mut names =
+        PREFIXES.iter().filter_map(|prefix| name_after_prefix(prefix, variable, is_known));
     let value = names.next().and_then(|name| outer.get(&name));
     value.is_some_and(|value| serde_json::from_str::<Json>(text).is_ok_and(|json| json == *value))
 }

@@ -51,7 +51,7 @@ pub struct DataFile {
 }
 
 /// The output with which a step requests that a file be stored.
-pub fn to_put(path: &str) -> OutputValue {
+pub fn file_request(path: &str) -> OutputValue {
     let name = OutputKind::FileRequest.key(path);
     OutputValue { name, value: Value::from_spelled("null"), way: OutputWay::File }
 }
@@ -78,7 +78,7 @@ pub fn is_name(pattern: &str) -> bool {
 }
 
 /// The literal prefix of a pattern, up to its first wildcard.
-pub fn fixed_part(pattern: &str) -> &str {
+pub fn literal_prefix(pattern: &str) -> &str {
     let pattern = pattern.strip_prefix("./").unwrap_or(pattern);
     pattern.find(WILDCARDS).map_or(pattern, |wildcard| &pattern[..wildcard])
 }
@@ -118,7 +118,7 @@ impl DataFile {
 
     /// Reads one entry of a view; None for a parameter, or for a path that escapes the directory.
     pub fn read(name: &str, value: &Value) -> Option<DataFile> {
-        let path = OutputKind::File.name_in(name).filter(|path| can_be_path(path))?;
+        let path = OutputKind::File.name_in(name).filter(|path| is_artifact_path(path))?;
         let text = value.as_text()?;
         let mut words = text.split(' ');
         let (blob, size) = (Digest::from_hex(words.next()?)?, words.next()?.parse().ok()?);
@@ -136,7 +136,7 @@ impl DataFile {
 }
 
 /// True for a valid artifact path: a plain relative path without control characters.
-pub fn can_be_path(path: &str) -> bool {
+pub fn is_artifact_path(path: &str) -> bool {
     let is_plain = |component| matches!(component, Component::Normal(_));
     !path.is_empty()
         && !path.ends_with('/')

@@ -160,13 +160,13 @@ impl Error {
     }
 
     /// The error for a symbolic link inside a state directory, which is never followed.
-    pub fn link_in_state(link: &std::path::Path) -> Self {
+    pub fn symlink_in_state(link: &std::path::Path) -> Self {
         let link = visible(&link.to_string_lossy());
         Error::new(Code::Forbidden, format!("{link} is a symbolic link"))
             .with_detail(
                 "Dagmar follows no links in its state: it could delete the files behind them",
             )
-            .with_help(format!("rm {}    removes only the link", shell_word(&link)))
+            .with_help(format!("rm {}    removes only the link", shell_quote(&link)))
     }
 
     /// Renders the error as plain text: message, location, details and help.
@@ -263,7 +263,7 @@ pub fn visible(text: &str) -> String {
 }
 
 /// Quotes a word for the shell if necessary, for commands in messages.
-pub fn shell_word(text: &str) -> String {
+pub fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@=,+%".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         return text.to_owned();
@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn shell_words_are_quoted_if_necessary() {
-        assert_eq!(shell_word("r/square.3:2"), "r/square.3:2");
-        assert_eq!(shell_word("r/square[3]"), "'r/square[3]'");
-        assert_eq!(shell_word("it's"), "'it'\\''s'");
+        assert_eq!(shell_quote("r/square.3:2"), "r/square.3:2");
+        assert_eq!(shell_quote("r/square[3]"), "'r/square[3]'");
+        assert_eq!(shell_quote("it's"), "'it'\\''s'");
     }
 }

@@ -49,7 +49,7 @@ pub fn blobs_of(name: &str, value: &Value) -> Vec<Digest> {
 }
 
 /// The texts that a task needs from the catalog before it starts.
-pub fn texts_for(scope: &Scope) -> Vec<Digest> {
+pub fn references_for(scope: &Scope) -> Vec<Digest> {
     let mut found = Vec::new();
     scope.each(&mut |name, value| {
         if !OutputKind::File.matches(name) {
@@ -78,19 +78,19 @@ pub fn whole<E>(
 }
 
 /// Resolves the references in each parameter that `is_wanted` selects.
-pub fn whole_scope<E>(
+pub fn resolve_scope<E>(
     scope: &Scope,
     is_wanted: impl Fn(&str) -> bool,
     read: &mut dyn FnMut(Digest) -> Result<String, E>,
 ) -> Result<Scope, E> {
-    let mut whole_scope = scope.clone();
+    let mut resolve_scope = scope.clone();
     for (name, value) in scope.flatten() {
         if is_wanted(&name) && next(value.spelled()).is_some() {
-            let over = whole_scope.overlay.with(&name, u32::MAX, whole(&value, read)?);
-            whole_scope = Scope { overlay: over, base: whole_scope.base };
+            let over = resolve_scope.overlay.with(&name, u32::MAX, whole(&value, read)?);
+            resolve_scope = Scope { overlay: over, base: resolve_scope.base };
         }
     }
-    Ok(whole_scope)
+    Ok(resolve_scope)
 }
 
 /// Start, end and digest of the next reference.
@@ -113,7 +113,7 @@ fn next(spelled: &str) -> Option<(usize, usize, Digest)> {
 pub type Read = Arc<dyn Fn(Digest) -> Result<String, Error> + Send + Sync>;
 
 /// The reader where there is no catalog.
-pub fn no_texts() -> Read {
+pub fn no_catalog() -> Read {
     Arc::new(|text| Err(Error::new(Code::NotFound, format!("there is no store with {text}"))))
 }
 

@@ -11,15 +11,15 @@ pub const PIPELINE_STEPS_MAX: usize = 1_000_000;
 /// Deeper nesting of YAML is rejected.
 pub const PIPELINE_DEPTH_MAX: usize = 64;
 /// Distinct generated sections that one step may run. One more fails the step.
-pub const WRITTEN_SECTIONS_MAX: usize = 1_000;
+pub const GENERATED_SECTIONS_MAX: usize = 1_000;
 /// A larger generated section fails the step that runs it.
-pub const WRITTEN_SECTION_BYTES_MAX: usize = 64 << 10;
+pub const GENERATED_SECTION_BYTES_MAX: usize = 64 << 10;
 /// Graphs with more nodes in one section are rejected by the compiler and by verify.
 pub const SECTION_NODES_MAX: usize = 4_000_000;
 /// A closing step of a stopped run ends after this time, unless it has a time limit of its own.
-pub const CLOSING_TIME: Span = Span::from_secs(300);
+pub const CLOSING_STEP_TIMEOUT: Span = Span::from_secs(300);
 /// Failures that a handler or a closing step finds in `$DAGMAR_FAILURES`.
-pub const FAILURES_TOLD_MAX: usize = 100;
+pub const FAILURES_REPORTED_MAX: usize = 100;
 /// Longer expressions of `when` are rejected by the compiler.
 pub const CONDITION_BYTES_MAX: usize = 4 << 10;
 /// Loops that may run more often are rejected.
@@ -29,7 +29,7 @@ pub const SECTION_EDGES_MAX: usize = 16_000_000;
 /// More attempts at one task are rejected by the compiler.
 pub const ATTEMPTS_MAX: u32 = 100;
 /// The default cap of the exponential backoff between attempts.
-pub const BACKOFF_MOST_DEFAULT: Span = Span::from_secs(300);
+pub const BACKOFF_CAP_DEFAULT: Span = Span::from_secs(300);
 /// Longer waits and time limits are rejected by the compiler.
 pub const TIME_LIMIT_MAX: Span = Span::from_secs(366 * 24 * 3_600);
 /// Tasks that ask for more CPUs are rejected by the compiler.
@@ -90,7 +90,7 @@ pub const STAGE_CHUNK_BYTES: usize = 96 << 10;
 /// All data staged at the same time; more is rejected.
 pub const STAGED_BYTES_MAX: usize = 512 << 20;
 /// How long the answer to a request is remembered (log time), so that a retry gets it again.
-pub const REQUEST_MEMORY: Span = Span::from_secs(24 * 3_600);
+pub const REQUEST_DEDUP_TTL: Span = Span::from_secs(24 * 3_600);
 
 /// Pairs of class and worker examined in one entry; the next entry continues where this one
 /// stopped.
@@ -101,11 +101,11 @@ pub const WORKER_LEASES_MAX: u32 = ENTRY_UNITS_MAX;
 /// Leases granted in one entry; the rest waits for the next one.
 pub const GRANTS_MAX: u32 = ENTRY_UNITS_MAX;
 /// Leases granted to one worker beyond its capacity.
-pub const AHEAD_MAX: u32 = 2_048;
+pub const PREFETCH_LEASES_MAX: u32 = 2_048;
 /// The time that work granted beyond a worker's capacity should cover.
-pub const AHEAD_SPAN: Span = Span::from_millis(100);
+pub const PREFETCH_WINDOW: Span = Span::from_millis(100);
 /// Classes with a longer mean trial time are not granted beyond capacity.
-pub const AHEAD_TRIAL_MAX: Span = Span::from_secs(1);
+pub const PREFETCH_TRIAL_TIME_MAX: Span = Span::from_secs(1);
 /// If the first trial of a class cannot be placed for this long (log time), the worker that fits it
 /// best is reserved for it.
 pub const RESERVE_AFTER: Span = Span::from_secs(60);
@@ -144,46 +144,46 @@ pub const ALONE_AFTER: u8 = 3;
 /// Lost attempts of one trial that the run log shows: the first ones and the last.
 pub const LOST_ATTEMPTS_MAX: u32 = 32;
 /// If a worker could not start a process, the lease is granted again after this time (log time).
-pub const NOT_STARTED_WAITS: Span = Span::from_secs(1);
+pub const SPAWN_RETRY_DELAY: Span = Span::from_secs(1);
 /// Staging failures in a row that cost a step no attempt; the next one fails the step.
 pub const STAGING_FAILURES_MAX: u32 = 5;
 /// How long a retry waits for a busy worker before it takes one on which the step has failed.
-pub const OTHER_WORKER_WAITS: Span = Span::from_secs(15);
+pub const OTHER_WORKER_TIMEOUT: Span = Span::from_secs(15);
 /// The reason for a staging failure or an unhealthy worker; a longer one is truncated.
 pub const WORKER_REASON_BYTES_MAX: usize = 1 << 10;
 /// The default of `--min-free-space`, unless that is more than a twentieth of the disk.
 pub const MIN_FREE_BYTES: u64 = PROJECT_BYTES_MAX;
 /// An unhealthy worker stays so for at least this long. Each change opens a new stream, and
 /// exclusive trials need one that lasts until a heartbeat is acknowledged.
-pub const UNHEALTHY_FOR_MIN: Span = HEARTBEATS_LATE;
+pub const UNHEALTHY_DURATION_MIN: Span = WORKER_HEARTBEAT_TIMEOUT;
 /// The interval of heartbeats between worker and leader.
-pub const HEARTBEAT_EVERY: Span = Span::from_secs(5);
+pub const WORKER_HEARTBEAT_INTERVAL: Span = Span::from_secs(5);
 /// A worker that has not heard from its leader for this long looks for another leader.
-pub const LEADER_SILENT_AFTER: Span = Span::from_secs(15);
+pub const LEADER_SILENCE_TIMEOUT: Span = Span::from_secs(15);
 /// A ready worker that was not heard for this long (two heartbeats) is suspended.
-pub const HEARTBEATS_LATE: Span = Span::from_secs(10);
+pub const WORKER_HEARTBEAT_TIMEOUT: Span = Span::from_secs(10);
 /// A worker whose stream broke is suspended unless it sends a new hello within this time.
-pub const HELLO_BACK_WITHIN: Span = Span::from_secs(2);
+pub const RECONNECT_GRACE: Span = Span::from_secs(2);
 /// How long exclusive trials may run after an acknowledged heartbeat was sent: 30 s, less the
 /// possible drift of clocks (1 %) and the time to stop the processes (7 s).
-pub const EXCLUSIVE_FOR: Span = Span::from_millis(30_000 * 99 / 100 - 7_000);
+pub const EXCLUSIVE_LEASE_TIME: Span = Span::from_millis(30_000 * 99 / 100 - 7_000);
 /// An exclusive trial does not start if it may run for less time than this.
 pub const EXCLUSIVE_LEFT_MIN: Span = Span::from_secs(1);
 /// How long a supervisor that expects a new daemon waits for it.
 pub const DISCONNECTED_MAX: Span = Span::from_secs(24 * 3_600);
 /// Heartbeats are collected for this long and confirmed by one quorum round.
-pub const QUORUM_ROUND_EVERY: Span = Span::from_millis(250);
+pub const QUORUM_ROUND_INTERVAL: Span = Span::from_millis(250);
 /// A quorum round that was not answered within this time is repeated.
-pub const QUORUM_ROUND_AGAIN: Span = Span::from_secs(1);
+pub const QUORUM_ROUND_TIMEOUT: Span = Span::from_secs(1);
 /// Messages queued behind an unanswered hello; with more the stream is closed.
-pub const BEHIND_HELLO_MAX: usize = 1_024;
+pub const HELLO_BACKLOG_MAX: usize = 1_024;
 /// While the worker has other work, outcomes are batched for this long.
-pub const OUTCOMES_HELD_FOR: Span = Span::from_millis(30);
+pub const OUTCOME_BATCH_DELAY: Span = Span::from_millis(30);
 /// A batch of this many outcomes is sent immediately.
-pub const OUTCOMES_HELD_MAX: usize = 64;
+pub const OUTCOME_BATCH_MAX: usize = 64;
 /// How much work, as a multiple of its capacity, a worker hands to its supervisor in advance, so
 /// that the next process starts the moment CPUs are free. Work handed over cannot be recalled.
-pub const HANDED_AHEAD: u32 = 24;
+pub const SUPERVISOR_QUEUE_FACTOR: u32 = 24;
 /// Outcomes in one message of a stream; the rest goes into the next message.
 pub const OUTCOMES_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// The time between TERM and KILL.
@@ -192,7 +192,7 @@ pub const GRACE: Span = Span::from_secs(10);
 /// One segment of an archive; a longer run log continues in the next one.
 pub const SEGMENT_BYTES_MAX: usize = 4 << 20;
 /// Equal frames folded into one run log entry; further ones get another entry.
-pub const ALIKE_ITEMS_MAX: u32 = 4_096;
+pub const FOLDED_FRAMES_MAX: u32 = 4_096;
 /// Segments of one archive; a run with more is not archived.
 pub const ARCHIVE_SEGMENTS_MAX: usize = 1 << 20;
 /// Longer initial parameters are not repeated at each attempt.
@@ -200,4 +200,4 @@ pub const REPEATED_VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// Parameters of an attempt beyond the initial ones are stored completely up to this size; above
 /// it, only those that no earlier record of the same frame holds.
-pub const ATTEMPT_SEEN_BYTES_MAX: usize = 16 << 10;
+pub const ATTEMPT_PARAMETERS_BYTES_MAX: usize = 16 << 10;

@@ -37,9 +37,9 @@ pub fn output(name: &str, value: Value) -> OutputValue {
 
 /// Metrics from environment variables: `MAGNUS_TRACK_loss`, or `MAGNUS_TRACK_loss_STEP_3`.
 #[derive(Debug, Default)]
-pub struct Tracked(BTreeMap<String, BTreeMap<u32, Value>>);
+pub struct TrackedMetrics(BTreeMap<String, BTreeMap<u32, Value>>);
 
-impl Tracked {
+impl TrackedMetrics {
     /// Adds a variable; false if it is not a metric.
     pub fn add(&mut self, variable: &str, text: &str) -> bool {
         let mut names = PREFIXES.iter().filter_map(|prefix| variable.strip_prefix(prefix));
@@ -49,7 +49,7 @@ impl Tracked {
             _ => (name, 0),
         };
         let steps = self.0.entry(name.to_lowercase()).or_default();
-        steps.insert(step, Value::from_loose(text));
+        steps.insert(step, Value::infer(text));
         true
     }
 
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn variables_with_steps_make_one_metric() {
-        let mut tracked = Tracked::default();
+        let mut tracked = TrackedMetrics::default();
         for (variable, text) in [
             ("MAGNUS_TRACK_spam", "hello"),
             ("MAGNUS_TRACK_spam_STEP_10", "hey"),

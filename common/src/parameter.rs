@@ -53,7 +53,7 @@ pub fn variable(name: &str) -> String {
 
 /// The name of the parameter in `variable` after `prefix`, one of [`PREFIXES`]. With the prefixes
 /// of Magnus and runnable, an unknown name is lowercased.
-pub fn name_behind(
+pub fn name_after_prefix(
     prefix: &str,
     variable: &str,
     is_known: impl Fn(&str) -> bool,
@@ -94,7 +94,7 @@ mod tests {
         fn check(variable: &str, expected: Option<&str>) {
             let names = PREFIXES
                 .iter()
-                .filter_map(|prefix| name_behind(prefix, variable, |name| name == "Known"));
+                .filter_map(|prefix| name_after_prefix(prefix, variable, |name| name == "Known"));
             assert_eq!(names.collect::<Vec<_>>(), Vec::from_iter(expected), "{variable}");
             assert_eq!(is_variable(variable), expected.is_some(), "{variable}");
         }

@@ -38,7 +38,7 @@ impl Value {
     ///
     /// A number with an exponent must have a sign there (`1e-5`), because `12e4567` is more likely
     /// a part of a hash.
-    pub fn from_loose(text: &str) -> Self {
+    pub fn infer(text: &str) -> Self {
         let json = text.trim_matches(SPACES);
         let is_number = json.starts_with(|first: char| first == '-' || first.is_ascii_digit());
         let exponent = json.split_once(['e', 'E']).filter(|_| is_number);
@@ -155,7 +155,7 @@ mod tests {
 
     #[track_caller]
     fn check(written: &str, spelled: &str) {
-        assert_eq!(Value::from_loose(written).spelled(), spelled);
+        assert_eq!(Value::infer(written).spelled(), spelled);
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         for _ in 0..200_000 {
             let count = 1 + random.below(6);
             let text: String = (0..count).map(|_| pieces[random.below(pieces.len())]).collect();
-            let value = Value::from_loose(&text);
+            let value = Value::infer(&text);
             if text.trim_matches(SPACES).starts_with('"') && value.bare() != text {
                 let quoted: String = serde_json::from_str(&text).expect("a JSON string");
                 assert_eq!(value.bare(), quoted);
@@ -212,7 +212,7 @@ mod tests {
             let is_text = value.as_text().is_some();
             let expected = if is_text { text.as_str() } else { text.trim_matches(SPACES) };
             assert_eq!(value.bare(), expected);
-            assert_eq!(Value::from_loose(&value.bare()), value, "{text:?} is stable");
+            assert_eq!(Value::infer(&value.bare()), value, "{text:?} is stable");
             let json = Value::parse(value.spelled()).expect("it is JSON");
             assert_eq!(json, value, "{text:?} is spelled once and for all");
         }
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn a_string_has_no_quotes_for_a_shell() {
         assert_eq!(Value::text("a b").bare(), "a b");
-        assert_eq!(Value::from_loose("[1]").bare(), "[1]");
+        assert_eq!(Value::infer("[1]").bare(), "[1]");
         assert_eq!(Value::text("1.10").bare(), "1.10");
     }
 }

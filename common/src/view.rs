@@ -129,17 +129,17 @@ impl View {
 
     /// Calls `visit` with the entries whose names start with `start`, in order of names, until it
     /// returns false. Other entries cost nothing.
-    fn each_from(&self, start: &str, visit: &mut dyn FnMut(&str, &Value) -> bool) -> bool {
+    fn each_with_prefix(&self, start: &str, visit: &mut dyn FnMut(&str, &Value) -> bool) -> bool {
         let Some(node) = &self.0 else { return true };
         let (name, is_one) = (&*node.name, node.name.starts_with(start));
-        (name < start || node.left.each_from(start, visit))
+        (name < start || node.left.each_with_prefix(start, visit))
             && (!is_one || visit(name, &node.value))
-            && (name > start && !is_one || node.right.each_from(start, visit))
+            && (name > start && !is_one || node.right.each_with_prefix(start, visit))
     }
 
     /// The entries added since `earlier`, in order of names; None if any of its entries was removed
     /// or changed. Shared subtrees cost nothing.
-    pub fn added_to(&self, earlier: &View) -> Option<Vec<(Arc<str>, Value)>> {
+    pub fn added_since(&self, earlier: &View) -> Option<Vec<(Arc<str>, Value)>> {
         let mut added = Vec::new();
         self.add_beyond(earlier, &mut added).then_some(added)
     }
@@ -266,11 +266,13 @@ impl Scope {
 
     /// Calls `visit` with the files whose paths start with `start`, the innermost first, until it
     /// returns false.
-    pub fn files_from(&self, start: &str, visit: &mut dyn FnMut(DataFile) -> bool) {
+    pub fn files_with_prefix(&self, start: &str, visit: &mut dyn FnMut(DataFile) -> bool) {
         let (start, mut here) = (OutputKind::File.key(start), Some(self));
         let mut read =
             |name: &str, value: &Value| DataFile::read(name, value).is_none_or(&mut *visit);
-        while let Some(scope) = here.filter(|scope| scope.overlay.each_from(&start, &mut read)) {
+        while let Some(scope) =
+            here.filter(|scope| scope.overlay.each_with_prefix(&start, &mut read))
+        {
             here = scope.base.as_deref();
         }
     }
@@ -360,7 +362,7 @@ mod tests {
             let is_kept = text(&a).iter().all(|one| text(&joined).contains(one));
             let beyond = text(&joined).into_iter().filter(|(name, ..)| a.get(name).is_none());
             let beyond = is_kept.then(|| beyond.map(|(name, ..)| name).collect::<Vec<_>>());
-            let added = joined.added_to(&a);
+            let added = joined.added_since(&a);
             assert_eq!(
                 added.map(|all| all.iter().map(|(name, _)| name.to_string()).collect()),
                 beyond

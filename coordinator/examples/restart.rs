@@ -137,7 +137,7 @@ impl Log {
         let commands = vec![Command::leader_up(), Command::Hello(hello())];
         let entry = apply(&mut state, &base, commands, &mut out);
         let entries = vec![entry];
-        let first = Persist { token: Token::UNASKED, snapshot: None, entries, hard_state };
+        let first = Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state };
         let (store, snapshots) = LocalStore::create(directory, OWNER, &base, &first)?;
         let pending = Vec::new();
         Ok((Log { store, base, hard_state, pending, state, out, bytes: 0 }, snapshots))
@@ -155,7 +155,7 @@ impl Log {
         let Some(last) = entries.last() else { return Ok(()) };
         self.hard_state.commit = last.index;
         let hard_state = self.hard_state;
-        let persist = Persist { token: Token::UNASKED, snapshot: None, entries, hard_state };
+        let persist = Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state };
         Ok(self.store.persist(&persist)?)
     }
 

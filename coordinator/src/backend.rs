@@ -10,7 +10,7 @@ use std::time::Duration;
 use crossbeam_channel::Receiver;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 
 use crate::background::mirror::Mirror;
@@ -185,7 +185,7 @@ impl Backend for ClusterBackend {
         Self::merge(live, &self.available_history()?)
     }
 
-    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
         let history = self.available_history()?;
         paging::page(self.live.list()?, &history, query)
     }

@@ -10,8 +10,8 @@ use crossbeam_channel::Receiver;
 use dagmar_common::large;
 use dagmar_common::time::Span;
 use dagmar_coordinator_core::command::WorkerHello;
-use dagmar_member::{Member, MemberConfig, SnapshotRule};
-use dagmar_replica::{ELECT_AFTER, ReplicaConfig};
+use dagmar_member::{Member, MemberConfig, SnapshotPolicy};
+use dagmar_replica::{ELECTION_TIMEOUT, ReplicaConfig};
 
 use crate::ClusterBackend;
 use crate::background::archiver::Archiver;
@@ -178,10 +178,10 @@ fn drive<L: Links>(
     let waits_for_first = begins_with_command && local_worker.is_some();
     let config = MemberConfig {
         replica: ReplicaConfig { id: owner.replica, seed, boot_nonce: seed },
-        elect_after: elect_after.unwrap_or(ELECT_AFTER),
+        elect_after: elect_after.unwrap_or(ELECTION_TIMEOUT),
         lost_after,
         local_worker,
-        snapshots: SnapshotRule::default(),
+        snapshots: SnapshotPolicy::default(),
     };
     let member = Member::new(config, recovered, state, now)
         .map_err(|error| DriverError::Disk(error.to_string()))?;

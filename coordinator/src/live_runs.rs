@@ -271,7 +271,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         }
         Refusal::NoSuchRun { run } => no_such_run(&run),
         Refusal::RunEnded { run, status } => {
-            let status = words::run_status_spoken(status);
+            let status = words::run_status_label(status);
             Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
                 .with_help(format!("dagmar show {run}"))
         }
@@ -285,7 +285,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
             Error::new(Code::Internal, "the steps of the earlier run cannot be read")
                 .with_detail(why)
         }
-        Refusal::StepStays { path, why } => {
+        Refusal::StepNotRetryable { path, why } => {
             let message = format!("{path} cannot run again while its run goes on");
             Error::new(Code::StillRunning, message)
                 .with_detail(why)
@@ -294,7 +294,7 @@ pub(crate) fn refused(refusal: Refusal) -> Error {
         Refusal::NotStaged | Refusal::StagingFull => {
             Error::new(Code::Busy, "too much is being submitted at once; submit again later")
         }
-        Refusal::OldReplicas => {
+        Refusal::UnsupportedByReplicas => {
             Error::new(Code::Newer, "a coordinator of this cluster has an older version")
                 .with_detail("it does not know this request")
                 .with_help("the same again when all coordinators have the new version")

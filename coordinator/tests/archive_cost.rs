@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dagmar_common::graph::encode;
 use dagmar_common::ids::{RequestId, RunId, Session, StreamNo};
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::record::RunStatus;
 use dagmar_common::time::{BootTime, WallTime};
 use dagmar_coordinator::background::run_sinks::RunSinks;
@@ -48,7 +48,7 @@ struct NoWorkers;
 impl Links for NoWorkers {
     fn born_ready(&mut self, _: StreamNo, _: Session) {}
 
-    fn send(&mut self, _: StreamNo, _: Numbered<ToWorker>) {}
+    fn send(&mut self, _: StreamNo, _: Sequenced<ToWorker>) {}
 
     fn close(&mut self, _: StreamNo) {}
 
@@ -66,7 +66,7 @@ fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
     let mut log = OpenLog::open_or_begin(&data.join("log"))?;
     for number in 0..earlier_runs {
         let (run, times) = (RunId::new(&format!("earlier-{number}")), (WallTime(0), WallTime(0)));
-        log.state.has_ended_since((&run, 0), RunStatus::Succeeded, times);
+        log.state.mark_archived_after_backup((&run, 0), RunStatus::Succeeded, times);
     }
     let config = CoordinatorConfig {
         begin: Begin::Log(Box::new(log)),
@@ -77,7 +77,7 @@ fn coordinator(data: &Path, earlier_runs: u32) -> anyhow::Result<Coordinator> {
         history: Some(History::at(data)),
         mirror: None,
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        texts: dagmar_common::large::no_texts(),
+        texts: dagmar_common::large::no_catalog(),
     };
     Ok(Coordinator::start(config, Handle::new(), NoWorkers)?)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use dagmar_api::RunLog;
 use dagmar_common::data::{DataFile, is_object};
-use dagmar_common::error::{Code, Error, shell_word, shown};
+use dagmar_common::error::{Code, Error, shell_quote, shown};
 use dagmar_common::graph::Task;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::retry::RetrySelection;
@@ -153,7 +153,7 @@ fn is_written_by_step(project: &Project, archive: &Archive, path: &Path) -> Resu
 
 fn edited(name: &str, run: &RunId) -> Error {
     let message = format!("{} was edited, and the artifact of {run} would replace it", shown(name));
-    let word = shell_word(name);
+    let word = shell_quote(name);
     Error::new(Code::Usage, message)
         .with_help(format!("mv {word} {word}.mine    keeps your version; then try again"))
         .with_help("dagmar run FILE --step NAME    runs a step with the current files")

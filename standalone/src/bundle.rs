@@ -11,7 +11,7 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 
 use dagmar_api::{Notices, RunService, interrupted};
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
 use dagmar_common::record::segment::{Manifest, open_manifest, seal_manifest};
 use dagmar_common::record::words;
@@ -202,7 +202,7 @@ pub fn open(file: &str, notices: Notices) -> Result<OpenBundle, Error> {
 }
 
 pub(crate) fn read_only(file: &str) -> Error {
-    let file = shell_word(file);
+    let file = shell_quote(file);
     Error::new(Code::Usage, format!("the runs in {file} are read-only"))
         .with_help(format!("dagmar import {file}    and then try again"))
 }
@@ -326,7 +326,7 @@ fn check_same_run(run: &RunId, imported: &Path, existing: &Path) -> Result<(), E
     if manifest(imported)? == manifest(existing)? {
         return Ok(());
     }
-    let help = format!("dagmar rm {}    and then import again", shell_word(run.as_str()));
+    let help = format!("dagmar rm {}    and then import again", shell_quote(run.as_str()));
     Err(Error::new(Code::RunIdTaken, format!("there is another run {run} here")).with_help(help))
 }
 

@@ -16,7 +16,7 @@ use dagmar_storage::files;
 use git2::{ErrorCode, Repository, Status, StatusOptions};
 use walkdir::WalkDir;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{self, Function, SecretSource, TaskCommand};
 use dagmar_common::ids::Digest;
 use dagmar_storage::{
@@ -184,7 +184,7 @@ pub fn check_modules(project: &Project, graph: &[u8]) -> Result<(), Error> {
                  alone"
             );
             return Err(Error::new(Code::BadProject, message)
-                .with_help(format!("cd {}    and start the program there", shell_word(&folder))));
+                .with_help(format!("cd {}    and start the program there", shell_quote(&folder))));
         }
     }
     Ok(())

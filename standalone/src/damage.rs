@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::envelope::EnvelopeError;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_coordinator::raft::opening::OpenError;
 use dagmar_coordinator::raft::store::StoreError;
 use dagmar_runs::deletion_hint;
@@ -113,7 +113,7 @@ fn give_up_records(live_dir: &Path, error: Error, going_on: &str) -> Error {
 }
 
 fn path_word(path: &Path) -> String {
-    shell_word(&path.display().to_string())
+    shell_quote(&path.display().to_string())
 }
 
 fn given_up(live_dir: &Path) -> PathBuf {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use dagmar_api::{Notices, RunAccess, RunLog, RunService, StartMode, Started};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, RunId, check_run_id};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::{Counts, RunHold, RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 use dagmar_runs::archive::Archive;
@@ -255,12 +255,12 @@ impl Backend for Directory {
         Ok(self.scan(None, |_| {})?.into_iter().map(|(summary, _)| summary).collect())
     }
 
-    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
         // The index of a directory with very many runs is read only as far as needed.
         let limit = if query.statuses == [RunStatus::Running] {
             Some(1)
         } else {
-            let is_unfiltered = *query == ListQuestion { most: query.most, ..Default::default() };
+            let is_unfiltered = *query == ListRunsQuery { most: query.most, ..Default::default() };
             query.most.checked_add(1).filter(|_| is_unfiltered)
         };
         let runs = self.scan(limit, |damage| self.notices.warn(damage))?;

@@ -14,7 +14,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, Fence, RunId};
 use dagmar_common::large;
 use dagmar_common::lease::LogPlace;
-use dagmar_common::record::follow::{LogPiece, LogQuestion, LogText};
+use dagmar_common::record::follow::{LogFragment, LogQuery, LogText};
 use dagmar_common::record::{RunLogEntry, RunStatus, words};
 use dagmar_common::time::WallTime;
 use dagmar_common::value::Value;
@@ -46,7 +46,7 @@ pub fn run(source: &dyn RunService, directory: &Directory, run: &RunId) -> Resul
         let staging = project.live().join(format!(".fetched-{}", std::process::id()));
         let segments = Segments::open(&staging);
         let segments = segments.map_err(|error| Error::storage("make", &staging, &error))?;
-        let question = LogQuestion::default();
+        let question = LogQuery::default();
         let output = OutputCopier {
             pieces: source.logs(run, question)?.into_iter().peekable(),
             segments,
@@ -139,7 +139,7 @@ pub fn store(url: &str, directory: &Directory) -> Result<Vec<RunId>, Error> {
 
 /// Rewrites the output of a remote run into local log segments, in the order of its run log.
 struct OutputCopier {
-    pieces: Peekable<IntoIter<Result<LogPiece, Error>>>,
+    pieces: Peekable<IntoIter<Result<LogFragment, Error>>>,
     segments: Segments,
     attempts: u64,
     lost: Arc<AtomicU64>,
@@ -187,13 +187,13 @@ impl OutputCopier {
     /// Writes the output of the next attempt, and returns its place.
     fn take(&mut self, path: &str, attempt: u32) -> Option<LogPlace> {
         let fence = self.begin();
-        let is_next = |piece: &Result<LogPiece, Error>| {
+        let is_next = |piece: &Result<LogFragment, Error>| {
             piece.as_ref().is_ok_and(|piece| (&*piece.path, piece.attempt) == (path, attempt))
         };
         let (mut omitted, mut end) = (0, None);
         while let (None, Some(Ok(piece))) = (&end, self.pieces.next_if(is_next)) {
             omitted += piece.omitted;
-            let LogPiece { stream, at, omitted, bytes, .. } = piece;
+            let LogFragment { stream, at, omitted, bytes, .. } = piece;
             if !bytes.is_empty() {
                 self.segments.append(fence, LogText { stream, at, omitted, bytes: &bytes });
             }

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::SecretSource;
-use dagmar_common::graph::{ANY, GPUS, Room};
+use dagmar_common::graph::{ANY, GPUS, LocalCapacity};
 use dagmar_common::ids::{Fence, Incarnation, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{HeldFence, LogPlace, Numbered, PROTOCOL, Start, ToWorker, TrialName};
+use dagmar_common::lease::{HeldFence, LogPlace, PROTOCOL, Sequenced, Start, ToWorker, TrialName};
 use dagmar_common::record::follow::LogText;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_coordinator::background::run_sinks::RunSinks;
@@ -21,7 +21,7 @@ use dagmar_coordinator::{Begin, Coordinator, CoordinatorConfig};
 use dagmar_coordinator_core::command::WorkerHello;
 use dagmar_daemon::clock;
 use dagmar_integrations::destinations::Destinations;
-use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
+use dagmar_member::{FIRST_REMOTE_STREAM, FromStream};
 use dagmar_runs::logs::{LiveOutput, Logs};
 use dagmar_worker::driver::{DriverOutput, WorkerDriver};
 use dagmar_worker::executor::process::Config;
@@ -266,7 +266,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> Identity {
 }
 
 /// Capacity of the local worker: that of this host, unless the user says otherwise.
-pub fn room(jobs: Option<u32>) -> Room {
+pub fn room(jobs: Option<u32>) -> LocalCapacity {
     let here = || std::thread::available_parallelism().map_or(1, usize::from) as u32;
     let cpu_millis = jobs.unwrap_or_else(here).saturating_mul(1_000);
     let mut amounts = resources::amounts(&resources::gpus());
@@ -275,7 +275,7 @@ pub fn room(jobs: Option<u32>) -> Room {
         amounts.insert(0, (GPUS.to_owned(), 0));
     }
     amounts.insert(0, (ANY.to_owned(), u64::MAX));
-    Room { cpu_millis, amounts }
+    LocalCapacity { cpu_millis, amounts }
 }
 
 /// The reason why this host cannot start steps at the moment.
@@ -306,8 +306,8 @@ impl InProcess {
             said: Vec::new(),
             opened: Vec::new(),
             closed: Vec::new(),
-            stream: StreamNo(SHELL_STREAMS_FROM),
-            next_stream: SHELL_STREAMS_FROM,
+            stream: StreamNo(FIRST_REMOTE_STREAM),
+            next_stream: FIRST_REMOTE_STREAM,
             checkpoint: clock::boot() + CHECKPOINT_EVERY,
         }
     }
@@ -350,7 +350,7 @@ impl Links for InProcess {
         self.driver.connected(stream, Some(session));
     }
 
-    fn send(&mut self, stream: StreamNo, mut message: Numbered<ToWorker>) {
+    fn send(&mut self, stream: StreamNo, mut message: Sequenced<ToWorker>) {
         if let (Some(share), ToWorker::Start(starts)) = (&self.share, &mut message.message) {
             share.choose(starts);
         }

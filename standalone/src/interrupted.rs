@@ -27,7 +27,7 @@ pub fn check_records(live_dir: &Path) -> Result<(), Error> {
     if left.has_records {
         return Ok(());
     }
-    let careful = replayed(live_dir, left)?.careful_leases();
+    let careful = replayed(live_dir, left)?.guarded_leases();
     if careful.is_empty() {
         return Ok(());
     }
@@ -45,7 +45,7 @@ fn replayed(live_dir: &Path, left: Leftovers) -> Result<InterruptedRuns, Error> 
     let still = InterruptedRuns::replay(state, recovered.entries, begun.collect(), asked, logs);
     let still =
         still.map_err(|error| damage::of_log(live_dir, &live_dir.join(LOG), error.message))?;
-    if !left.has_records && !still.careful_leases().is_empty() && !damage::is_given_up(live_dir) {
+    if !left.has_records && !still.guarded_leases().is_empty() && !damage::is_given_up(live_dir) {
         return Err(damage::of_lost_records(live_dir));
     }
     Ok(still)

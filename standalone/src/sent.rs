@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_runs::archive::Archive;
 use dagmar_storage::files;
@@ -16,7 +16,7 @@ use super::Project;
 /// Refuses a run that was sent and has not come back.
 pub fn check_is_here(project: &Project, run: &RunId) -> Result<(), Error> {
     let Some(on) = cluster_of(project, run)? else { return Ok(()) };
-    let note = shell_word(&path(project, run).to_string_lossy());
+    let note = shell_quote(&path(project, run).to_string_lossy());
     Err(Error::new(Code::RunIdTaken, format!("{run} was sent to {on}"))
         .with_detail("steps that have run there would run a second time")
         .with_help(format!("dagmar show {run} --on {on}"))

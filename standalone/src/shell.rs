@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use dagmar_api::bracketed;
 use dagmar_api::{Notices, RunAccess, Started, new_request_id};
-use dagmar_common::error::{Error, shell_word};
+use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::record::Submission;
@@ -97,7 +97,7 @@ impl StepShell {
             notices.info(format!("a copy of the project as {run} had it; it goes when you leave"));
             return Ok(());
         }
-        let step = shell_word(&format!("{run}/{}", bracketed(&self.path)));
+        let step = shell_quote(&format!("{run}/{}", bracketed(&self.path)));
         let help = format!("dagmar shell --in-place {step}    starts it in this directory");
         let uploaded = code::upload(&*directory.service(), project, graph, notices);
         context.code_snapshot = Some(uploaded.map_err(|error| error.with_help(help))?.0);
@@ -137,7 +137,7 @@ fn run_shell(folder: &Path) -> io::Result<()> {
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     // A step in a container has its shell there, too.
     let (shell, words) = container::shell(&words, folder).unwrap_or((vec![shell], words));
-    let words: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
+    let words: Vec<_> = words.iter().map(|word| shell_quote(word)).collect();
     let step = folder.join(STEP);
     fs::write(&step, format!("#!/bin/sh\nexec {}\n", words.join(" ")))?;
     fs::set_permissions(&step, fs::Permissions::from_mode(0o755))?;

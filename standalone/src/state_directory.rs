@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
 
 use super::{Project, git};
@@ -11,7 +11,7 @@ use crate::project::CATALOG;
 /// Refuses a state directory that git tracks, or that contains symbolic links.
 pub fn check(project: &Project) -> Result<(), Error> {
     let state = project.dagmar();
-    let name = shell_word(&state.file_name().unwrap_or_default().to_string_lossy());
+    let name = shell_quote(&state.file_name().unwrap_or_default().to_string_lossy());
     if git::tracks(project.root(), state) {
         return Err(Error::new(Code::Forbidden, format!("git tracks {name}"))
             .with_detail("Dagmar executes and deletes what it finds there, so it must be your own")

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, RunNo};
 use dagmar_common::lease::{Ending, ExitReason, Outcome, OutputValue, OutputWay, Start};
 use dagmar_common::time::{BootTime, Span, WallTime};
 use dagmar_common::value::Value;
-use dagmar_worker_core::{AgentInput, Remembered, RememberedAs, Stop};
+use dagmar_worker_core::{AgentInput, RecoveredLease, RecoveredState, Stop};
 
 use crate::random::Random;
 
@@ -18,7 +18,7 @@ struct Process {
     run: RunNo,
     path: Arc<str>,
     attempt: u32,
-    care: Care,
+    care: ExecutionGuarantees,
     began: Option<BootTime>,
     ends: BootTime,
     stopped: Option<Stop>,
@@ -82,7 +82,7 @@ impl Executor {
     pub fn run(&mut self, start: Start, now: BootTime, random: &mut Random) {
         let (run, path) = (start.name.run, start.name.path.clone());
         let cpu_millis = start.task.resources.cpu_millis;
-        let is_synced = start.task.care != Care::default();
+        let is_synced = start.task.care != ExecutionGuarantees::default();
         let record = Record { run, path: path.clone(), cpu_millis, is_synced, exit: None };
         self.records.insert(start.fence, record);
         let lasts = random.pick(self.habits.millis) + random.below(50) as u64;
@@ -248,7 +248,7 @@ impl Executor {
         let output = |name: &str| {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
             let way = random.pick(&[OutputWay::File, OutputWay::Variable]);
-            OutputValue { name: name.into(), value: Value::from_loose(value), way }
+            OutputValue { name: name.into(), value: Value::infer(value), way }
         };
         written.into_iter().map(output).collect()
     }
@@ -322,22 +322,22 @@ impl Executor {
     }
 
     /// Returns what a new daemon finds.
-    pub fn found(&self) -> Vec<Remembered> {
+    pub fn found(&self) -> Vec<RecoveredLease> {
         let records = self.records.iter().map(|(fence, record)| {
             let state = match (&record.exit, self.processes.get(fence)) {
-                (Some(outcome), _) => RememberedAs::Finished(outcome.clone()),
+                (Some(outcome), _) => RecoveredState::Finished(outcome.clone()),
                 // An unread request is listed as gone.
                 (None, Some(process)) if process.began.is_none() => {
-                    RememberedAs::Gone { started: false }
+                    RecoveredState::Gone { started: false }
                 }
-                (None, Some(process)) => RememberedAs::Running { stopping: process.stopped },
+                (None, Some(process)) => RecoveredState::Running { stopping: process.stopped },
                 (None, None) if self.is_unpublished(*fence) => {
-                    RememberedAs::Running { stopping: None }
+                    RecoveredState::Running { stopping: None }
                 }
-                (None, None) => RememberedAs::Gone { started: true },
+                (None, None) => RecoveredState::Gone { started: true },
             };
             let (run, path, cpu_millis) = (record.run, record.path.clone(), record.cpu_millis);
-            Remembered { fence: *fence, run, path, cpu_millis, state }
+            RecoveredLease { fence: *fence, run, path, cpu_millis, state }
         });
         records.collect()
     }

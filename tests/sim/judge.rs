@@ -188,7 +188,7 @@ impl Judge {
     /// Asserts that no stream was closed for lost messages, since simulated streams lose none.
     pub fn leader_closed(&self, why: CloseReason) {
         assert!(
-            !matches!(why, CloseReason::OutOfOrder | CloseReason::Disagrees),
+            !matches!(why, CloseReason::OutOfOrder | CloseReason::ChecksumMismatch),
             "closed: {why:?}"
         );
     }
@@ -200,7 +200,7 @@ impl Judge {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_common::graph::Care;
+    use dagmar_common::graph::ExecutionGuarantees;
 
     use super::*;
     use crate::scenario::agents::start;
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "is granted again and again")]
     fn a_lease_that_is_granted_again_for_ever() {
-        let (mut judge, start) = (Judge::default(), start(Care::default()));
+        let (mut judge, start) = (Judge::default(), start(ExecutionGuarantees::default()));
         (0..GRANTS_MAX).for_each(|_| judge.granted(&start));
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{LogIndex, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Numbered, ToWorker};
+use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_coordinator_core::command::{Batch, Command};
 use dagmar_coordinator_core::effect::Effect;
 use dagmar_coordinator_core::leader::Facts;
@@ -51,10 +51,10 @@ impl Manners {
         }
         assert!(self.open.contains(&stream), "stream {stream} is of an older leadership");
         match what {
-            FromStream::Message(Numbered { message: FromWorker::Hello(hello), .. }) => {
+            FromStream::Message(Sequenced { message: FromWorker::Hello(hello), .. }) => {
                 self.hellos.insert(stream, (hello.worker, self.rounds.0 + 1));
             }
-            FromStream::Message(Numbered { number, message: FromWorker::Heartbeat(_) }) => {
+            FromStream::Message(Sequenced { number, message: FromWorker::Heartbeat(_) }) => {
                 self.beats.insert((stream, *number), self.rounds.0 + 1);
                 self.last_beat = Some(stream);
             }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     fn says(manners: &mut Manners, number: u64, message: FromWorker) {
-        manners.heard(STREAM, &FromStream::Message(Numbered { number, message }));
+        manners.heard(STREAM, &FromStream::Message(Sequenced { number, message }));
     }
 
     fn answers(manners: &mut Manners) {

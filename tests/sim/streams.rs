@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dagmar_common::ids::StreamNo;
-use dagmar_common::lease::{FromWorker, Numbered, ToWorker};
+use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
-use dagmar_member::SHELL_STREAMS_FROM;
+use dagmar_member::FIRST_REMOTE_STREAM;
 
 /// One stream. Each end notices a break by itself, after the messages that arrived before it.
 #[derive(Debug, Default)]
 pub struct Stream {
-    pub to_leader: VecDeque<Numbered<FromWorker>>,
-    pub to_worker: VecDeque<Numbered<ToWorker>>,
+    pub to_leader: VecDeque<Sequenced<FromWorker>>,
+    pub to_worker: VecDeque<Sequenced<ToWorker>>,
     pub is_broken: bool,
     /// True while the leader's end is open.
     pub leader_has_it: bool,
@@ -52,7 +52,7 @@ impl Streams {
     /// The number for a stream within one process, which needs no network.
     pub fn number(&mut self) -> StreamNo {
         self.opened += 1;
-        StreamNo(SHELL_STREAMS_FROM + self.opened)
+        StreamNo(FIRST_REMOTE_STREAM + self.opened)
     }
 
     /// Breaks a stream. Only `to_leader` and `to_worker` of the messages on their way still arrive.
@@ -87,13 +87,13 @@ impl Streams {
         }
     }
 
-    pub fn say_to_leader(&mut self, stream: StreamNo, message: Numbered<FromWorker>) {
+    pub fn say_to_leader(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {
         if let Some(stream) = self.all.get_mut(&stream).filter(|stream| !stream.is_broken) {
             stream.to_leader.push_back(message);
         }
     }
 
-    pub fn say_to_worker(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+    pub fn say_to_worker(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
         if let Some(stream) = self.all.get_mut(&stream).filter(|stream| !stream.is_broken) {
             stream.to_worker.push_back(message);
         }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Numbered, Outcome, Start, ToWorker};
+use dagmar_common::lease::{FromWorker, HeldAs, HeldFence, Outcome, Sequenced, Start, ToWorker};
 use dagmar_common::time::{BootTime, Now};
 use dagmar_supervisor::protocol::Cause;
 use dagmar_worker_core::{
-    Agent, AgentInput, AgentOutput, Identity, Remembered, RememberedAs, Stop,
+    Agent, AgentInput, AgentOutput, Identity, RecoveredLease, RecoveredState, Stop,
 };
 use rustix::io::Errno;
 
@@ -32,7 +32,7 @@ const NO_SUPERVISOR: &str =
 pub enum DriverOutput {
     Message {
         stream: StreamNo,
-        message: Numbered<FromWorker>,
+        message: Sequenced<FromWorker>,
     },
     /// The agent closed this stream and needs another.
     Closed {
@@ -206,7 +206,7 @@ impl WorkerDriver {
         self.inputs.push(AgentInput::Disconnected { stream });
     }
 
-    pub fn received(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+    pub fn received(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
         self.inputs.push(AgentInput::Received { stream, message });
     }
 
@@ -426,20 +426,20 @@ fn crashed((fence, open): (&Fence, &OpenTrial)) -> Option<(Fence, HeldAs)> {
 
 /// The state of a trial that an earlier daemon left. Its processes were swept unless it was
 /// adopted.
-fn remembered(fence: Fence, open: OpenTrial, adopted: Option<Cause>) -> Remembered {
+fn remembered(fence: Fence, open: OpenTrial, adopted: Option<Cause>) -> RecoveredLease {
     let RecordedTrial { run, path, cpu_millis } = open.trial;
     let state = match (open.outcome, adopted) {
-        (Some(outcome), _) => RememberedAs::Finished(outcome),
-        (None, Some(cause)) => RememberedAs::Running {
+        (Some(outcome), _) => RecoveredState::Finished(outcome),
+        (None, Some(cause)) => RecoveredState::Running {
             stopping: match cause {
                 Cause::Stopped => Some(Stop::Cancelled),
                 Cause::Killed => Some(Stop::NotLeased),
                 Cause::Itself | Cause::TimeLimit | Cause::Shutdown | Cause::Deadline => None,
             },
         },
-        (None, None) => RememberedAs::Gone { started: true },
+        (None, None) => RecoveredState::Gone { started: true },
     };
-    Remembered { fence, run, path, cpu_millis, state }
+    RecoveredLease { fence, run, path, cpu_millis, state }
 }
 
 fn input_of(report: Report) -> Option<AgentInput> {

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use dagmar_client::connection::{self, Certificate, Credentials, JoinToken, NewKey, Places};
-use dagmar_common::error::{Code, Error, shell_word, shown};
+use dagmar_common::error::{Code, Error, shell_quote, shown};
 use dagmar_common::member::Role;
 use dagmar_common::time::Span;
 use dagmar_proto::v1;
@@ -183,7 +183,7 @@ fn worker_to_revoke(
         chosen if is_worker => chosen.map(|worker| Some(id_text(worker))),
         Err(error) if error.code == Code::NotFound => Ok(None),
         _ => {
-            let name = shell_word(name);
+            let name = shell_quote(name);
             let message = format!("{name} names a worker, and may also be a person or a program");
             Err(Error::new(Code::Ambiguous, message)
                 .with_help(format!("dagmar token revoke --worker {name}"))
@@ -239,7 +239,7 @@ fn add(
     let mut out = stdout();
     writeln!(out, "joined {places} as {member}, {role}")?;
     out.flush()?;
-    session.hint(&format!("try: dagmar ls --on {}", shell_word(name)));
+    session.hint(&format!("try: dagmar ls --on {}", shell_quote(name)));
     Ok(Exit::Success)
 }
 

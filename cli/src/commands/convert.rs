@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 
 use crate::exit::Exit;
 use crate::failure::Done;
@@ -86,7 +86,7 @@ fn places(folder: &Path, files: &[PathBuf]) -> Result<Vec<PathBuf>, Error> {
 }
 
 fn is_folder(path: &Path) -> Error {
-    let folder = shell_word(&path.to_string_lossy());
+    let folder = shell_quote(&path.to_string_lossy());
     Error::new(Code::Usage, format!("{folder} is a folder, and `convert` takes files"))
         .with_help(format!("dagmar convert $(find {folder} -name '*.py' -o -name '*.y*ml')"))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::RecvTimeoutError;
 use dagmar_api::{RunAccess, RunService};
 use dagmar_client::connection::{Credentials, Places, Token};
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail};
 use dagmar_common::record::words::format_count;
@@ -264,7 +264,7 @@ fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
         DevAction::Env => {
             let token = cluster.token_file.display().to_string();
             writeln!(out, "export DAGMAR_ADDR={}", cluster.addresses())?;
-            writeln!(out, "export DAGMAR_TOKEN_FILE={}", shell_word(&token))?;
+            writeln!(out, "export DAGMAR_TOKEN_FILE={}", shell_quote(&token))?;
         }
     }
     out.flush()?;
@@ -275,7 +275,7 @@ fn act(home: &Home, mut cluster: Cluster, action: &DevAction) -> Done {
 fn command(verb: &str, arguments: &DevArguments) -> String {
     match &arguments.data {
         Some(data) => {
-            format!("dagmar dev {verb} --data {}", shell_word(&data.display().to_string()))
+            format!("dagmar dev {verb} --data {}", shell_quote(&data.display().to_string()))
         }
         None => format!("dagmar dev {verb}"),
     }

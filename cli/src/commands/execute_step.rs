@@ -10,7 +10,7 @@ use dagmar_api::RunAccess;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, CompositeMode, Graph};
 use dagmar_common::lease::TrialName;
-use dagmar_common::record::follow::{Change, LogPiece, LogQuestion, Stream};
+use dagmar_common::record::follow::{Change, LogFragment, LogQuery, Stream};
 use dagmar_common::record::{
     AttemptRecord, NodeRecord, NodeStatus, RunLogEntry, Submission, spread, words,
 };
@@ -275,8 +275,7 @@ impl Exported<'_> {
         stops: &Receiver<()>,
     ) -> Result<Result<StepRecord, Arc<str>>, Error> {
         let run = &self.submission.run;
-        let question =
-            LogQuestion { path: Some(path.into()), follow: true, ..LogQuestion::default() };
+        let question = LogQuery { path: Some(path.into()), follow: true, ..LogQuery::default() };
         let (mut pieces, mut printed) = (part.engine.runs().logs(run, question)?, 0);
         let (mut stops, mut is_stopped) = (stops.clone(), false);
         let late = self.time_left().map_or_else(never, after);
@@ -508,7 +507,7 @@ fn no_such_step(path: &str) -> Error {
 }
 
 /// Prints the rest of a step's output, up to the end of its last attempt.
-fn print_until(pieces: &Receiver<Result<LogPiece, Error>>, mut printed: u32, last: u32) {
+fn print_until(pieces: &Receiver<Result<LogFragment, Error>>, mut printed: u32, last: u32) {
     while printed < last {
         match pieces.recv_timeout(OUTPUT_WITHIN) {
             Ok(Ok(piece)) => printed = print(&piece).max(printed),
@@ -518,7 +517,7 @@ fn print_until(pieces: &Receiver<Result<LogPiece, Error>>, mut printed: u32, las
 }
 
 /// Prints a piece of output, and returns the number of the attempt if that was its last one.
-fn print(piece: &LogPiece) -> u32 {
+fn print(piece: &LogFragment) -> u32 {
     // A closed stream has no reader who misses it.
     let _ = match piece.stream {
         Stream::Stdout => std::io::stdout().write_all(&piece.bytes),

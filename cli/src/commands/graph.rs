@@ -7,8 +7,8 @@ use dagmar_api::{Entries, RunService, no_such_step};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Graph, decode, encode};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::follow::LogQuestion;
-use dagmar_common::record::timeline::{Row, TimelineQuestion};
+use dagmar_common::record::follow::LogQuery;
+use dagmar_common::record::timeline::{Row, TimelineQuery};
 use dagmar_common::record::{NodeStatus, RunSummary};
 use dagmar_diagram::{StepStates, SvgLinks, dot, draw, json, mermaid, timeline_svg};
 
@@ -128,7 +128,7 @@ fn write(
 
 fn timeline(service: &dyn RunService, summary: &RunSummary, path: &str) -> Result<String, Error> {
     let run = &summary.run_id;
-    let query = TimelineQuestion { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
+    let query = TimelineQuery { path: path.to_owned(), most: ROWS_MAX, ..<_>::default() };
     let mut rows = service.timeline(run, &query)?.rows;
     if rows.is_empty() && !path.is_empty() {
         return Err(no_such_step(run, path));
@@ -162,7 +162,7 @@ fn expand(
         let Some((index, row)) = next.filter(|_| rows.len() < ROWS_MAX) else { break };
         expanded.push(row.path.clone());
         let path = row.path.to_string();
-        let mut query = TimelineQuestion { path, most: INNER_ROWS_MAX, ..<_>::default() };
+        let mut query = TimelineQuery { path, most: INNER_ROWS_MAX, ..<_>::default() };
         let mut inner = service.timeline(run, &query)?;
         if inner.total > inner.rows.len() as u64 {
             query.statuses = vec![NodeStatus::Failed];
@@ -207,7 +207,7 @@ fn write_output(
     let style = OutputStyle { is_terminal: true, ..OutputStyle::default() };
     let mut printer = OutputPrinter::new(HtmlText(&mut *out), style);
     let (mut tail, mut remaining) = (Tail::default(), report::OUTPUT_BYTES_MAX);
-    for chunk in service.logs(run, LogQuestion::default())? {
+    for chunk in service.logs(run, LogQuery::default())? {
         let mut chunk = chunk?;
         chunk.bytes = report::without_colors(&chunk.bytes);
         for chunk in tail.take(chunk) {

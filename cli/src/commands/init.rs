@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_storage::files;
 
 use crate::exit::Exit;
@@ -30,7 +30,7 @@ pub struct InitArguments {
 
 pub fn perform(session: &Session, arguments: &InitArguments) -> Done {
     let path = session.project.root().join(&arguments.file);
-    let file = shell_word(&arguments.file.display().to_string());
+    let file = shell_quote(&arguments.file.display().to_string());
     let command = if file == "pipeline.yaml" {
         "dagmar run".to_owned()
     } else {

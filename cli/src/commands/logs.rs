@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use crossbeam_channel::select;
 
 use dagmar_common::error::Error;
-use dagmar_common::record::follow::LogQuestion;
+use dagmar_common::record::follow::LogQuery;
 use dagmar_standalone::signals;
 
 use crate::exit::Exit;
@@ -30,7 +30,7 @@ pub struct LogsArguments {
 
 pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
     let target = session.resolve(&arguments.run)?;
-    let query = LogQuestion {
+    let query = LogQuery {
         path: target.path.as_deref().map(Into::into),
         attempt: target.attempt,
         follow: arguments.follow,
@@ -40,7 +40,7 @@ pub fn perform(session: &Session, arguments: &LogsArguments) -> Done {
     // Check the name first: a typo would otherwise show only when the run ends.
     if arguments.follow
         && let Some(path) = &target.path
-        && !session.service.run_log(&target.run)?.decode_graph()?.may_have(path)
+        && !session.service.run_log(&target.run)?.decode_graph()?.may_contain(path)
     {
         check_exists(session, &target)?;
     }

@@ -6,7 +6,7 @@ use dagmar_api::list_runs;
 use dagmar_common::error::Error;
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::json::{JsonWriter, write_summary};
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_daemon::clock;
 
 use crate::exit::Exit;
@@ -70,7 +70,7 @@ fn rows(session: &Session, arguments: &LsArguments) -> Result<(Vec<RunRow>, bool
     let limit = if arguments.all { usize::MAX } else { DEFAULT_LIMIT };
     let (mut runs, has_more) = list_runs(service, query.clone(), limit)?;
     if has_more && (query.statuses.is_empty() || query.statuses.contains(&RunStatus::Running)) {
-        let live = ListQuestion { statuses: vec![RunStatus::Running], ..query };
+        let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..query };
         let (live, _) = list_runs(service, live, usize::MAX)?;
         runs.retain(|run| live.iter().all(|live| live.run_id != run.run_id));
         runs.truncate(limit.saturating_sub(live.len()));

@@ -92,7 +92,7 @@ fn select(session: &Session, arguments: &MetricsArguments) -> Result<Vec<RunId>,
 fn load(session: &Session, run: RunId) -> Result<RunMetrics, Error> {
     let response = session.service.metrics(&run)?;
     let parameters = response.parameters_json.into_iter();
-    let parameters = parameters.map(|(name, json)| (name, Value::from_loose(&json))).collect();
+    let parameters = parameters.map(|(name, json)| (name, Value::infer(&json))).collect();
     let metrics = response.metrics.into_iter().map(|metric| {
         let points = metric.points.into_iter().map(|point| {
             (point.position, serde_json::from_str(&point.value_json).unwrap_or_default())

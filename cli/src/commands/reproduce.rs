@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dagmar_api::{ReproduceRequest, new_request_id};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{self, Output, Side, outputs};
+use dagmar_common::record::compare::{self, ComparedRun, Output, outputs};
 use dagmar_common::record::words;
 use dagmar_runs::diff;
 use dagmar_standalone::names;
@@ -62,7 +62,7 @@ pub fn perform(session: &Session, arguments: &ReproduceArguments) -> Done {
     print_comparison(&sides, arguments.verbose)
 }
 
-fn print_comparison([one, other]: &[Side; 2], is_verbose: bool) -> Done {
+fn print_comparison([one, other]: &[ComparedRun; 2], is_verbose: bool) -> Done {
     let (mut first, mut same, mut varying): (Option<Arc<str>>, u64, u64) = (None, 0, 0);
     let mut out = stdout();
     for (path, outputs) in outputs(one, other) {

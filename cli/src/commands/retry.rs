@@ -8,7 +8,7 @@ use clap::Args;
 use dagmar_api::{RetryRequest, RetrySource, RunLog, new_request_id};
 use dagmar_api::{bracketed, dotted};
 use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::{Graph, NodeKind};
 use dagmar_common::ids::{RunId, SectionNo};
 use dagmar_common::record::retry::RetrySelection;
@@ -198,7 +198,7 @@ fn compile_again(
     let default = |name: &str| graph.parameters.iter().find(|it| it.name == name)?.default.as_ref();
     source::inherit_parameters(&mut source, record, |name, value| default(name) != Some(value));
     let compiled = pipeline::compile(&source).map_err(|findings| {
-        let run = shell_word(record.run_id.as_str());
+        let run = shell_quote(record.run_id.as_str());
         session
             .notices()
             .info(format!("dagmar retry {run} --original    ignores the working tree"));

@@ -10,7 +10,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::ids::{RunId, check_run_id};
 use dagmar_common::parameter;
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::{Submission, words};
 use dagmar_runs::single_step::{SingleStep, StepInputs};
 use dagmar_standalone::{artifacts, code, embedded, names, nested};
@@ -278,7 +278,7 @@ fn step_inputs(
 
 /// After some runs of single steps, `@latest` still means the run that gave them their values.
 fn latest_whole_run(session: &Session, file: &Path) -> Result<Option<RunId>, Error> {
-    let (mut runs, _) = list_runs(&*session.service, ListQuestion::default(), SEARCHED_RUNS_MAX)?;
+    let (mut runs, _) = list_runs(&*session.service, ListRunsQuery::default(), SEARCHED_RUNS_MAX)?;
     let file = file.display().to_string();
     if runs.iter().any(|run| run.pipeline == file) {
         runs.retain(|run| run.pipeline == file);

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::record::RunSummary;
 use dagmar_runs::index;
 use jiff::Zoned;
@@ -110,7 +110,7 @@ fn install(session: &Session, file: Option<&Path>, parameters: &ParameterArgumen
     // Variables of this shell are gone at night.
     source.environment.clear();
     let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
-    let shown = shell_word(&source.file.display().to_string());
+    let shown = shell_quote(&source.file.display().to_string());
     let schedule = compiled.schedule.ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
             "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",

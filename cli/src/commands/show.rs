@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::graph::decode;
 use dagmar_common::record::json::Names;
 use dagmar_common::record::{RunLogEntry, RunState, RunSummary, words};
@@ -97,7 +97,7 @@ fn tables(session: &Session, target: &Target) -> Result<Vec<String>, Error> {
     let next = match (bundle, retry) {
         _ if is_interrupted => vec![format!("  next   dagmar resume {run}")],
         (Some(file), Some(retry)) => {
-            vec![format!("  first  dagmar import {}", shell_word(file)), retry]
+            vec![format!("  first  dagmar import {}", shell_quote(file)), retry]
         }
         (_, retry) => Vec::from_iter(retry),
     };

@@ -11,7 +11,7 @@ use rustix::termios::{
 
 use dagmar_common::error::Error;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::record::words::format_count;
 
 use crate::exit::Exit;
@@ -114,7 +114,7 @@ impl Drop for Keys {
 }
 
 fn lines(session: &Session) -> Result<Vec<String>, Error> {
-    let live = ListQuestion { statuses: vec![RunStatus::Running], ..ListQuestion::default() };
+    let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
     let (mut runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
     let (newest, _) =
         dagmar_api::list_runs(&*session.service, Default::default(), runs.len() + ENDED)?;
@@ -137,7 +137,7 @@ fn lines(session: &Session) -> Result<Vec<String>, Error> {
 }
 
 fn json(session: &Session) -> Result<serde_json::Value, Error> {
-    let live = ListQuestion { statuses: vec![RunStatus::Running], ..ListQuestion::default() };
+    let live = ListRunsQuery { statuses: vec![RunStatus::Running], ..ListRunsQuery::default() };
     let (runs, _) = dagmar_api::list_runs(&*session.service, live, LIVE_MAX)?;
     let (workers, queue) = match &session.cluster {
         Some(cluster) => (cluster.workers()?, cluster.queue()?),

@@ -37,7 +37,7 @@ fn step_line(run: &RunId, step: &StepChange) -> Option<String> {
         if let Some(reason) = ended.reason {
             line += &format!(" {}", words::exit_field(reason));
         }
-        if let Some(took) = words::format_took(ended.status, ended.took) {
+        if let Some(took) = words::format_attempt_duration(ended.status, ended.took) {
             line += &format!(" dur={took}");
         }
         if !step.status.has_ended() {

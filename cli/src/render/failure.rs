@@ -1,6 +1,6 @@
 //! The report of a failed run in at most 15 lines: failed steps, last lines, next command.
 
-use dagmar_common::error::shell_word;
+use dagmar_common::error::shell_quote;
 use dagmar_common::record::{AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, words};
 
 use super::Screen;
@@ -111,7 +111,7 @@ impl Failures {
         }
         lines.push(String::new());
         if first.node.attempts.iter().any(|attempt| attempt.log.is_some()) {
-            let step = shell_word(&format!("{run}/{}", bracketed(&first.node.path)));
+            let step = shell_quote(&format!("{run}/{}", bracketed(&first.node.path)));
             lines.push(format!("  logs   dagmar logs {step}"));
         }
         lines
@@ -154,7 +154,8 @@ fn head(Failure { name, node }: &Failure, width: usize) -> String {
     if last.number > 1 {
         facts.push(format!("attempt {}", last.number));
     }
-    let after = words::format_took(last.status, last.took).map(|took| format!("after {took}"));
+    let after =
+        words::format_attempt_duration(last.status, last.took).map(|took| format!("after {took}"));
     let worker = escaped(&last.worker);
     let on = if worker.is_empty() { None } else { Some(format!("on {worker}")) };
     let ending: Vec<String> = after.into_iter().chain(on).collect();

@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn of_a_series_the_last_value_is_shown() {
         let check = |json: &str, expected: (&str, usize)| {
-            let (text, steps) = last(&Value::from_loose(json));
+            let (text, steps) = last(&Value::infer(json));
             assert_eq!((text.as_str(), steps), expected, "{json}");
         };
         check(r#"{"0": 0.5, "10": 0.1, "9": 0.2}"#, ("0.1", 3));

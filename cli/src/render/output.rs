@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use dagmar_common::record::follow::{LogEnd, LogPiece, Stream};
+use dagmar_common::record::follow::{LogEnd, LogFragment, Stream};
 use dagmar_common::record::words;
 use dagmar_common::time::WallTime;
 
@@ -53,7 +53,7 @@ impl<W: Write> OutputPrinter<W> {
 
     /// Prints one chunk. Gaps in raw output are reported to `warn`, so that the output stays
     /// unchanged.
-    pub fn print(&mut self, piece: &LogPiece, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
+    pub fn print(&mut self, piece: &LogFragment, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
         let name = self.name(piece);
         if piece.omitted > 0 {
             self.end_line(&name, piece.stream)?;
@@ -99,7 +99,7 @@ impl<W: Write> OutputPrinter<W> {
         self.out.flush()
     }
 
-    fn print_raw(&mut self, piece: &LogPiece) -> io::Result<()> {
+    fn print_raw(&mut self, piece: &LogFragment) -> io::Result<()> {
         if !self.style.is_terminal {
             return self.out.write_all(&piece.bytes);
         }
@@ -139,7 +139,12 @@ impl<W: Write> OutputPrinter<W> {
         write!(self.out, "{separator} ")
     }
 
-    fn warn(&mut self, piece: &LogPiece, text: &str, warn: &mut dyn FnMut(&str)) -> io::Result<()> {
+    fn warn(
+        &mut self,
+        piece: &LogFragment,
+        text: &str,
+        warn: &mut dyn FnMut(&str),
+    ) -> io::Result<()> {
         if self.is_selected(piece) {
             self.out.flush()?;
             warn(&format!("warning: {}: {text}", step_and_attempt(piece)));
@@ -150,11 +155,11 @@ impl<W: Write> OutputPrinter<W> {
     }
 
     /// The prefix of each line; empty for the selected step.
-    fn name(&self, piece: &LogPiece) -> String {
+    fn name(&self, piece: &LogFragment) -> String {
         if self.is_selected(piece) { String::new() } else { step_and_attempt(piece) }
     }
 
-    fn is_selected(&self, piece: &LogPiece) -> bool {
+    fn is_selected(&self, piece: &LogFragment) -> bool {
         self.style.asked.as_deref() == Some(&*piece.path)
     }
 
@@ -168,7 +173,7 @@ impl<W: Write> OutputPrinter<W> {
 }
 
 /// The step's name, with the number of the attempt unless it is the first.
-fn step_and_attempt(piece: &LogPiece) -> String {
+fn step_and_attempt(piece: &LogFragment) -> String {
     let name = escaped(&bracketed(&piece.path));
     if piece.attempt == 1 { name } else { format!("{name}:{}", piece.attempt) }
 }
@@ -200,7 +205,7 @@ mod tests {
             let (path, attempt, stream) = ((*path).into(), *attempt, *stream);
             let end = text.is_empty().then_some(LogEnd { dropped: 32_949_999, is_cut: false });
             let omitted = if text.starts_with("the end") { 70_000_000 } else { 0 };
-            let piece = LogPiece { path, attempt, stream, at: Some(NOON), omitted, bytes, end };
+            let piece = LogFragment { path, attempt, stream, at: Some(NOON), omitted, bytes, end };
             printer.print(&piece, &mut |_| {}).unwrap();
         }
         printer.finish().unwrap();
@@ -303,7 +308,7 @@ mod tests {
             OutputStyle { asked: Some("a".to_owned()), is_terminal: true, ..Default::default() };
         let mut printer = OutputPrinter::new(Vec::new(), style);
         for bytes in "aß".as_bytes().chunks(2) {
-            let piece = LogPiece {
+            let piece = LogFragment {
                 path: "a".into(),
                 attempt: 1,
                 stream: Stream::Stdout,

@@ -1,7 +1,7 @@
 //! The table of queued steps, with the reasons why no worker runs them.
 
 use dagmar_common::graph::Placement;
-use dagmar_common::record::words::{format_count, format_needs};
+use dagmar_common::record::words::{format_count, format_requirements};
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
 
@@ -14,7 +14,7 @@ pub fn table(waiting: &[v1::WaitingSteps], screen: &Screen) -> Vec<String> {
     for kind in waiting {
         table.row(vec![
             Cell::plain(&kind.steps.to_string()),
-            Cell::plain(&escaped(&format_needs(kind.cpu_millis, &placement(kind)))),
+            Cell::plain(&escaped(&format_requirements(kind.cpu_millis, &placement(kind)))),
             Cell::plain(&workers(kind)),
         ]);
     }

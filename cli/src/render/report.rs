@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use dagmar_common::ids::RunId;
 use dagmar_common::record::follow::Reason;
-use dagmar_common::record::words::{format_span_short, format_time, run_status_spoken};
+use dagmar_common::record::words::{format_span_short, format_time, run_status_label};
 use dagmar_common::record::{RunRecord, RunSummary};
 use dagmar_common::time::Span;
 use dagmar_diagram::escape_xml;
@@ -44,7 +44,7 @@ pub fn picture(out: &mut impl Write, title: &str, svg: &str) -> io::Result<()> {
 /// Adds the summary of a run and its parameters.
 pub fn facts(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io::Result<()> {
     let mut rows = vec![
-        ("state".to_owned(), format!("{} {}", run_status_spoken(run.status), run.reason)),
+        ("state".to_owned(), format!("{} {}", run_status_label(run.status), run.reason)),
         ("pipeline".to_owned(), run.pipeline.clone()),
         ("tag".to_owned(), run.tag.clone()),
         ("started".to_owned(), format_time(run.submitted)),

@@ -207,8 +207,7 @@ impl Steps {
             if is_rest {
                 cells[0].text += &format!(" ({times} more)");
             }
-            let word =
-                frames.and_then(|(path, count)| Some((names?.word_for_frame(&path)?, count)));
+            let word = frames.and_then(|(path, count)| Some((names?.frame_noun(&path)?, count)));
             if let Some((word, count)) = word {
                 cells[0].text += &format!(" ({})", words::format_count(count.into(), word));
             }
@@ -243,7 +242,7 @@ impl StepRow {
         whys.retain(|why| !why.is_empty());
         let why = whys.join("; ");
         let ended = last.filter(|last| last.status != AttemptStatus::Running);
-        let took = ended.and_then(|last| words::format_took(last.status, last.took));
+        let took = ended.and_then(|last| words::format_attempt_duration(last.status, last.took));
         let took = took.unwrap_or_else(|| "-".to_owned());
         let cells = vec![
             Cell::plain(path),
@@ -264,10 +263,10 @@ pub fn attempts(node: &NodeRecord, screen: &Screen) -> Vec<String> {
     }
     let mut table = Table::new(&["ATTEMPT", "ENDED", "TOOK", "WORKER", "WHY"], &["WORKER"]);
     for attempt in &node.attempts {
-        let took = words::format_took(attempt.status, attempt.took);
+        let took = words::format_attempt_duration(attempt.status, attempt.took);
         table.row(vec![
             Cell::plain(&attempt.number.to_string()),
-            Cell::plain(words::attempt_status_spoken(attempt.status)),
+            Cell::plain(words::attempt_status_label(attempt.status)),
             Cell::plain(&took.unwrap_or_else(|| "-".to_owned())),
             Cell::plain(&escaped(&attempt.worker)),
             Cell::plain(&words::attempt_cause(attempt)),

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dagmar_common::record::follow::LogPiece;
+use dagmar_common::record::follow::LogFragment;
 
 /// The bytes that are kept of one attempt.
 const BYTES_MAX: usize = 64 << 10;
@@ -10,15 +10,16 @@ const BYTES_MAX: usize = 64 << 10;
 /// The last chunks of the attempt whose output is being read.
 #[derive(Default)]
 pub struct Tail {
-    pieces: VecDeque<LogPiece>,
+    pieces: VecDeque<LogFragment>,
     bytes: usize,
     omitted: u64,
 }
 
 impl Tail {
     /// Adds a chunk. If it starts another attempt, returns the tail of the previous one.
-    pub fn take(&mut self, piece: LogPiece) -> Vec<LogPiece> {
-        let is_next = |last: &LogPiece| (&last.path, last.attempt) != (&piece.path, piece.attempt);
+    pub fn take(&mut self, piece: LogFragment) -> Vec<LogFragment> {
+        let is_next =
+            |last: &LogFragment| (&last.path, last.attempt) != (&piece.path, piece.attempt);
         let ended = if self.pieces.back().is_some_and(is_next) { self.end() } else { Vec::new() };
         self.bytes += piece.bytes.len();
         self.pieces.push_back(piece);
@@ -31,7 +32,7 @@ impl Tail {
     }
 
     /// Returns the tail. Its first chunk has the number of omitted bytes.
-    pub fn end(&mut self) -> Vec<LogPiece> {
+    pub fn end(&mut self) -> Vec<LogFragment> {
         let Tail { mut pieces, omitted, .. } = std::mem::take(self);
         if let Some(first) = pieces.front_mut() {
             first.omitted += omitted;
@@ -48,7 +49,7 @@ mod tests {
 
     #[test]
     fn the_end_of_each_attempt_is_kept() {
-        let piece = |path: &str, length| LogPiece {
+        let piece = |path: &str, length| LogFragment {
             path: path.into(),
             attempt: 1,
             stream: Stream::Stdout,
@@ -62,7 +63,7 @@ mod tests {
             assert_eq!(tail.take(piece("a", length)), []);
         }
         let ended = tail.take(piece("b", 5));
-        let sizes = |pieces: &[LogPiece]| {
+        let sizes = |pieces: &[LogFragment]| {
             pieces.iter().map(|one| (one.omitted, one.bytes.len())).collect::<Vec<_>>()
         };
         assert_eq!(sizes(&ended), [(BYTES_MAX as u64, 10), (0, 20)]);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use dagmar_common::graph::SecretPlace;
+use dagmar_common::graph::SecretLocation;
 use dagmar_common::record::words::format_bytes;
 use dagmar_proto::v1;
 use serde_json::{Value as Json, json};
@@ -20,7 +20,7 @@ pub fn table(workers: &[v1::WorkerSummary], screen: &Screen) -> Vec<String> {
         let (used, all) = (cpus(worker.cpu_millis_used), cpus(worker.cpu_millis.into()));
         // Secrets are advertised as labels, too. Labels from the operator come first.
         let (secrets, own): (Vec<_>, Vec<_>) =
-            worker.labels.iter().partition(|label| SecretPlace::of_label(&label.key).is_some());
+            worker.labels.iter().partition(|label| SecretLocation::of_label(&label.key).is_some());
         let labels =
             own.into_iter().chain(secrets).map(|label| format!("{}={}", label.key, label.value));
         table.row(vec![

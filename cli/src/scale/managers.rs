@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::plugin::Plugin;
 use dagmar_daemon::program;
 use dagmar_integrations::plugin::{PluginCall, PluginOperation, strings};
@@ -229,7 +229,7 @@ fn slurm_job(line: &str) -> Option<(String, Option<String>)> {
 pub fn script(job: &Job, worker: &Worker, more: &str) -> String {
     let arguments = worker.arguments(job);
     let command = std::iter::once(&worker.program).chain(&arguments);
-    let command: Vec<String> = command.map(|word| shell_word(word)).collect();
+    let command: Vec<String> = command.map(|word| shell_quote(word)).collect();
     format!(
         r#"#!/bin/sh
 data=$(mktemp -d) || exit 1

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretPlace, amount_of};
+use dagmar_common::graph::{GPUS, MEMORY, Placement, SecretLocation, amount_of};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::words::{format_needs, format_span_short};
+use dagmar_common::record::words::{format_requirements, format_span_short};
 use dagmar_common::time::{BootTime, Span};
 
 use super::{Job, Jobs};
@@ -108,7 +108,7 @@ impl Scaler {
             self.starting.extend(jobs.map(|job| (job.clone(), now)));
         }
         let unfit = seen.waiting.iter().filter(|waiting| !self.pool.serves(&waiting.placement));
-        let unfit = unfit.map(|it| format_needs(it.cpu_millis, &it.placement)).collect();
+        let unfit = unfit.map(|it| format_requirements(it.cpu_millis, &it.placement)).collect();
         // First, so that only jobs without a worker are left for the other two.
         let useless = self.useless(now, seen);
         Review {
@@ -253,10 +253,10 @@ impl Joined {
     /// else stands on the command line of the worker.
     fn lack(&self, waiting: &Waiting) -> Option<String> {
         let mut missing = waiting.placement.requires.iter().filter(|it| !self.labels.contains(it));
-        if let Some((place, name)) = missing.find_map(|(key, _)| SecretPlace::of_label(key)) {
+        if let Some((place, name)) = missing.find_map(|(key, _)| SecretLocation::of_label(key)) {
             return Some(match place {
-                SecretPlace::Variable => format!("the job has no variable `{name}`"),
-                SecretPlace::File => format!("the host has no file for the secret `{name}`"),
+                SecretLocation::Variable => format!("the job has no variable `{name}`"),
+                SecretLocation::File => format!("the host has no file for the secret `{name}`"),
             });
         }
         let (left, limit) = self.ends_in.zip(waiting.time_limit).filter(|(left, it)| left < it)?;
@@ -269,7 +269,7 @@ impl Pool {
     /// The beginning of the names of all jobs for this kind of steps. It is the same in each
     /// process, so that a new scaler knows the jobs of an earlier one.
     fn prefix(&self, waiting: &Waiting) -> String {
-        let mut needs = format_needs(waiting.cpu_millis, &waiting.placement);
+        let mut needs = format_requirements(waiting.cpu_millis, &waiting.placement);
         needs.extend(waiting.time_limit.map(|limit| format!(" for {}", limit.0)));
         format!("{}-{}-", self.name, &Digest::of(needs.as_bytes()).to_string()[..6])
     }

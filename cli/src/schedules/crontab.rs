@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::schedule::Schedule;
 
 use super::ask;
@@ -34,7 +34,7 @@ pub(super) fn remove(name: &str) -> Result<(), Error> {
 /// and the command decides whether it is time.
 fn line(name: &str, schedule: &Schedule, program: &Path) -> String {
     // In a crontab, a bare percent sign ends the command.
-    let program = shell_word(&program.display().to_string()).replace('%', "\\%");
+    let program = shell_quote(&program.display().to_string()).replace('%', "\\%");
     match &schedule.time_zone {
         Some(zone) => {
             let minutes = schedule.times.as_str().split(' ').next();

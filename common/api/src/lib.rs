@@ -19,10 +19,10 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::record::eta::Eta;
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::{BlobStore, CodeManifest};
@@ -69,7 +69,7 @@ pub trait RunService: RunAccess {
     fn resolve(&self, reference: &str) -> Result<RunId, Error>;
 
     /// Returns one page of runs, newest first.
-    fn list(&self, query: &ListQuestion) -> Result<Page, Error>;
+    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error>;
 
     /// Estimates the end of a live run from earlier runs of its pipeline.
     fn eta(&self, run: &RunId) -> Result<Option<Eta>, Error>;
@@ -120,7 +120,7 @@ pub trait RunAccess: Send + Sync + 'static {
     }
 
     /// Returns when the steps of a part of the run waited and ran.
-    fn timeline(&self, run: &RunId, query: &TimelineQuestion) -> Result<Timeline, Error> {
+    fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
         let run_log = self.run_log(run)?;
         timeline(&run_log.decode_graph()?, &run_log.record, run_log.entries, query)
     }
@@ -145,8 +145,8 @@ pub trait RunAccess: Send + Sync + 'static {
     fn logs(
         &self,
         run: &RunId,
-        query: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error>;
+        query: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error>;
 
     /// Returns a handle whose streams stop their threads when `closed` disconnects. Without one
     /// they stop at their next event, which a long-lived server cannot afford.
@@ -192,7 +192,7 @@ pub struct Approval {
 /// there may be more.
 pub fn list_runs(
     service: &dyn RunService,
-    mut query: ListQuestion,
+    mut query: ListRunsQuery,
     limit: usize,
 ) -> Result<(Vec<RunSummary>, bool), Error> {
     let mut runs: Vec<RunSummary> = Vec::new();

@@ -1,6 +1,6 @@
 //! Selection of one step, or one attempt, from a run log.
 
-use dagmar_common::error::{Code, Error, shell_word, visible};
+use dagmar_common::error::{Code, Error, shell_quote, visible};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::{RunLogEntry, spread};
 
@@ -68,5 +68,5 @@ pub fn no_such_step(run: &RunId, path: &str) -> Error {
 pub fn no_such_attempt(run: &RunId, path: &str, number: u32) -> Error {
     let step = format!("{run}/{}", bracketed(path));
     Error::new(Code::NotFound, format!("{step} has no attempt {number}"))
-        .with_help(format!("dagmar show {}", shell_word(&step)))
+        .with_help(format!("dagmar show {}", shell_quote(&step)))
 }

@@ -29,10 +29,10 @@ use dagmar_common::ids::Digest;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::Submission;
 use dagmar_common::record::eta::Eta;
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::{RunSummary, words};
 use dagmar_proto::convert::{
     Malformed, from_status, id_bytes, is_broken, list_request, submit_request,
@@ -485,7 +485,7 @@ impl RunService for Client {
         self.send_code(root, manifest)
     }
 
-    fn list(&self, question: &ListQuestion) -> Result<Page, Error> {
+    fn list(&self, question: &ListRunsQuery) -> Result<Page, Error> {
         let request = list_request(question);
         let page = self.ask_patiently(1, || {
             let request = request.clone();
@@ -501,7 +501,7 @@ impl RunAccess for Client {
         self.read_story(run)
     }
 
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuery) -> Result<Timeline, Error> {
         self.read_timeline(run, question)
     }
 
@@ -521,8 +521,8 @@ impl RunAccess for Client {
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        question: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         self.follow(Output::of(run, question))
     }
 

@@ -29,17 +29,17 @@ pub use convert::{Conversion, Note, convert};
 pub use diagnostic::{Code, DIAGNOSTICS_MAX, Diagnostic, Diagnostics, Place, Severity};
 pub use file::read_file;
 pub use fire_times::{latest_time, next_moment, next_time, stamp};
-pub use parameters::{Declarations, Given, Initial, initial_values};
-pub use reference::{Explained, explain};
+pub use parameters::{Declarations, Given, InitialParameters, initial_values};
+pub use reference::{DocEntry, explain};
 pub use schema::schema;
 pub use section::compile_section;
-pub use subject::Subject;
+pub use subject::PipelineElement;
 pub use yaml::write as write_yaml;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{Graph, Room};
+use dagmar_common::graph::{Graph, LocalCapacity};
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_FILE_BYTES_MAX;
 use dagmar_common::schedule::Schedule;
@@ -72,7 +72,7 @@ pub fn compile(source_name: &str, text: &str) -> Compiled {
 pub fn compile_file(
     path: &str,
     text: &str,
-    capacity: Option<Room>,
+    capacity: Option<LocalCapacity>,
     configuration: Arc<Configuration>,
 ) -> Compiled {
     let source = Source::new(path, text);
@@ -90,7 +90,7 @@ fn finish(source: &Source<'_>, mut report: Report<'_>) -> Compiled {
         None => (None, None, None),
         Some(CompiledFile { graph, places, schedule }) => {
             let parameters = graph.parameters.clone();
-            let declarations = Declarations { parameters, places, are_all: is_sound };
+            let declarations = Declarations { parameters, places, is_exhaustive: is_sound };
             if is_sound {
                 report.configuration.clone().check_patches(&graph, &mut report);
             }

@@ -12,7 +12,7 @@ const OF_PIPELINE: &str = "The pipeline";
 
 /// A row of a table: what the documentation says about an error code, a key or a type.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Explained {
+pub struct DocEntry {
     /// The heading above the table.
     pub heading: &'static str,
     /// The header and the text of each column except the first.
@@ -21,7 +21,7 @@ pub struct Explained {
 
 /// Finds all rows about an error code such as `E0102`, or about a key such as `retry`. A key that
 /// has no row of its own, such as `backoff`, is explained by the rows that use it.
-pub fn explain(topic: &str) -> Vec<Explained> {
+pub fn explain(topic: &str) -> Vec<DocEntry> {
     let code = topic.trim_start_matches(['e', 'E']);
     let is_code = !code.is_empty() && code.len() <= 4 && code.bytes().all(|it| it.is_ascii_digit());
     if is_code {
@@ -34,7 +34,7 @@ pub fn explain(topic: &str) -> Vec<Explained> {
 }
 
 /// The rows of other keys whose examples use this key.
-fn users_of(topic: &str) -> Vec<Explained> {
+fn users_of(topic: &str) -> Vec<DocEntry> {
     let is_part = |symbol: char| symbol.is_alphanumeric() || symbol == '_' || symbol == '-';
     let uses = |cells: &[&str]| {
         let examples = cells.iter().flat_map(|cell| cell.split('`').skip(1).step_by(2));
@@ -43,7 +43,7 @@ fn users_of(topic: &str) -> Vec<Explained> {
     let all = PAGES.into_iter().flat_map(|page| rows_with(page, &uses));
     let explained = all.map(|(row, key)| {
         let text = row.cells.into_iter().next_back().map(|(_, text)| (key, text));
-        Explained { heading: row.heading, cells: text.into_iter().collect() }
+        DocEntry { heading: row.heading, cells: text.into_iter().collect() }
     });
     explained.collect()
 }
@@ -56,7 +56,7 @@ pub(crate) fn describe(key: &str, is_at_top: bool) -> Option<String> {
     row?.cells.pop().map(|(_, text)| text)
 }
 
-fn rows(page: &'static str, word: &str) -> Vec<Explained> {
+fn rows(page: &'static str, word: &str) -> Vec<DocEntry> {
     let found = rows_with(page, &|cells| cells[0].split(", ").any(|name| name == word));
     found.into_iter().map(|(row, _)| row).collect()
 }
@@ -65,7 +65,7 @@ fn rows(page: &'static str, word: &str) -> Vec<Explained> {
 fn rows_with(
     page: &'static str,
     is_wanted: &dyn Fn(&[&str]) -> bool,
-) -> Vec<(Explained, &'static str)> {
+) -> Vec<(DocEntry, &'static str)> {
     let (mut heading, mut heads, mut found) = ("", Vec::new(), Vec::new());
     for line in page.lines() {
         if let Some(text) = line.strip_prefix("## ").or(line.strip_prefix("### ")) {
@@ -86,7 +86,7 @@ fn rows_with(
             let key = cells[0];
             let cells = heads.iter().zip(cells).skip(1);
             let cells = cells.map(|(head, cell)| (*head, plain(cell))).collect();
-            found.push((Explained { heading, cells }, key));
+            found.push((DocEntry { heading, cells }, key));
         }
     }
     found

@@ -6,18 +6,18 @@ use crate::yaml::{self, View, Yaml};
 
 /// A part of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum PipelineElement {
     /// A step by its dot path, in which `*` stands for every item.
     Step(String),
     Parameter(String),
 }
 
-impl Subject {
+impl PipelineElement {
     /// The name as written in the pipeline file.
     pub fn name(&self) -> &str {
         match self {
-            Subject::Step(path) => path.rsplit('.').next().unwrap_or_default(),
-            Subject::Parameter(name) => name,
+            PipelineElement::Step(path) => path.rsplit('.').next().unwrap_or_default(),
+            PipelineElement::Parameter(name) => name,
         }
     }
 
@@ -28,8 +28,10 @@ impl Subject {
         let mut report = Report::new(&source);
         let tree = yaml::load(text, &mut report)?;
         let span = match self {
-            Subject::Step(path) => find(tree.root(), tree.root(), path),
-            Subject::Parameter(name) => entry_in(tree.root(), "parameters", name).map(|it| it.0),
+            PipelineElement::Step(path) => find(tree.root(), tree.root(), path),
+            PipelineElement::Parameter(name) => {
+                entry_in(tree.root(), "parameters", name).map(|it| it.0)
+            }
         };
         span.map(|span| report.place_of(span))
     }
@@ -69,7 +71,7 @@ mod tests {
     #[test]
     fn a_step_is_found_at_any_depth() {
         let text = "x: 1\nsteps:\n  a: {type: map, branch: {steps: {b c: {type: section}}}}\n";
-        let place_of = |path: &str| Subject::Step(path.to_owned()).place("p.yaml", text);
+        let place_of = |path: &str| PipelineElement::Step(path.to_owned()).place("p.yaml", text);
         let place = place_of("a.*.b c").expect("it is there");
         assert_eq!((place.line, place.column), (3, 35));
         assert!(place_of("d").is_none());
@@ -89,7 +91,8 @@ mod tests {
   sections:
     one: {steps: {a: {command: x}}}
 ";
-        let line = |path: &str| Some(Subject::Step(path.to_owned()).place("p.yaml", text)?.line);
+        let line =
+            |path: &str| Some(PipelineElement::Step(path.to_owned()).place("p.yaml", text)?.line);
         let paths = ["p.x.a", "p.y.a", "a", "elsewhere.dag.a", "named.dag.a"];
         assert_eq!(paths.map(line), [5, 6, 7, 8, 11].map(Some));
     }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use dagmar_common::record::timeline::Row;
-use dagmar_common::record::words::{attempt_status_spoken, exit_reason, format_span_short};
+use dagmar_common::record::words::{attempt_status_label, exit_reason, format_span_short};
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeStatus, words};
 use dagmar_common::time::{Span, WallTime};
 
@@ -54,7 +54,7 @@ pub fn timeline_svg(rows: &[Row], start: WallTime, end: WallTime) -> String {
         let top = AXIS + ROW * f64::from(line);
         let symbol = symbol(row.status);
         let (path, name) = (escape_xml(&row.path), escape_xml(name));
-        let spoken = words::node_status_spoken(row.status);
+        let spoken = words::node_status_label(row.status);
         let _ = write!(
             out,
             "<g><title>{path}: {spoken}</title><text x=\"{}\" y=\"{:.1}\">{symbol} {name}</text>",
@@ -117,7 +117,7 @@ fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
             _ => ("failed", attempt.began.plus(attempt.took)),
         };
         let reason = attempt.reason.map(exit_reason).unwrap_or_default();
-        let status = attempt_status_spoken(attempt.status);
+        let status = attempt_status_label(attempt.status);
         let tooltip = format!("attempt {}: {status} {reason}", attempt.number);
         if is_current_generation(attempt) {
             add(class, attempt.began, to, tooltip.trim_end().to_owned());
@@ -126,7 +126,7 @@ fn bars(row: &Row, start: WallTime, now: WallTime) -> Vec<Bar> {
         }
     }
     if let (true, Some(began)) = (row.attempts.is_empty(), row.began) {
-        let spoken = words::node_status_spoken(row.status).to_owned();
+        let spoken = words::node_status_label(row.status).to_owned();
         add(class(row.status), began, row.ended.unwrap_or(now), spoken);
     }
     if let (NodeStatus::Waiting | NodeStatus::Ready, Some(from)) = (row.status, last) {

@@ -10,7 +10,7 @@ use dagmar_common::graph::{Composite, Graph, NodeKind, Parameter, ParameterKind,
 use dagmar_common::ids::{Digest, SectionNo};
 use dagmar_common::schedule::Schedule;
 use dagmar_common::value::Value;
-use dagmar_compiler::{ExportTarget, Subject};
+use dagmar_compiler::{ExportTarget, PipelineElement};
 
 /// A pipeline to export, and where its steps find their plan.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub struct ExportRequest<'a> {
 /// A step or a parameter that an engine cannot express.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unsupported {
-    pub subject: Subject,
+    pub subject: PipelineElement,
     pub limitation: Limitation,
 }
 
@@ -71,7 +71,7 @@ pub trait Exporter {
         let is_plain = |one: char| one.is_ascii_alphanumeric() || "_-".contains(one);
         for parameter in &graph.parameters {
             if self.is_input(parameter) && !parameter.name.chars().all(is_plain) {
-                refuse(Subject::Parameter(parameter.name.clone()), PARAMETER_NAME);
+                refuse(PipelineElement::Parameter(parameter.name.clone()), PARAMETER_NAME);
             }
         }
         for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
@@ -92,7 +92,7 @@ pub trait Exporter {
                     _ => None,
                 };
                 if let Some(limitation) = limitation {
-                    refuse(Subject::Step(graph.path(number, node, &[])), limitation);
+                    refuse(PipelineElement::Step(graph.path(number, node, &[])), limitation);
                 }
             }
         }
@@ -144,7 +144,7 @@ pub fn unescaped_path(path: &str) -> String {
 fn as_text(kind: ParameterKind, value: &Value) -> String {
     let bare = value.bare();
     let is_same =
-        kind == ParameterKind::Text && !bare.starts_with('"') || Value::from_loose(&bare) == *value;
+        kind == ParameterKind::Text && !bare.starts_with('"') || Value::infer(&bare) == *value;
     if bare.contains("{{") {
         // Argo would substitute the text between double braces.
         return value.spelled().replace("{{", "{\\u007b");

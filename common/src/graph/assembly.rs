@@ -8,7 +8,7 @@ use crate::ids::Digest;
 /// Turns bytes into a verified graph. The state depends only on the number of bytes pushed and of
 /// units checked, not on how they were divided into calls, so that all replicas agree.
 #[derive(Debug, Default)]
-pub struct Assembly {
+pub struct GraphAssembler {
     reader: Reader,
     checked: Option<Checking>,
 }
@@ -20,7 +20,7 @@ struct Checking {
     checks: Checks,
 }
 
-impl Assembly {
+impl GraphAssembler {
     /// Takes the next bytes, of any length.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
         self.reader.push(bytes)

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::names::{BUCKET_NAMES, Names};
 use super::rank::{Ranking, piece};
-use super::verify::{NodeFault, VerifyError, check_step_name, verify_composite, verify_task};
+use super::verify::{NodeViolation, VerifyError, check_step_name, verify_composite, verify_task};
 use super::{EdgeKind, Graph, NodeKind, Section};
 use crate::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use crate::limits::PIPELINE_DEPTH_MAX;
@@ -203,14 +203,14 @@ impl Checks {
                         NodeKind::Stub | NodeKind::Success | NodeKind::Fail => true,
                     };
                     if !holds {
-                        return broken(node, NodeFault::Reference);
+                        return broken(node, NodeViolation::Reference);
                     }
                 }
                 Step::Edges(node, edges) => {
                     for target in &rows.targets[edges] {
                         match self.scratch.incoming.get_mut(target.0 as usize) {
                             Some(count) => *count += 1,
-                            None => return broken(node, NodeFault::Target),
+                            None => return broken(node, NodeViolation::Target),
                         }
                     }
                 }
@@ -254,7 +254,7 @@ impl Checks {
         if scratch.end < rows.kinds.len() {
             return Ok(false);
         }
-        let (section, broken) = (SectionNo(self.section as u32), NodeFault::DuplicateName);
+        let (section, broken) = (SectionNo(self.section as u32), NodeViolation::DuplicateName);
         let violation = |node| Err(VerifyError::Node { section, node, broken });
         self.scratch.names.first_duplicate().map_or(Ok(true), violation)
     }
@@ -298,16 +298,16 @@ impl Checks {
 }
 
 impl SectionScratch {
-    fn row(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeFault> {
-        check_step_name(rows.name(node)).map_err(|_| NodeFault::Name)?;
+    fn row(&mut self, rows: &Section, node: NodeNo) -> Result<(), NodeViolation> {
+        check_step_name(rows.name(node)).map_err(|_| NodeViolation::Name)?;
         // Ranks count from 1; a node that kept 0 lies on a cycle.
         let Some(place) = self.ranking.ranks[node.0 as usize].checked_sub(1) else {
-            return Err(NodeFault::Cycle);
+            return Err(NodeViolation::Cycle);
         };
         self.order[place as usize] = node.0;
         let kind = rows.kind(node);
         if kind.is_terminal() && (rows.is_head(node) || !rows.edge_range(node).is_empty()) {
-            return Err(NodeFault::Terminal);
+            return Err(NodeViolation::Terminal);
         }
         self.successes += u32::from(kind == NodeKind::Success);
         self.fails += u32::from(kind == NodeKind::Fail);
@@ -332,16 +332,16 @@ impl Tree {
 }
 
 /// Checks that the edges of one node are sorted, with at most one `next` and one `on_failure`.
-fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeFault> {
+fn verify_edges(rows: &Section, node: NodeNo, edges: Range<usize>) -> Result<(), NodeViolation> {
     let first = rows.edge_range(node).start;
     let edge = |place: usize| (rows.edge_kinds[place], rows.targets[place]);
     for place in edges.start.max(first + 1)..edges.end {
         let (before, scratch) = (edge(place - 1), edge(place));
         if before >= scratch {
-            return Err(NodeFault::EdgeOrder);
+            return Err(NodeViolation::EdgeOrder);
         }
         if before.0 == scratch.0 && scratch.0 < EdgeKind::Needs {
-            return Err(NodeFault::TwoWays);
+            return Err(NodeViolation::TwoWays);
         }
     }
     Ok(())
@@ -353,22 +353,22 @@ fn follow(
     chains: &mut [u32],
     node: NodeNo,
     edges: Range<usize>,
-) -> Result<(), (NodeNo, NodeFault)> {
+) -> Result<(), (NodeNo, NodeViolation)> {
     let chain = chains[node.0 as usize];
     for place in edges {
         let (kind, target) = (rows.edge_kinds[place], rows.targets[place]);
         let (is_head, is_terminal) = (rows.is_head(target), rows.kind(target).is_terminal());
         match kind {
-            EdgeKind::Needs if is_terminal => return Err((target, NodeFault::Terminal)),
-            EdgeKind::Needs if !is_head => return Err((target, NodeFault::NeedsWithoutHead)),
-            EdgeKind::State if is_terminal => return Err((target, NodeFault::Terminal)),
+            EdgeKind::Needs if is_terminal => return Err((target, NodeViolation::Terminal)),
+            EdgeKind::Needs if !is_head => return Err((target, NodeViolation::NeedsWithoutHead)),
+            EdgeKind::State if is_terminal => return Err((target, NodeViolation::Terminal)),
             EdgeKind::Needs | EdgeKind::State => {}
-            _ if is_head => return Err((target, NodeFault::ReachedHead)),
+            _ if is_head => return Err((target, NodeViolation::ReachedHead)),
             _ if is_terminal || chain == 0 => {}
             _ => {
                 let known = &mut chains[target.0 as usize];
                 if *known != 0 && *known != chain {
-                    return Err((target, NodeFault::TwoChains));
+                    return Err((target, NodeViolation::TwoChains));
                 }
                 *known = chain;
             }

@@ -8,9 +8,9 @@ use super::condition::condition_to_wire;
 use super::secrets;
 use super::verify::VerifyError;
 use super::{
-    Assembly, Backoff, Care, Catalog, Environment, Function, Graph, NodeKind, Notebook, Parameter,
-    ParameterKind, ParameterKinds, Placement, PythonEnvironment, PythonFunction, Resources, Return,
-    ReturnKind, Section, Shell, Task, TaskCommand,
+    Backoff, Catalog, Environment, ExecutionGuarantees, Function, Graph, GraphAssembler, NodeKind,
+    Notebook, Parameter, ParameterKind, ParameterKinds, Placement, PythonEnvironment,
+    PythonFunction, Resources, Return, ReturnKind, Section, Shell, Task, TaskCommand,
 };
 use crate::ids::Digest;
 use crate::plugin::Plugin;
@@ -66,7 +66,7 @@ pub fn decode(bytes: &[u8]) -> Result<Graph, DecodeError> {
 
 /// Like [`decode`], but also rejects a graph that needs a rule level above `level`.
 pub fn decode_at(level: u32, bytes: &[u8]) -> Result<Graph, DecodeError> {
-    let mut assembly = Assembly::default();
+    let mut assembly = GraphAssembler::default();
     assembly.push(bytes)?;
     assembly.check_level(level)?;
     assembly.finish().map(|(graph, _)| graph)
@@ -333,7 +333,7 @@ pub(super) fn task_from_wire(message: wire::Task) -> Result<Task, DecodeError> {
             requires: message.requires.into_iter().map(|one| (one.name, one.value)).collect(),
             priority: message.priority,
         },
-        care: Care { exclusive: message.exclusive, once: message.once },
+        care: ExecutionGuarantees { exclusive: message.exclusive, once: message.once },
         mutex: Some(message.mutex).filter(|name| !name.is_empty()),
         surroundings: Environment {
             env: message.env.into_iter().map(|one| (one.name, one.value)).collect(),

@@ -2,7 +2,7 @@
 
 use super::{Composite, CompositeMode, Condition, Graph, NodeKind, Task, WrittenSection, share};
 use crate::ids::{ApprovalNo, CompositeNo, Digest, NodeNo, SectionNo, TaskNo};
-use crate::limits::{PIPELINE_DEPTH_MAX, WRITTEN_SECTIONS_MAX};
+use crate::limits::{GENERATED_SECTIONS_MAX, PIPELINE_DEPTH_MAX};
 
 impl Graph {
     /// Merges in all tables of `other` except its parameters, and returns the new number of its
@@ -64,17 +64,17 @@ impl Graph {
             return Err("only a step of `type: section` runs a written section".to_owned());
         };
         match &mut graph.composites[composite.0 as usize].mode {
-            CompositeMode::Written { sections, .. } if sections.len() < WRITTEN_SECTIONS_MAX => {
+            CompositeMode::Written { sections, .. } if sections.len() < GENERATED_SECTIONS_MAX => {
                 sections.push(WrittenSection { source, body });
             }
-            _ => return Err(format!("a step runs at most {WRITTEN_SECTIONS_MAX} sections")),
+            _ => return Err(format!("a step runs at most {GENERATED_SECTIONS_MAX} sections")),
         }
         share(&mut graph.tasks);
         Ok(graph.finish())
     }
 
     /// Whether this is the graph `submitted` extended by generated sections.
-    pub fn has_grown_from(&self, submitted: &Graph) -> bool {
+    pub fn extends_graph(&self, submitted: &Graph) -> bool {
         let mut grown = submitted.clone();
         for (composite, own) in grown.composites.iter_mut().zip(&self.composites) {
             if let CompositeMode::Written { sections, .. } = &mut composite.mode

@@ -21,7 +21,7 @@ mod section;
 mod shared;
 mod verify;
 
-pub use assembly::Assembly;
+pub use assembly::GraphAssembler;
 pub use build::SectionBuilder;
 pub use codec::{
     DecodeError, decode, decode_at, decode_kinds, decode_task, encode, encode_kinds, encode_task,
@@ -29,21 +29,22 @@ pub use codec::{
 pub use composite::{Branch, Composite, CompositeMode, Given, WrittenSection};
 pub use condition::{Closing, Condition};
 pub use node::{
-    Backoff, Care, Catalog, Environment, Function, NodeKind, Notebook, PythonEnvironment,
-    PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell, Task, TaskCommand,
+    Backoff, Catalog, Environment, ExecutionGuarantees, Function, NodeKind, Notebook,
+    PythonEnvironment, PythonFunction, Resources, Return, ReturnKind, SecretSource, Secrets, Shell,
+    Task, TaskCommand,
 };
 pub use parameter::{Parameter, ParameterKind, ParameterKinds};
-pub use path::Waypoint;
+pub use path::PathComponent;
 pub use placement::{
-    ANY, GPUS, MEMORY, Placement, RESOURCE_NAME_RULE, Room, STAY, SecretPlace, amount_of,
-    is_resource_name, is_value, label_of, parse_bytes,
+    ANY, GPUS, LIFETIME, LocalCapacity, MEMORY, Placement, RESOURCE_NAME_RULE, SecretLocation,
+    amount_of, is_resource_name, is_value, label_of, parse_bytes,
 };
 pub use required_level::TEST_LEVEL_MUTEX;
 pub use section::{EdgeKind, Edges, Section};
 pub use shared::share;
 pub use verify::{
-    MUTEX_NAME_RULE, NameFault, NodeFault, VerifyError, check_step_name, is_env_name, is_image,
-    is_mutex_name,
+    MUTEX_NAME_RULE, NodeViolation, StepNameError, VerifyError, check_step_name, is_env_name,
+    is_image, is_mutex_name,
 };
 
 use crate::ids::{ApprovalNo, CompositeNo, SectionNo, TaskNo};

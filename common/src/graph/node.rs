@@ -4,7 +4,7 @@ use crate::ids::{ApprovalNo, CompositeNo, TaskNo};
 use crate::plugin::Plugin;
 use crate::time::Span;
 
-use super::{ParameterKind, Placement, SecretPlace};
+use super::{ParameterKind, Placement, SecretLocation};
 
 /// The kind of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct Task {
     pub time_limit: Option<Span>,
     pub resources: Resources,
     pub placement: Placement,
-    pub care: Care,
+    pub care: ExecutionGuarantees,
     /// The name of a lock that only one trial of all runs can hold. It implies `exclusive`.
     pub mutex: Option<String>,
     pub surroundings: Environment,
@@ -70,7 +70,7 @@ impl Default for Task {
             time_limit: None,
             resources: Resources::default(),
             placement: Placement::default(),
-            care: Care::default(),
+            care: ExecutionGuarantees::default(),
             mutex: None,
             surroundings: Environment::default(),
             catalog: Catalog::default(),
@@ -89,11 +89,11 @@ impl Task {
     pub fn needs(&self) -> Placement {
         let placement = match &self.secrets.source {
             SecretSource::Files { folder } if folder.is_empty() => {
-                self.placement.with_secrets(SecretPlace::File, &self.secrets.names)
+                self.placement.with_secrets(SecretLocation::File, &self.secrets.names)
             }
-            _ => self.placement.with_secrets(SecretPlace::Variable, &self.secrets.variables()),
+            _ => self.placement.with_secrets(SecretLocation::Variable, &self.secrets.variables()),
         };
-        placement.with_stay(self.time_limit)
+        placement.with_lifetime(self.time_limit)
     }
 }
 
@@ -426,7 +426,7 @@ impl Default for Resources {
 
 /// Execution guarantees for tasks that are unsafe to duplicate. By default there are none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Care {
+pub struct ExecutionGuarantees {
     /// `exclusive: true`: never two processes of this trial at once, on any worker. A worker that
     /// loses contact with the leader stops the process.
     pub exclusive: bool,
@@ -435,9 +435,9 @@ pub struct Care {
     pub once: bool,
 }
 
-impl Care {
+impl ExecutionGuarantees {
     /// True if the trial may be restarted at any time, even concurrently with itself.
     pub fn is_none(self) -> bool {
-        self == Care::default()
+        self == ExecutionGuarantees::default()
     }
 }

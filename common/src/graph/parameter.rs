@@ -65,7 +65,7 @@ impl ParameterKind {
     /// Reads a text as this type; None if it does not fit.
     pub fn read(self, text: &str) -> Option<Value> {
         let value = match (self, text) {
-            (ParameterKind::Any, _) => Value::from_loose(text),
+            (ParameterKind::Any, _) => Value::infer(text),
             (ParameterKind::Text, _) => Value::text(text),
             // Python's spelling.
             (ParameterKind::Boolean, "True") => Value::from_spelled("true"),
@@ -101,12 +101,12 @@ impl ParameterKinds {
     /// Parses a text that a task wrote for the parameter `name`. If it does not match the declared
     /// type, the type is inferred: declarations constrain user input, not step outputs.
     pub fn read(&self, name: &str, text: &str) -> Value {
-        self.kind(name).read(text).unwrap_or_else(|| Value::from_loose(text))
+        self.kind(name).read(text).unwrap_or_else(|| Value::infer(text))
     }
 
     /// The same for the text of a variable such as `DAGMAR_PRM_x`.
     pub fn read_variable(&self, name: &str, text: &str) -> Value {
-        self.kind(name).read_variable(text).unwrap_or_else(|| Value::from_loose(text))
+        self.kind(name).read_variable(text).unwrap_or_else(|| Value::infer(text))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&String, &ParameterKind)> {

@@ -71,7 +71,7 @@ impl Graph {
 
 /// One component of a path: a node, and the frame of it in which the path continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Waypoint {
+pub struct PathComponent {
     pub section: SectionNo,
     pub node: NodeNo,
     /// 0 for the last component of a path that ends at a node.
@@ -80,27 +80,27 @@ pub struct Waypoint {
 
 impl Graph {
     /// Resolves a dot path, outermost component first; None if the graph has no such step.
-    pub fn way_to(&self, path: &str) -> Option<Vec<Waypoint>> {
+    pub fn way_to(&self, path: &str) -> Option<Vec<PathComponent>> {
         let (mut section, mut way) = (SectionNo(0), Vec::new());
         let mut parts = path.split('.');
         while let Some(name) = parts.next() {
             let node = self.section(section).find(name)?;
             let Some(key) = parts.next() else {
-                way.push(Waypoint { section, node, frame: 0 });
+                way.push(PathComponent { section, node, frame: 0 });
                 return Some(way);
             };
             let NodeKind::Composite(composite) = self.section(section).kind(node) else {
                 return None;
             };
             let (frame, body) = self.composite(composite).frames(key).first().copied()?;
-            way.push(Waypoint { section, node, frame });
+            way.push(PathComponent { section, node, frame });
             section = body;
         }
         None
     }
 
     /// Whether a run can ever have a step or a frame at `path`.
-    pub fn may_have(&self, path: &str) -> bool {
+    pub fn may_contain(&self, path: &str) -> bool {
         let (mut section, mut parts) = (self.section(SectionNo(0)), path.split('.'));
         while let Some(name) = parts.next() {
             let Some(node) = section.find(name) else { return false };
@@ -136,7 +136,7 @@ impl Graph {
         let fork = way.iter().zip(&other).find(|(one, other)| one != other);
         let Some((one, other)) = fork else { return false };
         if one.node != other.node {
-            let ends_section = |place: &Waypoint| {
+            let ends_section = |place: &PathComponent| {
                 let condition = self.condition(place.section, place.node);
                 condition.is_some_and(|condition| condition.ends_section)
             };
@@ -176,7 +176,7 @@ impl Graph {
         })
     }
 
-    fn leads_to(&self, from: &Waypoint, to: NodeNo) -> bool {
+    fn leads_to(&self, from: &PathComponent, to: NodeNo) -> bool {
         let section = self.section(from.section);
         let (mut seen, mut open) = (vec![false; section.len() as usize], vec![from.node]);
         while let Some(node) = open.pop() {

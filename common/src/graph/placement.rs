@@ -10,20 +10,20 @@ pub const GPUS: &str = "gpus";
 /// The name of the resource for a worker's remaining lifetime. A worker with a deadline advertises
 /// the time that is left; the cluster state holds the log time of its end instead. A task with a
 /// time limit requires it, in microseconds. The space keeps users from writing this name.
-pub const STAY: &str = "time left";
+pub const LIFETIME: &str = "time left";
 /// A wildcard for every resource or label that a worker does not list. The worker of a local run
 /// has both, because there is no other machine to choose.
 pub const ANY: &str = "*";
 
 /// Where a worker provides a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SecretPlace {
+pub enum SecretLocation {
     Variable,
     File,
 }
 
-impl SecretPlace {
-    const ALL: [SecretPlace; 2] = [SecretPlace::Variable, SecretPlace::File];
+impl SecretLocation {
+    const ALL: [SecretLocation; 2] = [SecretLocation::Variable, SecretLocation::File];
 
     /// The label of a worker that provides this secret; None for names that are not valid in a
     /// label, and for paths, which are not secret names.
@@ -34,14 +34,14 @@ impl SecretPlace {
     }
 
     /// The secret for which a label stands, and its place.
-    pub fn of_label(key: &str) -> Option<(SecretPlace, &str)> {
+    pub fn of_label(key: &str) -> Option<(SecretLocation, &str)> {
         Self::ALL.into_iter().find_map(|place| Some((place, key.strip_prefix(place.word())?)))
     }
 
     fn word(self) -> &'static str {
         match self {
-            SecretPlace::Variable => "secret/",
-            SecretPlace::File => "secret-file/",
+            SecretLocation::Variable => "secret/",
+            SecretLocation::File => "secret-file/",
         }
     }
 }
@@ -83,7 +83,7 @@ pub struct Placement {
 
 /// The capacity of the only worker of a local run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct LocalCapacity {
     pub cpu_millis: u32,
     pub amounts: Vec<(String, u64)>,
 }
@@ -115,27 +115,27 @@ impl Placement {
 
     /// Whether a worker with these labels may run the task.
     pub fn allows(&self, labels: &[(String, String)]) -> bool {
-        self.requires.iter().filter(|(key, _)| key != STAY).all(|(key, value)| {
+        self.requires.iter().filter(|(key, _)| key != LIFETIME).all(|(key, value)| {
             label_of(labels, key).is_some_and(|found| found == value || found == ANY)
         })
     }
 
     /// The remaining lifetime required of the worker; None if unknown.
     pub fn stay(&self) -> Option<Span> {
-        let (_, micros) = self.requires.iter().find(|(key, _)| key == STAY)?;
+        let (_, micros) = self.requires.iter().find(|(key, _)| key == LIFETIME)?;
         micros.parse().ok().map(Span)
     }
 
     /// The same requirements with this required worker lifetime.
-    pub fn with_stay(mut self, stay: Option<Span>) -> Placement {
-        self.requires.retain(|(key, _)| key != STAY);
-        self.requires.extend(stay.map(|stay| (STAY.to_owned(), stay.0.to_string())));
+    pub fn with_lifetime(mut self, stay: Option<Span>) -> Placement {
+        self.requires.retain(|(key, _)| key != LIFETIME);
+        self.requires.extend(stay.map(|stay| (LIFETIME.to_owned(), stay.0.to_string())));
         self.requires.sort();
         self
     }
 
     /// The same requirements, plus the labels for these secrets.
-    pub(super) fn with_secrets(&self, place: SecretPlace, names: &[String]) -> Placement {
+    pub(super) fn with_secrets(&self, place: SecretLocation, names: &[String]) -> Placement {
         let mut placement = self.clone();
         placement.requires.extend(names.iter().filter_map(|name| place.label(name)));
         placement.requires.sort();

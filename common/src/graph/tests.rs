@@ -54,7 +54,7 @@ fn mapped() -> Graph {
         parameters: vec![Parameter {
             name: "list".into(),
             kind: ParameterKind::List,
-            default: Some(Value::from_loose("[1,2]")),
+            default: Some(Value::infer("[1,2]")),
             description: String::new(),
         }],
         tasks: vec![script("echo é")],
@@ -183,7 +183,7 @@ fn damaged_bytes_are_refused_or_decode_to_a_valid_graph() {
 
 /// Decodes `bytes` in chunks of random length, and checks in steps of random size.
 fn assemble(random: &mut Random, bytes: &[u8]) -> Result<(Graph, Digest), DecodeError> {
-    let mut assembly = Assembly::default();
+    let mut assembly = GraphAssembler::default();
     let mut rest = bytes;
     while !rest.is_empty() {
         let (piece, more) = rest.split_at((1 + random.below(9) as usize).min(rest.len()));
@@ -245,7 +245,7 @@ fn paths_name_items_by_index() {
 }
 
 #[track_caller]
-fn refused(node: u32, broken: NodeFault, fill: impl FnOnce(&mut SectionBuilder)) {
+fn refused(node: u32, broken: NodeViolation, fill: impl FnOnce(&mut SectionBuilder)) {
     let (section, node) = (SectionNo(0), NodeNo(node));
     let graph = graph_of(fill);
     let expected = VerifyError::Node { section, node, broken };
@@ -263,52 +263,52 @@ fn stubs(section: &mut SectionBuilder, names_and_heads: &[(&str, bool)]) {
 fn every_rule_of_a_section_is_checked() {
     use EdgeKind::{Needs, Next, OnFailure};
     use NodeNo as N;
-    refused(0, NodeFault::Name, |s| stubs(s, &[("a.b", true)]));
-    refused(0, NodeFault::Name, |s| stubs(s, &[("", true)]));
-    refused(0, NodeFault::Name, |s| stubs(s, &[("a\u{202e}b", true)]));
-    refused(1, NodeFault::DuplicateName, |s| stubs(s, &[("a", true), ("a", true)]));
-    refused(0, NodeFault::Reference, |s| {
+    refused(0, NodeViolation::Name, |s| stubs(s, &[("a.b", true)]));
+    refused(0, NodeViolation::Name, |s| stubs(s, &[("", true)]));
+    refused(0, NodeViolation::Name, |s| stubs(s, &[("a\u{202e}b", true)]));
+    refused(1, NodeViolation::DuplicateName, |s| stubs(s, &[("a", true), ("a", true)]));
+    refused(0, NodeViolation::Reference, |s| {
         s.node("a", NodeKind::Task(TaskNo(1)), true);
     });
-    refused(0, NodeFault::Cycle, |s| {
+    refused(0, NodeViolation::Cycle, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), Needs, N(1));
         s.edge(N(1), Needs, N(0));
     });
-    refused(0, NodeFault::TwoWays, |s| {
+    refused(0, NodeViolation::TwoWays, |s| {
         stubs(s, &[("a", true), ("b", false), ("c", false)]);
         s.edge(N(0), Next, N(1));
         s.edge(N(0), Next, N(2));
     });
-    refused(0, NodeFault::EdgeOrder, |s| {
+    refused(0, NodeViolation::EdgeOrder, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), Needs, N(1));
         s.edge(N(0), Needs, N(1));
     });
-    refused(1, NodeFault::NeedsWithoutHead, |s| {
+    refused(1, NodeViolation::NeedsWithoutHead, |s| {
         stubs(s, &[("a", true), ("b", false)]);
         s.edge(N(0), Needs, N(1));
     });
-    refused(1, NodeFault::ReachedHead, |s| {
+    refused(1, NodeViolation::ReachedHead, |s| {
         stubs(s, &[("a", true), ("b", true)]);
         s.edge(N(0), OnFailure, N(1));
     });
-    refused(2, NodeFault::TwoChains, |s| {
+    refused(2, NodeViolation::TwoChains, |s| {
         stubs(s, &[("a", true), ("b", true), ("c", false)]);
         s.edge(N(0), Next, N(2));
         s.edge(N(1), Next, N(2));
     });
-    refused(0, NodeFault::Terminal, |s| {
+    refused(0, NodeViolation::Terminal, |s| {
         s.node("done", NodeKind::Success, false);
         s.node("a", NodeKind::Stub, true);
         s.edge(N(0), Next, N(1));
     });
-    refused(1, NodeFault::Terminal, |s| {
+    refused(1, NodeViolation::Terminal, |s| {
         s.node("a", NodeKind::Stub, true);
         s.node("done", NodeKind::Success, false);
         s.edge(N(0), Needs, N(1));
     });
-    refused(0, NodeFault::Terminal, |s| {
+    refused(0, NodeViolation::Terminal, |s| {
         s.node("done", NodeKind::Success, true);
     });
     let two = graph_of(|s| {

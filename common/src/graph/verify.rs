@@ -31,7 +31,7 @@ pub enum VerifyError {
     #[error("section {section} has {found} {what}; at most {most} are allowed")]
     TooMany { section: SectionNo, what: &'static str, found: usize, most: usize },
     #[error("section {section}: {node} {broken}")]
-    Node { section: SectionNo, node: NodeNo, broken: NodeFault },
+    Node { section: SectionNo, node: NodeNo, broken: NodeViolation },
     #[error("section {0} is used by no node, or by several, or by one that stands after it")]
     NotOneParent(SectionNo),
     #[error("composite {0} is used by no node, or by several")]
@@ -58,7 +58,7 @@ pub enum VerifyError {
 
 /// The invariant that a node violates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum NodeFault {
+pub enum NodeViolation {
     #[error("has a name that is not allowed")]
     Name,
     #[error("has the same name as another node")]
@@ -85,7 +85,7 @@ pub enum NodeFault {
 
 /// Why a text cannot be the name of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NameFault {
+pub enum StepNameError {
     Empty,
     TooLong,
     /// `.` and `%` separate the names of a path.
@@ -325,24 +325,24 @@ pub fn is_mutex_name(name: &str) -> bool {
 
 /// Checks the name of a step. Excluded are the separators of paths, `%`, with which references
 /// write other separators, and characters that cannot be seen.
-pub fn check_step_name(name: &str) -> Result<(), NameFault> {
+pub fn check_step_name(name: &str) -> Result<(), StepNameError> {
     if name.is_empty() {
-        return Err(NameFault::Empty);
+        return Err(StepNameError::Empty);
     }
     if name.len() > STEP_NAME_BYTES_MAX {
-        return Err(NameFault::TooLong);
+        return Err(StepNameError::TooLong);
     }
     for symbol in name.chars() {
         match symbol {
-            '.' | '%' => return Err(NameFault::Separator(symbol)),
+            '.' | '%' => return Err(StepNameError::Separator(symbol)),
             '\u{061c}'
             | '\u{200e}'
             | '\u{200f}'
             | '\u{202a}'..='\u{202e}'
-            | '\u{2066}'..='\u{2069}' => return Err(NameFault::Bidirectional(symbol)),
+            | '\u{2066}'..='\u{2069}' => return Err(StepNameError::Bidirectional(symbol)),
             // The line and paragraph separators break lines without being control characters.
-            '\u{2028}' | '\u{2029}' => return Err(NameFault::Control(symbol)),
-            _ if symbol.is_control() => return Err(NameFault::Control(symbol)),
+            '\u{2028}' | '\u{2029}' => return Err(StepNameError::Control(symbol)),
+            _ if symbol.is_control() => return Err(StepNameError::Control(symbol)),
             _ => {}
         }
     }

@@ -14,7 +14,7 @@ use crate::view::Scope;
 
 /// A message with its sequence number in its direction, from 1. A hello has number 0.
 #[derive(Clone, Debug)]
-pub struct Numbered<M> {
+pub struct Sequenced<M> {
     pub number: u64,
     pub message: M,
 }

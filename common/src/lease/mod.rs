@@ -8,7 +8,7 @@ use crate::time::Span;
 
 pub use message::{
     Before, Begun, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, MapNames,
-    Numbered, PROTOCOL, Returned, Start, ToWorker, TrialName, Verdict, bounded_reason,
+    PROTOCOL, Returned, Sequenced, Start, ToWorker, TrialName, Verdict, bounded_reason,
 };
 pub use outcome::{Ending, ExitReason, LogPlace, Outcome, OutputValue, OutputWay};
 

@@ -158,7 +158,7 @@ mod tests {
     fn outcomes_that_differ_anywhere_have_other_digests() {
         let output = |name: &str, value: &str, way| OutputValue {
             name: name.into(),
-            value: Value::from_loose(value),
+            value: Value::infer(value),
             way,
         };
         let plain = Outcome {

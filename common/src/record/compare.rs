@@ -21,7 +21,7 @@ pub const IMAGE_OF: &str = "image of ";
 
 /// The data of one run that a comparison needs.
 #[derive(Clone, Debug)]
-pub struct Side {
+pub struct ComparedRun {
     pub record: RunRecord,
     pub graph: Graph,
     pub code: Vec<CodeIdentity>,
@@ -57,9 +57,9 @@ pub enum Output {
     Varies,
 }
 
-impl Side {
-    pub fn new(record: RunRecord, graph: Graph, code: Vec<CodeIdentity>) -> Side {
-        Side { record, graph, code, steps: BTreeMap::new() }
+impl ComparedRun {
+    pub fn new(record: RunRecord, graph: Graph, code: Vec<CodeIdentity>) -> ComparedRun {
+        ComparedRun { record, graph, code, steps: BTreeMap::new() }
     }
 
     pub fn push(&mut self, entry: RunLogEntry) {
@@ -74,7 +74,7 @@ impl Side {
     }
 }
 
-pub fn compare(one: &Side, other: &Side) -> Comparison {
+pub fn compare(one: &ComparedRun, other: &ComparedRun) -> Comparison {
     let pairs = in_order(one, other);
     let steps = pairs.iter().filter_map(|(path, pair)| {
         let mut found = Vec::new();
@@ -89,7 +89,7 @@ pub fn compare(one: &Side, other: &Side) -> Comparison {
     let first = steps.first().map(|(path, _)| &**path);
 
     let mut given = Vec::new();
-    let parameters = |side: &Side| spelled(&side.record.parameters_at_start, PARAMETER);
+    let parameters = |side: &ComparedRun| spelled(&side.record.parameters_at_start, PARAMETER);
     changes([parameters(one), parameters(other)], &mut given);
     pipelines([&one.graph, &other.graph], first.unwrap_or_default(), &mut given);
     let mut around = Vec::new();
@@ -181,7 +181,7 @@ fn identities(node: &NodeRecord) -> Texts {
 type Outputs = Vec<(String, Output)>;
 
 /// All outputs of all steps, in the order in which the steps ran.
-pub fn outputs(one: &Side, other: &Side) -> Vec<(Arc<str>, Outputs)> {
+pub fn outputs(one: &ComparedRun, other: &ComparedRun) -> Vec<(Arc<str>, Outputs)> {
     let step = |(path, pair): (&Arc<str>, [Option<&NodeRecord>; 2])| {
         let texts = pair.map(result);
         let names: BTreeSet<&String> = texts.iter().flat_map(BTreeMap::keys).collect();
@@ -217,7 +217,7 @@ fn varying(graph: &Graph, path: &str) -> Vec<Pattern> {
 type Pair<'s> = (&'s Arc<str>, [Option<&'s NodeRecord>; 2]);
 
 /// The steps of two runs, in the order in which they ran.
-fn in_order<'s>(one: &'s Side, other: &'s Side) -> Vec<Pair<'s>> {
+fn in_order<'s>(one: &'s ComparedRun, other: &'s ComparedRun) -> Vec<Pair<'s>> {
     let paths: BTreeSet<&Arc<str>> = one.steps.keys().chain(other.steps.keys()).collect();
     let pairs = paths.into_iter().map(|path| (path, [one, other].map(|side| side.steps.get(path))));
     let mut pairs: Vec<_> = pairs.collect();
@@ -264,7 +264,7 @@ fn result(node: Option<&NodeRecord>) -> Texts {
     texts
 }
 
-fn code(side: &Side) -> Texts {
+fn code(side: &ComparedRun) -> Texts {
     let mut texts = Texts::new();
     if let Some(code) = side.code.last() {
         texts.insert(code.kind.clone(), code.identifier.clone());
@@ -283,11 +283,11 @@ mod tests {
 
     use super::*;
 
-    fn side(region: &str, steps: &[(&str, u64, &str)]) -> Side {
+    fn side(region: &str, steps: &[(&str, u64, &str)]) -> ComparedRun {
         let mut record = fixture::record();
         record.parameters_at_start = vec![("region".into(), Value::text(region))];
         let graph = Graph { sections: vec![Section::default()], ..Graph::default() };
-        let mut side = Side::new(record, graph, Vec::new());
+        let mut side = ComparedRun::new(record, graph, Vec::new());
         for (path, ended, output) in steps {
             let mut node =
                 NodeRecord { status: NodeStatus::Succeeded, ..fixture::plain_node(path) };

@@ -126,7 +126,7 @@ fn task(task: &Task, add: &mut impl FnMut(&str, String)) {
     let retry: Vec<String> = [attempts].into_iter().chain(codes).chain(waits).collect();
     add("retry", retry.join(", "));
     add("timeout", task.time_limit.map(exact).unwrap_or_default());
-    add("resources", words::format_needs(task.resources.cpu_millis, &task.placement));
+    add("resources", words::format_requirements(task.resources.cpu_millis, &task.placement));
     add("idempotent", (!task.care.once).to_string());
     let returns = task.returns.iter().map(|one| {
         format!("{} ({}, {:?})", one.name, one.kind.word(), one.declared).to_lowercase()

@@ -16,7 +16,7 @@ use crate::value::Value;
 const NOON: i64 = 1_763_640_131_869_129;
 
 fn values(pairs: &[(&str, &str)]) -> Vec<(Arc<str>, Value)> {
-    pairs.iter().map(|(name, value)| (Arc::from(*name), Value::from_loose(value))).collect()
+    pairs.iter().map(|(name, value)| (Arc::from(*name), Value::infer(value))).collect()
 }
 
 pub fn record() -> RunRecord {

@@ -102,7 +102,7 @@ pub struct Reason {
 
 /// A request for the log output of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogQuestion {
+pub struct LogQuery {
     /// The dot path of a step, or of a composite or frame, which selects all steps inside; None:
     /// the whole run.
     pub path: Option<Arc<str>>,
@@ -118,7 +118,7 @@ pub struct LogQuestion {
 
 /// A piece of a step's output as it was written, or the end of an attempt's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogPiece {
+pub struct LogFragment {
     pub path: Arc<str>,
     pub attempt: u32,
     pub stream: Stream,

@@ -5,7 +5,7 @@ use crate::time::WallTime;
 
 /// A filter for runs, which are listed newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ListQuestion {
+pub struct ListRunsQuery {
     /// Empty for runs of every status.
     pub statuses: Vec<RunStatus>,
     /// Empty for runs of every pipeline.
@@ -29,7 +29,7 @@ pub struct Page {
     pub next: String,
 }
 
-impl ListQuestion {
+impl ListRunsQuery {
     pub fn wants(&self, run: &RunSummary) -> bool {
         // A retried run has two start times.
         let mut begins = run.first.into_iter().chain([run.submitted]);
@@ -54,7 +54,7 @@ mod tests {
         let run = RunSummary { first: Some(WallTime(2)), submitted: WallTime(5), ..run };
         let is_found = |at| {
             let (since, until) = (Some(WallTime(at)), Some(WallTime(at + 1)));
-            ListQuestion { since, until, ..ListQuestion::default() }.wants(&run)
+            ListRunsQuery { since, until, ..ListRunsQuery::default() }.wants(&run)
         };
         assert_eq!([2, 3, 5].map(is_found), [true, false, true]);
     }

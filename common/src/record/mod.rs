@@ -228,7 +228,7 @@ pub struct AttemptRecord {
     pub log: Option<LogPlace>,
     pub last_lines: Arc<str>,
     /// The parameters that the attempt saw beyond the run's initial ones, sorted by name. Above
-    /// [`crate::limits::ATTEMPT_SEEN_BYTES_MAX`], parameters in an earlier record of the same frame
+    /// [`crate::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], parameters in an earlier record of the same frame
     /// are left out. The item of a map is the label of its frame.
     pub parameters: Vec<(Arc<str>, Value)>,
     pub granted: LogIndex,

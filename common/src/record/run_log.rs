@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use super::{Counts, NodeRecord, NodeStatus, RunHold, RunRecord, RunStatus};
 use crate::ids::{Digest, RunId};
-use crate::limits::ALIKE_ITEMS_MAX;
+use crate::limits::FOLDED_FRAMES_MAX;
 use crate::time::WallTime;
 
 /// A row of `ls`. For archived runs this is all that is kept outside the archive.
@@ -98,7 +98,7 @@ impl Alike {
     /// Checks the bounds of an entry that was read from outside: the number of frames, their last
     /// index and their labels.
     pub fn is_sound(&self) -> bool {
-        self.count <= ALIKE_ITEMS_MAX
+        self.count <= FOLDED_FRAMES_MAX
             && self.first.checked_add(self.count.saturating_sub(1)).is_some()
             && (self.labels.is_empty() || self.labels.len() == self.count as usize)
     }
@@ -202,7 +202,7 @@ impl Folder {
         if let Some(alike) = &mut self.alike {
             let follows = alike.composite == next.composite
                 && alike.first.checked_add(alike.count) == Some(next.first)
-                && alike.count.saturating_add(next.count) <= ALIKE_ITEMS_MAX
+                && alike.count.saturating_add(next.count) <= FOLDED_FRAMES_MAX
                 && alike.labels.is_empty() == next.labels.is_empty();
             if follows && alike.status == next.status && alike.nodes == next.nodes {
                 alike.count += next.count;
@@ -226,7 +226,7 @@ fn is_next(alike: &Alike, frame: &FrameRecord, nodes: &mut [NodeRecord]) -> bool
         is_same && node.exported.is_empty()
     };
     number.is_some_and(|number| alike.first.checked_add(alike.count) == Some(number))
-        && (1..ALIKE_ITEMS_MAX as usize).contains(&alike.labels.len())
+        && (1..FOLDED_FRAMES_MAX as usize).contains(&alike.labels.len())
         && (alike.status, alike.nodes.len()) == (frame.status, nodes.len())
         && nodes.iter_mut().zip(&alike.nodes).all(is_same)
 }

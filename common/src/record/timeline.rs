@@ -12,7 +12,7 @@ use crate::value::Value;
 
 /// A request for the rows of one part of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TimelineQuestion {
+pub struct TimelineQuery {
     /// The dot path of a composite or a frame whose content is requested, or of a single step;
     /// empty for the root.
     pub path: String,
@@ -56,7 +56,7 @@ pub fn timeline<E>(
     graph: &Graph,
     record: &RunRecord,
     entries: impl Iterator<Item = Result<RunLogEntry, E>>,
-    question: &TimelineQuestion,
+    question: &TimelineQuery,
 ) -> Result<Timeline, E> {
     let mut part = Part::of(graph, question, record);
     for entry in entries {
@@ -73,7 +73,7 @@ pub fn timeline<E>(
 
 /// A part of a run while its entries are read.
 struct Part<'a> {
-    question: &'a TimelineQuestion,
+    question: &'a TimelineQuery,
     submitted: WallTime,
     /// The start of a retry: older attempts belong to an earlier generation. The first generation
     /// has no such limit, since the clocks of workers differ.
@@ -117,7 +117,7 @@ struct Level<'a> {
 }
 
 impl<'a> Part<'a> {
-    fn of(graph: &'a Graph, question: &'a TimelineQuestion, record: &RunRecord) -> Part<'a> {
+    fn of(graph: &'a Graph, question: &'a TimelineQuery, record: &RunRecord) -> Part<'a> {
         let path = &*question.path;
         let submitted = record.submitted;
         let since = if record.generation == 0 { WallTime(i64::MIN) } else { submitted };

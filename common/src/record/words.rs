@@ -2,7 +2,7 @@
 
 use super::eta::Eta;
 use super::{AttemptRecord, AttemptStatus, NodeStatus, RunState, RunStatus};
-use crate::graph::{GPUS, MEMORY, Placement, STAY, SecretPlace};
+use crate::graph::{GPUS, LIFETIME, MEMORY, Placement, SecretLocation};
 use crate::lease::ExitReason;
 use crate::time::{Span, WallTime};
 
@@ -52,7 +52,7 @@ pub fn attempt_status(status: AttemptStatus) -> &'static str {
 }
 
 /// The lowercase form for use in a sentence.
-pub fn run_status_spoken(status: RunStatus) -> &'static str {
+pub fn run_status_label(status: RunStatus) -> &'static str {
     match status {
         RunStatus::Running => "running",
         RunStatus::Succeeded => "done",
@@ -73,7 +73,7 @@ pub fn asks(step: &str, all: usize) -> String {
     }
 }
 
-pub fn node_status_spoken(status: NodeStatus) -> &'static str {
+pub fn node_status_label(status: NodeStatus) -> &'static str {
     match status {
         NodeStatus::Waiting | NodeStatus::Ready => "waiting",
         NodeStatus::Leased => "running",
@@ -84,7 +84,7 @@ pub fn node_status_spoken(status: NodeStatus) -> &'static str {
     }
 }
 
-pub fn attempt_status_spoken(status: AttemptStatus) -> &'static str {
+pub fn attempt_status_label(status: AttemptStatus) -> &'static str {
     match status {
         AttemptStatus::Running => "running",
         AttemptStatus::Succeeded => "done",
@@ -115,11 +115,11 @@ pub fn format_amount(name: &str, amount: u64) -> String {
 }
 
 /// Formats the requirements of a step: `1 cpu, 2 gpus and zone=a`.
-pub fn format_needs(cpu_millis: u32, placement: &Placement) -> String {
+pub fn format_requirements(cpu_millis: u32, placement: &Placement) -> String {
     let mut all = vec![format_cpus(u64::from(cpu_millis))];
     all.extend(placement.amounts.iter().map(|(name, amount)| format_amount(name, *amount)));
-    let labels = placement.requires.iter().filter(|(key, _)| key != STAY);
-    all.extend(labels.map(|(key, value)| match SecretPlace::of_label(key) {
+    let labels = placement.requires.iter().filter(|(key, _)| key != LIFETIME);
+    all.extend(labels.map(|(key, value)| match SecretLocation::of_label(key) {
         Some((_, secret)) => format!("the secret `{secret}`"),
         None => format!("{key}={value}"),
     }));
@@ -220,7 +220,7 @@ pub fn format_span(span: Span) -> String {
 }
 
 /// Formats the duration of an attempt; None for a lost attempt, whose end is unknown.
-pub fn format_took(status: AttemptStatus, took: Span) -> Option<String> {
+pub fn format_attempt_duration(status: AttemptStatus, took: Span) -> Option<String> {
     status.has_duration().then(|| format_span_short(took))
 }
 

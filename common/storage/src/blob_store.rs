@@ -47,7 +47,7 @@ impl BlobStore {
         for entry in fs::read_dir(root).map_err(to_error)? {
             let entry = entry.map_err(to_error)?;
             if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
-                return Err(Error::link_in_state(&entry.path()));
+                return Err(Error::symlink_in_state(&entry.path()));
             }
             let is_staging = entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX);
             // A live writer holds a lock on its directory.

@@ -190,7 +190,7 @@ pub fn refuse_links(root: &Path, enter: impl Fn(&[&str]) -> bool) -> Result<(), 
     });
     // Errors are skipped, because other processes add and remove entries during the search.
     let link = entries.flatten().find(|entry| entry.path_is_symlink());
-    link.map_or(Ok(()), |link| Err(Error::link_in_state(link.path())))
+    link.map_or(Ok(()), |link| Err(Error::symlink_in_state(link.path())))
 }
 
 /// The error of a walk from `root`, with the path that could not be read.
@@ -274,7 +274,7 @@ mod tests {
         let link = dir.path().join("a/b/link");
         fs::create_dir_all(dir.path().join("a/b")).unwrap();
         symlink(dir.path(), &link).unwrap();
-        let refused = Err(Error::link_in_state(&link));
+        let refused = Err(Error::symlink_in_state(&link));
         assert_eq!(refuse_links(dir.path(), |_| true), refused);
         assert_eq!(refuse_links(&link, |_| false), refused);
         assert_eq!(refuse_links(dir.path(), |path| path != ["a", "b"]), Ok(()));

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::envelope::PRERELEASE_MAGIC;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 
 /// Enough for both slots of a log's watermark, of which the first may still be empty.
 const PROBED_BYTES: u64 = 1 << 10;
@@ -44,7 +44,7 @@ pub fn check_directory(
     let Some(file) = files.into_iter().find(|file| wrote(file)) else { return Ok(()) };
     let name = directory.display().to_string();
     let (from, to) =
-        (shell_word(&name), shell_word(&format!("{}.old", name.trim_end_matches('/'))));
+        (shell_quote(&name), shell_quote(&format!("{}.old", name.trim_end_matches('/'))));
     Err(error(&name)
         .at(file.display().to_string())
         .with_help(format!("mv {from} {to}    to keep the old data and start empty")))

@@ -121,12 +121,12 @@ pub enum Command {
     },
     /// Stores a schedule under its name, or removes it (None). The bytes are opaque to the state
     /// machine; only the leader's shell reads them.
-    Recur {
+    PutSchedule {
         name: String,
         kept: Option<Vec<u8>>,
     },
     /// Revokes this member's certificates whose validity starts no later than `until`.
-    Expel {
+    RevokeMember {
         member: String,
         until: WallTime,
     },
@@ -260,8 +260,10 @@ impl Command {
                 | Command::Drain { .. }
                 | Command::RemoveWorker { .. }
                 | Command::Restored { .. } => 0,
-                Command::Expel { member, .. } => member.len(),
-                Command::Recur { name, kept } => name.len() + kept.as_ref().map_or(0, Vec::len),
+                Command::RevokeMember { member, .. } => member.len(),
+                Command::PutSchedule { name, kept } => {
+                    name.len() + kept.as_ref().map_or(0, Vec::len)
+                }
                 Command::Stage { bytes, .. } => bytes.len(),
                 Command::Submit(submit) => submit.weight(),
                 Command::Import(import) => import.submit.weight() + import.steps.weight(),

@@ -68,7 +68,7 @@ pub enum Refusal {
         why: String,
     },
     /// The step of a live run cannot be retried now.
-    StepStays {
+    StepNotRetryable {
         path: String,
         why: String,
     },
@@ -77,7 +77,7 @@ pub enum Refusal {
     /// The request id was used before with other content.
     RequestReused,
     /// Some replica has an older version, which does not know the command.
-    OldReplicas,
+    UnsupportedByReplicas,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -100,16 +100,16 @@ constants! {
     /// While runs have an agenda, validating staged graphs gets 1/n of the units.
     4 staged_share: u32 = 4, baseline 4;
     5 staged_kib: u32 = (limits::STAGED_BYTES_MAX >> 10) as u32, baseline 512 << 10;
-    6 request_memory: Span = limits::REQUEST_MEMORY, baseline Span::from_secs(24 * 3_600);
+    6 request_memory: Span = limits::REQUEST_DEDUP_TTL, baseline Span::from_secs(24 * 3_600);
     7 run_id_bytes: u32 = limits::RUN_ID_BYTES_MAX as u32, baseline 128;
     8 run_id_suffixes: u32 = limits::RUN_ID_SUFFIXES_MAX as u32, baseline 64;
     9 map_frames_open: u32 = limits::MAP_FRAMES_OPEN_MIN, baseline 1_024;
     10 schedule_pairs: u32 = limits::SCHEDULE_PAIRS_MAX, baseline 256;
     11 worker_leases: u32 = limits::WORKER_LEASES_MAX, baseline 4_096;
     12 grants: u32 = limits::GRANTS_MAX, baseline 4_096;
-    13 ahead: u32 = limits::AHEAD_MAX, baseline 2_048;
-    14 ahead_span: Span = limits::AHEAD_SPAN, baseline Span::from_millis(100);
-    15 ahead_trial: Span = limits::AHEAD_TRIAL_MAX, baseline Span::from_secs(1);
+    13 ahead: u32 = limits::PREFETCH_LEASES_MAX, baseline 2_048;
+    14 ahead_span: Span = limits::PREFETCH_WINDOW, baseline Span::from_millis(100);
+    15 ahead_trial: Span = limits::PREFETCH_TRIAL_TIME_MAX, baseline Span::from_secs(1);
     /// A new sample has weight 1/n in a class's mean run time.
     16 mean_weight: u32 = 8, baseline 8;
     17 reserve_after: Span = limits::RESERVE_AFTER, baseline Span::from_secs(60);
@@ -117,11 +117,11 @@ constants! {
     19 lost_after_min: Span = limits::LOST_AFTER_MIN, baseline Span::from_secs(60);
     20 crash_limit: u32 = limits::CRASH_LIMIT as u32, baseline 5;
     21 lost_attempts: u32 = limits::LOST_ATTEMPTS_MAX, baseline 32;
-    22 not_started_waits: Span = limits::NOT_STARTED_WAITS, baseline Span::from_secs(1);
+    22 not_started_waits: Span = limits::SPAWN_RETRY_DELAY, baseline Span::from_secs(1);
     23 alone_after: u32 = limits::ALONE_AFTER as u32, baseline 3;
-    24 closing_time: Span = limits::CLOSING_TIME, baseline Span::from_secs(300);
+    24 closing_time: Span = limits::CLOSING_STEP_TIMEOUT, baseline Span::from_secs(300);
     25 staging_failures: u32 = limits::STAGING_FAILURES_MAX, baseline 5;
-    26 other_worker_waits: Span = limits::OTHER_WORKER_WAITS, baseline Span::from_secs(15);
+    26 other_worker_waits: Span = limits::OTHER_WORKER_TIMEOUT, baseline Span::from_secs(15);
 }
 
 impl Ruleset {

@@ -1,7 +1,7 @@
 //! Leader-only state: worker sessions, log time, and the batching of entries.
 
 use dagmar_common::ids::{LogIndex, Session, StreamNo, Term};
-use dagmar_common::lease::{FromWorker, Numbered};
+use dagmar_common::lease::{FromWorker, Sequenced};
 use dagmar_common::time::{BootTime, LogTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::RunningTrials;
@@ -21,7 +21,7 @@ const LOG_TIME_CHECKPOINT_INTERVAL: Span = Span::from_secs(30);
 #[derive(Debug)]
 pub enum FromStream {
     Opened,
-    Message(Numbered<FromWorker>),
+    Message(Sequenced<FromWorker>),
     Closed,
 }
 

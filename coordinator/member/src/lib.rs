@@ -21,6 +21,6 @@ mod tests;
 
 pub use checks::Check;
 pub use leadership::FromStream;
-pub use member::{Levels, Member, MemberConfig, SHELL_STREAMS_FROM};
+pub use member::{FIRST_REMOTE_STREAM, Levels, Member, MemberConfig};
 pub use output::{AppliedEntry, Halt, MemberOutput};
-pub use snapshots::{ENTRIES_KEPT, LOG_BYTES_MIN, SnapshotRule};
+pub use snapshots::{ENTRIES_RETAINED, LOG_BYTES_MIN, SnapshotPolicy};

@@ -26,12 +26,12 @@ use crate::output::{Halt, MemberOutput};
 use crate::pace::Pace;
 use crate::pending_reads::{PendingReads, Reader};
 use crate::queue::{Proposal, ProposalQueue};
-use crate::snapshots::{ReceivedSnapshot, SnapshotRule, Snapshots};
+use crate::snapshots::{ReceivedSnapshot, SnapshotPolicy, Snapshots};
 use crate::turn::Turn;
 
 /// The first number for streams that the shell opens; lower numbers belong to workers in this
 /// process.
-pub const SHELL_STREAMS_FROM: u64 = 1 << 32;
+pub const FIRST_REMOTE_STREAM: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
 pub struct MemberConfig {
@@ -43,7 +43,7 @@ pub struct MemberConfig {
     /// The in-process worker of a standalone coordinator. Its session starts with each leadership,
     /// without a handshake.
     pub local_worker: Option<WorkerHello>,
-    pub snapshots: SnapshotRule,
+    pub snapshots: SnapshotPolicy,
 }
 
 /// Ruleset levels.

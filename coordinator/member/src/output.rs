@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use dagmar_common::ids::{LogIndex, RunNo, Session, StreamNo};
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_coordinator_core::ask::Question;
 use dagmar_coordinator_core::command::Position;
 use dagmar_coordinator_core::effect::Reply;
@@ -32,20 +32,20 @@ pub enum MemberOutput<T, L> {
     /// Lets a client read the state, which is unchanged until the next output is asked for.
     Look(L),
     /// The worker in this process has this session, on this stream.
-    BornReady {
+    LocalWorkerReady {
         stream: StreamNo,
         session: Session,
     },
     ToWorker {
         stream: StreamNo,
-        message: Numbered<ToWorker>,
+        message: Sequenced<ToWorker>,
     },
     CloseWorker {
         stream: StreamNo,
         why: CloseReason,
     },
     /// Pass in all worker messages received so far; the next entry is formed after that.
-    Hear,
+    PollWorkers,
     /// The run has ended: make its record durable, then propose `Archived`.
     Archive {
         run: RunNo,

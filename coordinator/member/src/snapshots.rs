@@ -7,23 +7,23 @@ use dagmar_replica::SnapshotMeta;
 /// The minimum log size that triggers a snapshot; the log must also outgrow the last snapshot.
 pub const LOG_BYTES_MIN: u64 = 64 << 20;
 /// Entries retained behind a snapshot for followers that lag slightly.
-pub const ENTRIES_KEPT: u64 = 1_000;
+pub const ENTRIES_RETAINED: u64 = 1_000;
 
 #[derive(Clone, Copy, Debug)]
-pub struct SnapshotRule {
+pub struct SnapshotPolicy {
     pub log_bytes_min: u64,
     pub entries_kept: u64,
 }
 
-impl Default for SnapshotRule {
+impl Default for SnapshotPolicy {
     fn default() -> Self {
-        SnapshotRule { log_bytes_min: LOG_BYTES_MIN, entries_kept: ENTRIES_KEPT }
+        SnapshotPolicy { log_bytes_min: LOG_BYTES_MIN, entries_kept: ENTRIES_RETAINED }
     }
 }
 
 #[derive(Debug)]
 pub struct Snapshots {
-    rule: SnapshotRule,
+    rule: SnapshotPolicy,
     /// Log bytes since the last snapshot was frozen.
     log_bytes: u64,
     last_bytes: u64,
@@ -45,7 +45,7 @@ pub struct ReceivedSnapshot {
 }
 
 impl Snapshots {
-    pub fn new(rule: SnapshotRule) -> Self {
+    pub fn new(rule: SnapshotPolicy) -> Self {
         let (log_bytes, last_bytes, kept) = (0, 0, rule.entries_kept);
         let (is_forced, purges_log, is_saving) = (false, false, false);
         Snapshots { rule, log_bytes, last_bytes, is_forced, purges_log, kept, is_saving }
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn snapshots_are_taken_one_at_a_time_when_the_log_outgrows_the_last() {
-        let mut snapshots = Snapshots::new(SnapshotRule { log_bytes_min: 100, entries_kept: 10 });
+        let mut snapshots = Snapshots::new(SnapshotPolicy { log_bytes_min: 100, entries_kept: 10 });
         assert!(!snapshots.begin());
         snapshots.applied(100);
         assert!(snapshots.begin());

@@ -11,12 +11,12 @@ use dagmar_coordinator_core::command::{Batch, Command, Position, StagedPart};
 use dagmar_coordinator_core::effect::{Applied, Refusal, Reply};
 use dagmar_coordinator_core::stored;
 use dagmar_replica::{
-    ELECT_AFTER, EntryKind, HardState, LogEntry, MembershipChange, Outgoing, Recovered,
+    ELECTION_TIMEOUT, EntryKind, HardState, LogEntry, MembershipChange, Outgoing, Recovered,
     ReplicaConfig, SnapshotMeta, TICK, announced_snapshot,
 };
 
 use crate::pending_reads::Reader;
-use crate::{Check, Halt, Levels, Member, MemberConfig, MemberOutput, SnapshotRule};
+use crate::{Check, Halt, Levels, Member, MemberConfig, MemberOutput, SnapshotPolicy};
 
 const A: ReplicaId = ReplicaId(1);
 const B: ReplicaId = ReplicaId(2);
@@ -31,10 +31,10 @@ fn at(millis: u64) -> Now {
 fn member(id: ReplicaId, recovered: Recovered) -> Member<u64, u64> {
     let config = MemberConfig {
         replica: ReplicaConfig { id, seed: id.0, boot_nonce: 1 },
-        elect_after: ELECT_AFTER,
+        elect_after: ELECTION_TIMEOUT,
         lost_after: None,
         local_worker: None,
-        snapshots: SnapshotRule::default(),
+        snapshots: SnapshotPolicy::default(),
     };
     Member::new(config, recovered, State::new(), at(0)).unwrap()
 }
@@ -422,7 +422,7 @@ fn a_leader_uses_the_level_of_the_oldest_member_until_it_is_gone() {
     cluster.of(A).propose(Command::TestOnly, Some(1));
     cluster.of(A).propose(cancel(1), Some(2));
     cluster.flow();
-    assert_eq!(cluster.replies[&1], Reply::Refused(Refusal::OldReplicas));
+    assert_eq!(cluster.replies[&1], Reply::Refused(Refusal::UnsupportedByReplicas));
     assert!(matches!(cluster.replies[&2], Reply::Refused(Refusal::NoSuchRun { .. })));
     assert_eq!(cluster.of(B).state().level(), LEVEL);
     for id in ids {

@@ -126,7 +126,8 @@ impl<T, L> Member<T, L> {
         let base = (self.state.log_time(), ruleset);
         let (first, ready) = leadership.begin(self.now.boot, base, local_worker);
         self.queue.push_front_all(first);
-        let ready = ready.map(|(stream, session)| MemberOutput::BornReady { stream, session });
+        let ready =
+            ready.map(|(stream, session)| MemberOutput::LocalWorkerReady { stream, session });
         self.outputs.extend(ready);
         true
     }
@@ -175,7 +176,7 @@ impl<T, L> Member<T, L> {
             return false;
         }
         self.turn.workers_polled = true;
-        self.outputs.push_back(MemberOutput::Hear);
+        self.outputs.push_back(MemberOutput::PollWorkers);
         true
     }
 
@@ -230,7 +231,7 @@ impl<T, L> Member<T, L> {
         {
             let refused = self.queue.take_newer(level).into_iter();
             self.outputs.extend(refused.map(|ticket| {
-                let reply = Reply::Refused(Refusal::OldReplicas);
+                let reply = Reply::Refused(Refusal::UnsupportedByReplicas);
                 MemberOutput::Reply { ticket, reply }
             }));
         }

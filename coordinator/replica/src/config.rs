@@ -5,12 +5,12 @@ use dagmar_common::time::Span;
 use raft::{Config, ReadOnlyOption};
 
 /// The default tick interval: a tenth of the [election timeout](ELECT_AFTER).
-pub const TICK: Span = Span(ELECT_AFTER.0 / ELECTION_TICKS);
+pub const TICK: Span = Span(ELECTION_TIMEOUT.0 / ELECTION_TICKS);
 /// The default election timeout. Members may use different values: safety does not depend on
 /// clocks.
-pub const ELECT_AFTER: Span = Span::from_secs(1);
+pub const ELECTION_TIMEOUT: Span = Span::from_secs(1);
 /// The allowed election timeouts. The minimum still exceeds the default heartbeat interval.
-pub const ELECT_AFTER_WITHIN: std::ops::RangeInclusive<Span> =
+pub const ELECTION_TIMEOUT_RANGE: std::ops::RangeInclusive<Span> =
     Span::from_millis(300)..=Span::from_secs(10);
 /// Ticks without a heartbeat after which a follower asks for votes; jitter adds up to as many
 /// again.

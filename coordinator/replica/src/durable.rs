@@ -60,7 +60,7 @@ pub struct Token(pub(crate) u64);
 
 impl Token {
     /// The token of a write that no replica asked for, as in benchmarks and tests.
-    pub const UNASKED: Token = Token(0);
+    pub const UNSOLICITED: Token = Token(0);
 }
 
 /// One durable write. All of it goes into one transaction, in this order; if it fails, the replica

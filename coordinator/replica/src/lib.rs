@@ -22,7 +22,7 @@ mod writes;
 mod tests;
 
 pub use config::{
-    ELECT_AFTER, ELECT_AFTER_WITHIN, ELECTION_TICKS, HEARTBEAT_TICKS, ReplicaConfig, TICK,
+    ELECTION_TICKS, ELECTION_TIMEOUT, ELECTION_TIMEOUT_RANGE, HEARTBEAT_TICKS, ReplicaConfig, TICK,
 };
 pub use durable::{EntryKind, HardState, LogEntry, Persist, Recovered, SnapshotMeta, Token};
 pub use membership::{ChangeError, Membership, MembershipChange};

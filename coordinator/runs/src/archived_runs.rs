@@ -9,7 +9,7 @@ use dagmar_common::record::retry::RetrySelection;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
 use dagmar_common::record::follow::{
-    Change, Detail, LogPiece, LogQuestion, Progress, Reason, StepProgress, choose,
+    Change, Detail, LogFragment, LogQuery, Progress, Reason, StepProgress, choose,
 };
 use dagmar_common::record::{Alike, Counts, NodeRecord, RunLogEntry, RunSummary, spread, words};
 
@@ -47,7 +47,7 @@ impl ArchivedRuns {
 
     fn refuse<T>(&self) -> Result<T, Error> {
         let record = &self.archive.manifest.record;
-        let (run, status) = (&record.run_id, words::run_status_spoken(record.status));
+        let (run, status) = (&record.run_id, words::run_status_label(record.status));
         Err(Error::new(Code::RunEnded, format!("{run} has ended: {status}"))
             .with_help(format!("dagmar show {run}")))
     }
@@ -127,8 +127,8 @@ impl RunAccess for ArchivedRuns {
     fn logs(
         &self,
         _run: &RunId,
-        query: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        query: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         let archive = match &query.path {
             Some(path) => self.newest_with(path)?,
             None => None,

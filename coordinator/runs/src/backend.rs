@@ -7,7 +7,7 @@ use crossbeam_channel::Receiver;
 use dagmar_api::{RunAccess, RunLog, StartMode, Started};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, RunId};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::{RunSummary, Submission};
 use dagmar_proto::v1;
 use dagmar_storage::CodeManifest;
@@ -39,7 +39,7 @@ pub trait Backend: BlobSource + Retention + Clone + Send + Sync + 'static {
     /// All runs, oldest first. The summary of a live run may have only its name and start time.
     fn summaries(&self) -> Result<Vec<RunSummary>, Error>;
 
-    fn list(&self, query: &ListQuestion) -> Result<Page, Error>;
+    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error>;
 
     /// Writes a run to the log, and returns when it is durable.
     fn start(&self, launch: Launch, mode: StartMode) -> Result<Started, Error>;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dagmar_api::{RunAccess, RunLog};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::check_run_id;
-use dagmar_common::record::compare::{Difference, PACKAGES_OF, Side, compare};
+use dagmar_common::record::compare::{ComparedRun, Difference, PACKAGES_OF, compare};
 use dagmar_proto::v1;
 
 use crate::inputs::InputFiles;
@@ -68,10 +68,10 @@ fn package_differences(
 }
 
 /// Loads a run as one side of a comparison.
-pub fn side(run_log: RunLog) -> Result<Side, Error> {
+pub fn side(run_log: RunLog) -> Result<ComparedRun, Error> {
     let graph = images::unpinned(run_log.decode_graph()?);
     let code = run_log.record.context.code_identities.clone();
-    let mut side = Side::new(run_log.record, graph, code);
+    let mut side = ComparedRun::new(run_log.record, graph, code);
     each_step(run_log.entries, |step| {
         if side.steps.len() >= RUN_STEPS_MAX {
             let run = &side.record.run_id;

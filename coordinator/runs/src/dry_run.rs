@@ -142,7 +142,7 @@ fn skipped_steps(submission: &Submission, graph: &Graph) -> BTreeMap<String, Str
     let mut is_false = |when: &str| {
         // A condition on a large value stays undecided.
         let whole =
-            large::whole_scope(&parameters, |it| when.contains(it), &mut |_| Err(String::new()));
+            large::resolve_scope(&parameters, |it| when.contains(it), &mut |_| Err(String::new()));
         whole.is_ok_and(|parameters| {
             let bindings = Bindings { parameters: &parameters, states: &[], fails: false };
             conditions.decide(when, &bindings) == Ok(false)

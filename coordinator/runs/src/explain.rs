@@ -15,8 +15,7 @@ const REASONS_MAX: usize = 10;
 pub fn why(record: &RunRecord, entries: Entries, path: Option<&str>) -> Result<Vec<Reason>, Error> {
     let mut reasons = Vec::new();
     if path.is_none() {
-        let mut sentence =
-            format!("the run has ended: {}", words::run_status_spoken(record.status));
+        let mut sentence = format!("the run has ended: {}", words::run_status_label(record.status));
         if !record.reason.is_empty() {
             sentence += &format!(", {}", record.reason);
         }
@@ -75,13 +74,13 @@ fn why_node(node: &NodeRecord, item: Option<&FrameRecord>) -> Reason {
         }
     };
     let details = node.attempts.iter().map(|attempt| {
-        let (number, status) = (attempt.number, words::attempt_status_spoken(attempt.status));
+        let (number, status) = (attempt.number, words::attempt_status_label(attempt.status));
         let reason = attempt.reason.map(words::exit_reason).unwrap_or_default();
         let mut detail = format!("attempt {number} on {}: {status}", attempt.worker);
         if !reason.is_empty() {
             detail += &format!(" {reason}");
         }
-        if let Some(took) = words::format_took(attempt.status, attempt.took) {
+        if let Some(took) = words::format_attempt_duration(attempt.status, attempt.took) {
             detail += &format!(" after {took}");
         }
         detail

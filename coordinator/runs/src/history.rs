@@ -6,7 +6,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Error, shell_word};
+use dagmar_common::error::{Error, shell_quote};
 use dagmar_common::ids::RunId;
 
 use crate::archive::Archive;
@@ -153,6 +153,6 @@ fn size_of(directory: &Path) -> io::Result<u64> {
 
 /// The shell command that deletes a run by hand.
 pub fn deletion_hint(directory: &Path) -> String {
-    let word = shell_word(&directory.display().to_string());
+    let word = shell_quote(&directory.display().to_string());
     format!("rm -r {word}    to delete the run and free its name")
 }

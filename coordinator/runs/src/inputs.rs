@@ -7,7 +7,7 @@ use dagmar_api::RunLog;
 use dagmar_common::error::Error;
 use dagmar_common::graph::{Graph, NodeKind, Task};
 use dagmar_common::ids::Digest;
-use dagmar_common::record::compare::{Difference, PARAMETER, Side};
+use dagmar_common::record::compare::{ComparedRun, Difference, PARAMETER};
 use dagmar_common::record::{NodeRecord, RunRecord};
 use dagmar_storage::{
     CodeManifest, InputChange, InputComparison, InputContext, InputFingerprints, writes,
@@ -63,14 +63,14 @@ impl<'a> InputFiles<'a> {
     /// parameters that the step does not use to the end.
     pub(crate) fn add_causes(
         &self,
-        sides: [&Side; 2],
+        sides: [&ComparedRun; 2],
         step: &str,
         causes: &mut Vec<Difference>,
     ) -> Result<(), Error> {
         let [Some(_), Some(task)] = sides.map(|side| task_at(&side.graph, step)) else {
             return Ok(());
         };
-        let of = |side: &Side| self.of(&side.record, side.steps.get(step));
+        let of = |side: &ComparedRun| self.of(&side.record, side.steps.get(step));
         let [left, right] = [of(sides[0])?, of(sides[1])?];
         let (graph, records) = (&sides[1].graph, sides.map(|side| &side.record));
         let has_snapshot = records[1].context.code_snapshot.is_some();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use dagmar_api::{RunLog, RunService};
 use dagmar_common::data::DataFile;
 use dagmar_common::error::{Code, Error, shown};
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::value::Value;
 use dagmar_proto::v1;
 
@@ -24,7 +24,7 @@ pub(crate) fn search(
     let prefix = check_prefix(&request.sha256_prefix)?;
     let is_match = |artifact: &v1::Artifact| artifact.sha256.starts_with(&prefix);
     let after = request.page_token.clone();
-    let page = service.list(&ListQuestion { most: RUNS_PER_PAGE, after, ..Default::default() })?;
+    let page = service.list(&ListRunsQuery { most: RUNS_PER_PAGE, after, ..Default::default() })?;
     let (mut runs, mut matches) = (Vec::new(), 0);
     for run in page.runs.iter().map(|run| &run.run_id) {
         let run_log = match service.run_log(run) {

@@ -6,7 +6,7 @@ use crossbeam_channel::{Receiver, bounded};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Fence, WorkerId};
 use dagmar_common::lease::LogPlace;
-use dagmar_common::record::follow::{LogEnd, LogPiece, LogQuestion, LogText, Stream};
+use dagmar_common::record::follow::{LogEnd, LogFragment, LogQuery, LogText, Stream};
 use dagmar_common::record::{AttemptRecord, AttemptStatus, NodeRecord, RunLogEntry, spread};
 
 use dagmar_api::{Entries, is_inside};
@@ -59,8 +59,8 @@ pub struct LiveOutput {
 pub fn stored(
     entries: Entries,
     logs: Arc<dyn Logs>,
-    query: LogQuestion,
-) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+    query: LogQuery,
+) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
     let (pieces, receiver) = bounded(PIECES_MAX);
     let failures = pieces.clone();
     let send_all = move || {
@@ -101,7 +101,7 @@ pub fn stored(
 
 /// The attempts of a node that a query selects.
 pub fn selected_attempts<'a>(
-    query: &LogQuestion,
+    query: &LogQuery,
     node: &'a NodeRecord,
 ) -> impl Iterator<Item = &'a AttemptRecord> {
     let is_inside = query.path.as_ref().is_none_or(|path| is_inside(&node.path, path));
@@ -117,7 +117,7 @@ pub fn send_attempt(
     path: &Arc<str>,
     attempt: &AttemptRecord,
     mut from: u64,
-    send: &mut dyn FnMut(LogPiece) -> bool,
+    send: &mut dyn FnMut(LogFragment) -> bool,
 ) -> Result<bool, Error> {
     let Some(place) = attempt.log else { return Ok(true) };
     let (mut is_connected, mut omitted) = (true, 0);
@@ -133,11 +133,11 @@ pub fn send_attempt(
     let end = LogEnd { dropped: place.dropped.saturating_sub(omitted), is_cut };
     let nothing = LogText { stream: Stream::Stdout, at: None, omitted: 0, bytes: Vec::new() };
     let last = piece(path, attempt, nothing);
-    Ok(is_connected && send(LogPiece { end: Some(end), ..last }))
+    Ok(is_connected && send(LogFragment { end: Some(end), ..last }))
 }
 
-pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogPiece {
+pub fn piece(path: &Arc<str>, attempt: &AttemptRecord, text: LogText<Vec<u8>>) -> LogFragment {
     let LogText { stream, at, omitted, bytes } = text;
     let (path, attempt) = (path.clone(), attempt.number);
-    LogPiece { path, attempt, stream, at, omitted, bytes, end: None }
+    LogFragment { path, attempt, stream, at, omitted, bytes, end: None }
 }

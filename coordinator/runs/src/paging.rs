@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::ids::RunId;
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::{RunStatus, RunSummary};
 use dagmar_common::time::WallTime;
 
@@ -32,7 +32,7 @@ fn sort_key(run: &RunSummary) -> SortKey {
 }
 
 /// A page of runs that are all in memory.
-pub fn page_of(mut runs: Vec<RunSummary>, query: &ListQuestion) -> Result<Page, Error> {
+pub fn page_of(mut runs: Vec<RunSummary>, query: &ListRunsQuery) -> Result<Page, Error> {
     let before = match &*query.after {
         "" => None,
         text => match PageToken::parse(text) {
@@ -48,7 +48,7 @@ pub fn page_of(mut runs: Vec<RunSummary>, query: &ListQuestion) -> Result<Page, 
 /// Keeps the runs of the next page, newest first. Returns the key of the last one if more follow.
 fn retain_page(
     runs: &mut Vec<RunSummary>,
-    query: &ListQuestion,
+    query: &ListRunsQuery,
     before: Option<&SortKey>,
 ) -> Option<SortKey> {
     runs.retain(|run| query.wants(run) && before.is_none_or(|before| sort_key(run) < *before));
@@ -67,7 +67,7 @@ fn invalid_token(text: &str) -> Error {
 pub fn page(
     mut live: Vec<RunSummary>,
     history: &History,
-    query: &ListQuestion,
+    query: &ListRunsQuery,
 ) -> Result<Page, Error> {
     let token = match &*query.after {
         "" => PageToken::Live { length: index::length(history)?, before: None },
@@ -170,7 +170,7 @@ mod tests {
         RunSummary { submitted, ..summary(&format!("r{number:04}"), status) }
     }
 
-    fn pages(live: &[RunSummary], history: &History, query: &ListQuestion) -> Vec<Vec<String>> {
+    fn pages(live: &[RunSummary], history: &History, query: &ListRunsQuery) -> Vec<Vec<String>> {
         let (mut query, mut pages) = (query.clone(), Vec::new());
         loop {
             let page = page(live.to_vec(), history, &query).unwrap();
@@ -190,7 +190,7 @@ mod tests {
         (0..600).for_each(|number| index::append(&history, &ended(number)).unwrap());
         let live = [run(601, RunStatus::Running), run(600, RunStatus::Running)];
         for most in [1, 7, 600, 1_000] {
-            let query = ListQuestion { most, ..ListQuestion::default() };
+            let query = ListRunsQuery { most, ..ListRunsQuery::default() };
             let listed = pages(&live, &history, &query).concat();
             let expected: Vec<String> = (0..602).rev().map(|it| format!("r{it:04}")).collect();
             assert_eq!(listed, expected, "{most} a page");
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn runs_in_memory_are_paginated() {
         let all: Vec<RunSummary> = (0..7).map(|number| run(number, RunStatus::Failed)).collect();
-        let mut query = ListQuestion { most: 3, ..ListQuestion::default() };
+        let mut query = ListRunsQuery { most: 3, ..ListRunsQuery::default() };
         let mut lengths = Vec::new();
         loop {
             let page = page_of(all.clone(), &query).unwrap();
@@ -220,11 +220,11 @@ mod tests {
         let scratch = history_dir();
         let history = History::at(scratch.path());
         let running = |number| run(number, RunStatus::Running);
-        let query = ListQuestion { most: 1, ..ListQuestion::default() };
+        let query = ListRunsQuery { most: 1, ..ListRunsQuery::default() };
         let first = page(vec![running(2), running(1)], &history, &query).unwrap();
         assert_eq!(first.runs[0].run_id.as_str(), "r0002");
         index::append(&history, &run(1, RunStatus::Failed)).unwrap();
-        let query = ListQuestion { after: first.next, ..query };
+        let query = ListRunsQuery { after: first.next, ..query };
         let second = page(vec![running(2)], &history, &query).unwrap();
         assert_eq!(second.runs[0].run_id.as_str(), "r0001");
     }
@@ -235,7 +235,7 @@ mod tests {
         let history = History::at(scratch.path());
         let held = run(1, RunStatus::Failed);
         index::append(&history, &held).unwrap();
-        let query = ListQuestion { most: 1, ..ListQuestion::default() };
+        let query = ListRunsQuery { most: 1, ..ListRunsQuery::default() };
         let live = [run(2, RunStatus::Running), held];
         assert_eq!(pages(&live, &history, &query).concat(), ["r0002", "r0001"]);
     }
@@ -248,16 +248,19 @@ mod tests {
             let status = if number % 3 == 0 { RunStatus::Failed } else { RunStatus::Succeeded };
             index::append(&history, &run(number, status)).unwrap();
         }
-        let query =
-            ListQuestion { most: 2, statuses: vec![RunStatus::Failed], ..ListQuestion::default() };
+        let query = ListRunsQuery {
+            most: 2,
+            statuses: vec![RunStatus::Failed],
+            ..ListRunsQuery::default()
+        };
         assert_eq!(pages(&[], &history, &query).concat(), ["r0006", "r0003", "r0000"]);
         let (since, until) = (Some(WallTime(3)), Some(WallTime(6)));
-        let some = ListQuestion { since, until, ..query.clone() };
+        let some = ListRunsQuery { since, until, ..query.clone() };
         assert_eq!(pages(&[], &history, &some).concat(), ["r0003"]);
-        let none = ListQuestion { tag: "no such".into(), ..query.clone() };
+        let none = ListRunsQuery { tag: "no such".into(), ..query.clone() };
         assert_eq!(pages(&[], &history, &none).concat(), [""; 0]);
         for after in ["x", "ended:", "live:1:2", "ended:-1"] {
-            let query = ListQuestion { after: after.into(), ..query.clone() };
+            let query = ListRunsQuery { after: after.into(), ..query.clone() };
             assert!(page(Vec::new(), &history, &query).is_err(), "{after}");
         }
     }
@@ -269,6 +272,6 @@ mod tests {
         index::append(&history, &run(1, RunStatus::Failed)).unwrap();
         std::fs::create_dir_all(history.runs().join("r0001/1")).unwrap();
         let live = [RunSummary { generation: 1, ..run(1, RunStatus::Succeeded) }];
-        assert_eq!(pages(&live, &history, &ListQuestion::default()).concat(), ["r0001"]);
+        assert_eq!(pages(&live, &history, &ListRunsQuery::default()).concat(), ["r0001"]);
     }
 }

@@ -13,10 +13,10 @@ use dagmar_common::context::Submitter;
 use dagmar_common::error::Error;
 use dagmar_common::ids::{Digest, LogIndex, RequestId, RunId};
 use dagmar_common::record::eta::{self, Eta};
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::{RunStatus, RunSummary, Submission};
 use dagmar_daemon::clock;
 use dagmar_proto::v1;
@@ -68,7 +68,7 @@ impl<B: Backend> RunService for Runs<B> {
         resolve::resolve(&self.0, reference)
     }
 
-    fn list(&self, query: &ListQuestion) -> Result<Page, Error> {
+    fn list(&self, query: &ListRunsQuery) -> Result<Page, Error> {
         self.0.list(query)
     }
 
@@ -77,11 +77,11 @@ impl<B: Backend> RunService for Runs<B> {
         if run.status != RunStatus::Running {
             return Ok(None);
         }
-        let earlier = self.list(&ListQuestion {
+        let earlier = self.list(&ListRunsQuery {
             statuses: vec![RunStatus::Succeeded],
             pipeline: run.pipeline.clone(),
             most: eta::RUNS,
-            ..ListQuestion::default()
+            ..ListRunsQuery::default()
         })?;
         Ok(eta::eta(&run, &earlier.runs, clock::wall()))
     }
@@ -144,7 +144,7 @@ impl<B: Backend> RunAccess for Runs<B> {
         self.0.with_run(run, |access| access.summary(run))
     }
 
-    fn timeline(&self, run: &RunId, query: &TimelineQuestion) -> Result<Timeline, Error> {
+    fn timeline(&self, run: &RunId, query: &TimelineQuery) -> Result<Timeline, Error> {
         self.0.with_run(run, |access| access.timeline(run, query))
     }
 
@@ -168,8 +168,8 @@ impl<B: Backend> RunAccess for Runs<B> {
     fn logs(
         &self,
         run: &RunId,
-        query: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        query: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         self.0.with_run(run, |access| access.logs(run, query.clone()))
     }
 

@@ -35,7 +35,7 @@ pub fn record() -> RunRecord {
         submitted: WallTime(7),
         ended: Some(WallTime(9)),
         parameters_at_start: Vec::new(),
-        parameters_at_end: vec![("items".into(), Value::from_loose("[1,2]"))],
+        parameters_at_end: vec![("items".into(), Value::infer("[1,2]"))],
         context: Default::default(),
         counts: Counts { succeeded: 2, failed: 1, ..Counts::default() },
         first_index: LogIndex(2),

@@ -64,7 +64,8 @@ impl Revocations {
 
     /// Makes the certificates of a member void. Returns when this is durable.
     pub fn add(&self, member: &str) -> Result<(), Error> {
-        let command = Command::Expel { member: member.to_owned(), until: self.latest.or(now()) };
+        let command =
+            Command::RevokeMember { member: member.to_owned(), until: self.latest.or(now()) };
         for _ in 0..TRIES_MAX {
             match self.driver.propose(command.clone()).map_err(|it| unknown(&it))? {
                 // A change of leader dropped the command.

@@ -6,7 +6,7 @@ use std::io;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use dagmar_common::graph::{self, Graph};
 use dagmar_common::large;
-use dagmar_common::limits::WRITTEN_SECTION_BYTES_MAX;
+use dagmar_common::limits::GENERATED_SECTION_BYTES_MAX;
 use dagmar_compiler::{Bindings, CONDITION_THREAD_STACK_BYTES, Conditions, compile_section};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{Asked, Question, approvals};
@@ -159,7 +159,7 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> O
         Asked::Approval { .. } => return None,
         Asked::Condition { when, parameters, states, fails } => {
             // A condition names what it looks at.
-            let parameters = large::whole_scope(parameters, |name| when.contains(name), read);
+            let parameters = large::resolve_scope(parameters, |name| when.contains(name), read);
             parameters.and_then(|parameters| {
                 let bindings = Bindings { parameters: &parameters, states, fails: *fails };
                 conditions.decide(when, &bindings).map(|value| match value {
@@ -183,8 +183,8 @@ fn verdict(asked: &Asked, conditions: &mut Conditions, texts: &large::Read) -> O
 fn section(graph: &Graph) -> Result<Verdict, String> {
     let graph = graph::encode(graph);
     match graph.len() {
-        ..=WRITTEN_SECTION_BYTES_MAX => Ok(Verdict::Section(graph)),
-        bytes => Err(format!("it takes {bytes} bytes; limit {WRITTEN_SECTION_BYTES_MAX}")),
+        ..=GENERATED_SECTION_BYTES_MAX => Ok(Verdict::Section(graph)),
+        bytes => Err(format!("it takes {bytes} bytes; limit {GENERATED_SECTION_BYTES_MAX}")),
     }
 }
 

@@ -36,11 +36,11 @@ pub fn read(driver: &Handle, subject: String) -> Result<Json, Error> {
 /// Returns when the note is durable.
 pub fn write(driver: &Handle, subject: &str, note: &Json) -> Result<(), Error> {
     let kept = Some(note.to_string().into_bytes());
-    keep(driver, &Command::Recur { name: format!("{MARK}{subject}"), kept })
+    keep(driver, &Command::PutSchedule { name: format!("{MARK}{subject}"), kept })
 }
 
 pub fn removal(subject: &str) -> Command {
-    Command::Recur { name: format!("{MARK}{subject}"), kept: None }
+    Command::PutSchedule { name: format!("{MARK}{subject}"), kept: None }
 }
 
 /// The commands that remove notes on runs that have left the state. Their subjects start with

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use dagmar_common::error::Code;
 use dagmar_common::ids::{LogIndex, RequestId, RunId, Session, StreamNo};
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::record::RunStatus;
 use dagmar_common::record::follow::{Change, Detail};
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::list::ListRunsQuery;
 use dagmar_common::time::BootTime;
 use dagmar_member::FromStream;
 
@@ -22,7 +22,7 @@ struct NoWorkers;
 impl Links for NoWorkers {
     fn born_ready(&mut self, _: StreamNo, _: Session) {}
 
-    fn send(&mut self, _: StreamNo, _: Numbered<ToWorker>) {}
+    fn send(&mut self, _: StreamNo, _: Sequenced<ToWorker>) {}
 
     fn close(&mut self, _: StreamNo) {}
 
@@ -45,7 +45,7 @@ fn open(data: &Path) -> Coordinator {
         history: Some(History::at(data)),
         mirror: None,
         run_sinks: RunSinks::new(Default::default(), Default::default()),
-        texts: dagmar_common::large::no_texts(),
+        texts: dagmar_common::large::no_catalog(),
     };
     Coordinator::start(config, Handle::new(), NoWorkers).unwrap()
 }
@@ -85,7 +85,7 @@ fn ended_runs_leave_the_state_and_answer_from_their_archives() {
     assert!(matches!(changes[..], [Change::Ended { status: RunStatus::Succeeded, .. }]));
     let again: Vec<_> = all.watch_after(&one, Detail::Steps, LogIndex(0)).unwrap().iter().collect();
     assert!(matches!(&again[..], [Change::Step(step), Change::Ended { .. }] if &*step.path == "a"));
-    let newest = ListQuestion { most: 1, ..ListQuestion::default() };
+    let newest = ListRunsQuery { most: 1, ..ListRunsQuery::default() };
     assert_eq!(all.list(&newest).unwrap().runs[0].run_id.as_str(), "two");
     let code = |refused: Result<(), dagmar_common::error::Error>| refused.unwrap_err().code;
     assert_eq!(code(all.cancel(&one, RequestId(3), "")), Code::RunEnded);

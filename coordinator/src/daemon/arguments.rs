@@ -9,7 +9,7 @@ use dagmar_common::lease::parse_lost_after;
 use dagmar_common::level::LEVEL;
 use dagmar_common::time::Span;
 use dagmar_daemon::log::LogArguments;
-use dagmar_replica::ELECT_AFTER_WITHIN;
+use dagmar_replica::ELECTION_TIMEOUT_RANGE;
 
 use dagmar_integrations::destinations::Destinations;
 
@@ -108,7 +108,7 @@ fn run_id(text: &str) -> Result<RunId, String> {
 }
 
 fn elect_after(text: &str) -> Result<Span, String> {
-    let span = Span::parse_with_unit(text).filter(|span| ELECT_AFTER_WITHIN.contains(span));
+    let span = Span::parse_with_unit(text).filter(|span| ELECTION_TIMEOUT_RANGE.contains(span));
     span.ok_or_else(|| "from 300ms to 10s".to_owned())
 }
 

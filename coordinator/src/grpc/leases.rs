@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dagmar_common::error::{Code, Error, shown};
 use dagmar_common::ids::{Session, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker};
+use dagmar_common::lease::{FromWorker, PROTOCOL, Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
-use dagmar_member::{FromStream, SHELL_STREAMS_FROM};
+use dagmar_member::{FIRST_REMOTE_STREAM, FromStream};
 use dagmar_proto::convert::{StartEncoder, from_worker, lease_response, to_status, worker_id};
 use dagmar_proto::v1;
 use tokio::sync::mpsc::{self, error::TryRecvError};
@@ -27,7 +27,7 @@ const ARRIVALS_MAX: usize = 4_096;
 /// next hello repairs what it missed.
 const OUTGOING_MAX: usize = 4_096;
 
-type Outgoing = mpsc::Sender<Numbered<ToWorker>>;
+type Outgoing = mpsc::Sender<Sequenced<ToWorker>>;
 
 /// An event on the stream of a worker daemon.
 enum Arrival {
@@ -38,7 +38,7 @@ enum Arrival {
 /// The driver's end of all streams, and the services' end.
 pub fn worker_streams(handle: Handle) -> (WorkerStreams, Arc<WorkerDoor>) {
     let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
-    let streams = AtomicU64::new(SHELL_STREAMS_FROM);
+    let streams = AtomicU64::new(FIRST_REMOTE_STREAM);
     let links = WorkerStreams { arrivals, outgoing: HashMap::new(), closed: Vec::new() };
     (links, Arc::new(WorkerDoor { arrivals: sender, streams, handle }))
 }
@@ -56,7 +56,7 @@ impl Links for WorkerStreams {
         unreachable!("a coordinator daemon has no worker in its own process");
     }
 
-    fn send(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+    fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
         let Some(outgoing) = self.outgoing.get(&stream) else { return };
         if outgoing.try_send(message).is_err() {
             tracing::warn!(stream = stream.0, "a worker reads too slowly; its stream is closed");
@@ -178,7 +178,7 @@ impl WorkerDoor {
 /// The messages for one worker until the driver closes the stream, then the refusal if there is
 /// one. The reading side may still wait for the worker, which waits for this end.
 fn responses(
-    messages: mpsc::Receiver<Numbered<ToWorker>>,
+    messages: mpsc::Receiver<Sequenced<ToWorker>>,
     mut refused: mpsc::Receiver<Result<v1::LeaseResponse, Status>>,
 ) -> Responses {
     let mut starts = StartEncoder::default();

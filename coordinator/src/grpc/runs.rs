@@ -12,7 +12,7 @@ use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId, check_run_id};
 use dagmar_common::record::RunLogEntry;
 use dagmar_common::record::Submission;
-use dagmar_common::record::follow::{Detail, LogQuestion};
+use dagmar_common::record::follow::{Detail, LogQuery};
 use dagmar_proto::convert::{Malformed, list_question, request_id, submission, to_status};
 use dagmar_proto::v1;
 use dagmar_proto::v1::picture_service_server::PictureServiceServer;
@@ -202,7 +202,7 @@ impl run_service_server::RunService for RunGrpc {
         request: Request<v1::ReadLogsRequest>,
     ) -> Result<Response<Self::ReadLogsStream>, Status> {
         let request = request.into_inner();
-        let question = LogQuestion {
+        let question = LogQuery {
             path: (!request.path.is_empty()).then(|| request.path.into()),
             attempt: (request.attempt > 0).then_some(request.attempt),
             follow: request.follow,

@@ -101,7 +101,7 @@ impl Kept {
             return Err(Error::new(Code::Usage, message)
                 .with_help("dagmar schedule install FILE    on a machine that submits it"));
         }
-        keep(&self.driver, &Command::Recur { name, kept: Some(kept) })?;
+        keep(&self.driver, &Command::PutSchedule { name, kept: Some(kept) })?;
         Ok(next_time(&times, now).unwrap_or(now))
     }
 
@@ -187,7 +187,7 @@ impl ScheduleService for Schedules {
                 return Err(Error::new(Code::NotFound, message).with_help("dagmar schedule ls"));
             }
             let past = leader_state::removal(&Past::subject(&name));
-            keep(&schedules.driver, &Command::Recur { name, kept: None })?;
+            keep(&schedules.driver, &Command::PutSchedule { name, kept: None })?;
             keep(&schedules.driver, &past)
         };
         blocking(&self.0, remove).await?;

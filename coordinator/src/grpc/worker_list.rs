@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::{Placement, STAY};
+use dagmar_common::graph::{LIFETIME, Placement};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::{LogTime, Span};
 use dagmar_coordinator_core::State;
@@ -146,7 +146,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
     };
     let amount =
         |(name, amount): (&String, &u64)| v1::NamedAmount { name: name.clone(), amount: *amount };
-    let end = worker.resources.iter().find(|(name, _)| name == STAY);
+    let end = worker.resources.iter().find(|(name, _)| name == LIFETIME);
     v1::WorkerSummary {
         worker_id: worker_id_bytes(worker.id),
         name: worker.name.to_string(),
@@ -158,7 +158,7 @@ fn summary(worker: &WorkerView<'_>, now: LogTime) -> v1::WorkerSummary {
         resources: worker
             .resources
             .iter()
-            .filter(|(name, _)| name != STAY)
+            .filter(|(name, _)| name != LIFETIME)
             .map(|(name, all)| amount((name, all)))
             .collect(),
         resources_used: worker.taken.iter().filter(|(_, it)| **it > 0).map(amount).collect(),

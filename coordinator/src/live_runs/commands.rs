@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crossbeam_channel::Receiver;
 use dagmar_common::context::Submitter;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{LogIndex, RequestId, RunId};
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
 use dagmar_common::record::retry::RetrySelection;
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion, timeline};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery, timeline};
 use dagmar_common::record::{self, RunSummary, Submission};
 use dagmar_coordinator_core::ask::{self, RunningTrials};
 use dagmar_coordinator_core::command::{Command, Import, RetryStep, StagedPart, Submit};
@@ -189,7 +189,7 @@ impl RunAccess for LiveRuns {
     }
 
     /// Reads the state itself: the page asks again and again, also about large runs.
-    fn timeline(&self, run: &RunId, question: &TimelineQuestion) -> Result<Timeline, Error> {
+    fn timeline(&self, run: &RunId, question: &TimelineQuery) -> Result<Timeline, Error> {
         let (state, begun) =
             self.handle.copy_of_run(run).map_err(|stopped| self.stopped(stopped))?;
         let view = state.find_run(run).ok_or_else(|| no_such_run(run))?.with(&begun);
@@ -217,8 +217,8 @@ impl RunAccess for LiveRuns {
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        question: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         log_streams::logs(self, run, question)
     }
 
@@ -263,7 +263,7 @@ impl RunAccess for LiveRuns {
         for (place, path) in (0..).zip(steps) {
             let request = RequestId(request.0.wrapping_add(place));
             let later =
-                format!("dagmar retry {run} --step {}    when it has ended", shell_word(&path));
+                format!("dagmar retry {run} --step {}    when it has ended", shell_quote(&path));
             self.propose(&Command::RetryStep(RetryStep { request, run: run.clone(), path }))
                 .map_err(|error| match error.code {
                     Code::StillRunning => error.with_help(later),
@@ -334,8 +334,10 @@ fn which_approval(run: &RunId, answer: &Approval, open: &[ask::PendingApproval])
     match open {
         [] => error.with_help(format!("dagmar why {run}")),
         open => open.iter().take(APPROVALS_NAMED_MAX).fold(error, |error, one| {
-            error
-                .with_help(format!("dagmar approve {}", shell_word(&format!("{run}/{}", one.path))))
+            error.with_help(format!(
+                "dagmar approve {}",
+                shell_quote(&format!("{run}/{}", one.path))
+            ))
         }),
     }
 }

@@ -6,7 +6,7 @@ use crossbeam_channel::Receiver;
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{Fence, RequestId, RunId};
 use dagmar_common::record::RunHold;
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion, Progress, Reason};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery, Progress, Reason};
 use dagmar_common::record::retry::RetrySelection;
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::ask::{self, RunView, RunningTrials};
@@ -52,15 +52,15 @@ impl InterruptedRuns {
             let _mark = panic_context::applying(position.index);
             state.apply(position, batch, &mut applied);
         }
-        for fence in state.careful_leases().into_iter().filter(|fence| asked(*fence)) {
+        for fence in state.guarded_leases().into_iter().filter(|fence| asked(*fence)) {
             begun.insert(fence, None);
         }
         Ok(InterruptedRuns { state: Mutex::new(state), begun, logs })
     }
 
     /// The leases of attempts that may not run twice, or not beside themselves.
-    pub fn careful_leases(&self) -> Vec<Fence> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).careful_leases()
+    pub fn guarded_leases(&self) -> Vec<Fence> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).guarded_leases()
     }
 
     pub fn contains(&self, run: &RunId) -> bool {
@@ -95,8 +95,8 @@ impl RunAccess for InterruptedRuns {
     fn logs(
         &self,
         run: &RunId,
-        question: LogQuestion,
-    ) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+        question: LogQuery,
+    ) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
         logs::stored(self.run_log(run)?.entries, self.logs.clone(), question)
     }
 

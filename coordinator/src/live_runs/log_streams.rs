@@ -12,7 +12,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, after, bounded, never, select};
 use dagmar_common::error::Error;
 use dagmar_common::ids::{LogIndex, RunId, RunNo};
-use dagmar_common::record::follow::{LogPiece, LogQuestion};
+use dagmar_common::record::follow::{LogFragment, LogQuery};
 use dagmar_common::record::{
     AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunStatus, spread,
 };
@@ -33,8 +33,8 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 pub fn logs(
     here: &LiveRuns,
     run: &RunId,
-    question: LogQuestion,
-) -> Result<Receiver<Result<LogPiece, Error>>, Error> {
+    question: LogQuery,
+) -> Result<Receiver<Result<LogFragment, Error>>, Error> {
     let number = here.look(run, |view| view.number())?;
     let hold = here.handle.hold(number);
     // Subscribing comes before the first read: a change in between is then seen twice, not never.
@@ -71,8 +71,8 @@ struct Follower {
     here: LiveRuns,
     run: RunId,
     number: RunNo,
-    question: LogQuestion,
-    pieces: Sender<Result<LogPiece, Error>>,
+    question: LogQuery,
+    pieces: Sender<Result<LogFragment, Error>>,
     /// Attempts whose output is not sent completely.
     open: BTreeMap<Name, Open>,
     finished: BTreeSet<Name>,

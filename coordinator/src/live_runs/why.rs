@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use dagmar_common::error::visible;
-use dagmar_common::graph::SecretPlace;
-use dagmar_common::record::words::{self, format_amount, format_count, format_cpus, format_needs};
+use dagmar_common::graph::SecretLocation;
+use dagmar_common::record::words::{
+    self, format_amount, format_count, format_cpus, format_requirements,
+};
 use dagmar_common::record::{NodeStatus, follow};
 use dagmar_common::time::LogTime;
-use dagmar_coordinator_core::ask::{Lack, Reason};
+use dagmar_coordinator_core::ask::{Reason, UnschedulableReason};
 
 /// Whether the run is live or at rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub fn nobody(any: bool) -> String {
 pub fn misfits(found: Vec<(Arc<str>, Reason)>) -> Vec<String> {
     let line = |(step, reason)| match reason {
         Reason::Needs { cpu_millis, placement, .. } => {
-            let needs = format_needs(cpu_millis, &placement);
+            let needs = format_requirements(cpu_millis, &placement);
             format!("no worker can run {step} now: it needs {needs}; it waits until one can")
         }
         reason => format!("{step}: {}", sentence(reason, LogTime::default())),
@@ -100,12 +102,15 @@ fn told(
                 .iter()
                 .map(|(name, lack)| format!("{name}: {}", lacks(lack, now)))
                 .collect();
-            let lacks_secret = |lack: &Lack| match lack {
-                Lack::OtherLabel { key, .. } => SecretPlace::of_label(key).is_some(),
+            let lacks_secret = |lack: &UnschedulableReason| match lack {
+                UnschedulableReason::OtherLabel { key, .. } => {
+                    SecretLocation::of_label(key).is_some()
+                }
                 _ => false,
             };
             // A worker that lacks a secret was told what to do.
-            let is_hopeless = |lack: &Lack| lack.is_for_ever() && !lacks_secret(lack);
+            let is_hopeless =
+                |lack: &UnschedulableReason| lack.is_permanent() && !lacks_secret(lack);
             if !workers.is_empty() && workers.iter().all(|(_, lack)| is_hopeless(lack)) {
                 details.push("ask for less and run it anew; till then it waits".to_owned());
             }
@@ -151,15 +156,15 @@ fn sentence(reason: Reason, now: LogTime) -> String {
         Reason::NoSuchRun => "there is no such run".to_owned(),
         Reason::NoSuchStep => "there is no such step in this run".to_owned(),
         Reason::RunEnded { status } => {
-            format!("the run has ended: {}", words::run_status_spoken(status))
+            format!("the run has ended: {}", words::run_status_label(status))
         }
         Reason::RunPaused { by } => {
             format!("the run is {}: steps that run end, and no other begins", words::paused(&by))
         }
         Reason::RunStopping { why } => format!("the run is being stopped: {why}"),
-        Reason::Ended { status } => format!("it has ended: {}", words::node_status_spoken(status)),
+        Reason::Ended { status } => format!("it has ended: {}", words::node_status_label(status)),
         Reason::WaitsFor { step, status } => {
-            format!("it waits for {step}, which is {}", words::node_status_spoken(status))
+            format!("it waits for {step}, which is {}", words::node_status_label(status))
         }
         Reason::ItemWaits { each, open, next } => {
             let open = format_count(u64::from(open), each);
@@ -185,11 +190,14 @@ fn sentence(reason: Reason, now: LogTime) -> String {
             format!("{ended} of {items} {have} ended, {failed} of them failed; {open} {are} open")
         }
         Reason::Needs { cpu_millis, placement, workers } if workers.is_empty() => {
-            format!("it needs {}, and there is no worker", format_needs(cpu_millis, &placement))
+            format!(
+                "it needs {}, and there is no worker",
+                format_requirements(cpu_millis, &placement)
+            )
         }
         Reason::Needs { cpu_millis, placement, workers } => {
-            let needs = format_needs(cpu_millis, &placement);
-            match workers.iter().any(|(_, lack)| !lack.is_for_ever()) {
+            let needs = format_requirements(cpu_millis, &placement);
+            match workers.iter().any(|(_, lack)| !lack.is_permanent()) {
                 true => format!("it needs {needs} on one worker"),
                 false => format!("no worker can run it: it needs {needs} on one (E0217)"),
             }
@@ -207,36 +215,45 @@ fn sentence(reason: Reason, now: LogTime) -> String {
     }
 }
 
-fn lacks(lack: &Lack, now: LogTime) -> String {
+fn lacks(lack: &UnschedulableReason, now: LogTime) -> String {
     match lack {
-        Lack::Suspended { since } => format!("not heard of for {}", seconds(now, *since)),
-        Lack::Lost => "lost".to_owned(),
-        Lack::Draining => "gets no more work: it is being drained".to_owned(),
-        Lack::Unhealthy { reason } => format!("unhealthy: {}", visible(reason)),
-        Lack::Avoided { until } => {
+        UnschedulableReason::Suspended { since } => {
+            format!("not heard of for {}", seconds(now, *since))
+        }
+        UnschedulableReason::Lost => "lost".to_owned(),
+        UnschedulableReason::Draining => "gets no more work: it is being drained".to_owned(),
+        UnschedulableReason::Unhealthy { reason } => format!("unhealthy: {}", visible(reason)),
+        UnschedulableReason::Avoided { until } => {
             format!("the step failed there; it waits up to {} for another", seconds(*until, now))
         }
-        Lack::TooSmall { cpu_millis } => {
+        UnschedulableReason::TooSmall { cpu_millis } => {
             format!("has {} in all", format_cpus(u64::from(*cpu_millis)))
         }
-        Lack::Busy { free } => format!("has {} free", format_cpus(*free)),
-        Lack::TooLittle { name, amount: 0 } => format!("has no {name}"),
-        Lack::TooLittle { name, amount } => format!("has {} in all", format_amount(name, *amount)),
-        Lack::Taken { name, free } => format!("has {} free", format_amount(name, *free)),
-        Lack::OtherLabel { key, value: None } => match SecretPlace::of_label(key) {
-            Some((SecretPlace::Variable, name)) => {
+        UnschedulableReason::Busy { free } => format!("has {} free", format_cpus(*free)),
+        UnschedulableReason::TooLittle { name, amount: 0 } => format!("has no {name}"),
+        UnschedulableReason::TooLittle { name, amount } => {
+            format!("has {} in all", format_amount(name, *amount))
+        }
+        UnschedulableReason::Taken { name, free } => {
+            format!("has {} free", format_amount(name, *free))
+        }
+        UnschedulableReason::OtherLabel { key, value: None } => match SecretLocation::of_label(key)
+        {
+            Some((SecretLocation::Variable, name)) => {
                 format!("has no secret `{name}`: start it with this variable and `--secret {name}`")
             }
-            Some((SecretPlace::File, name)) => format!(
+            Some((SecretLocation::File, name)) => format!(
                 "has no secret `{name}`: put a file of this name into its folder of secrets, and \
                  start it again"
             ),
             None => format!("has no label `{key}`"),
         },
-        Lack::OtherLabel { key, value: Some(value) } => format!("is {key}={value}"),
-        Lack::Leaves { left } => format!("ends in {}", words::format_span_short(*left)),
-        Lack::Reserved => "kept for a step that has waited longer".to_owned(),
-        Lack::Nothing => "takes it with the next entry".to_owned(),
+        UnschedulableReason::OtherLabel { key, value: Some(value) } => format!("is {key}={value}"),
+        UnschedulableReason::Leaves { left } => {
+            format!("ends in {}", words::format_span_short(*left))
+        }
+        UnschedulableReason::Reserved => "kept for a step that has waited longer".to_owned(),
+        UnschedulableReason::Nothing => "takes it with the next entry".to_owned(),
     }
 }
 
@@ -292,9 +309,9 @@ mod tests {
     #[test]
     fn what_is_lacking_is_said_worker_by_worker() {
         let workers = vec![
-            ("a".into(), Lack::Busy { free: 500 }),
-            ("b".into(), Lack::TooSmall { cpu_millis: 1_000 }),
-            ("c".into(), Lack::Suspended { since: LogTime(2_000_000) }),
+            ("a".into(), UnschedulableReason::Busy { free: 500 }),
+            ("b".into(), UnschedulableReason::TooSmall { cpu_millis: 1_000 }),
+            ("c".into(), UnschedulableReason::Suspended { since: LogTime(2_000_000) }),
         ];
         let placement = Placement::default();
         check(
@@ -306,7 +323,7 @@ mod tests {
             Reason::Needs {
                 cpu_millis: 16_000,
                 placement,
-                workers: vec![("a".into(), Lack::TooSmall { cpu_millis: 2_000 })],
+                workers: vec![("a".into(), UnschedulableReason::TooSmall { cpu_millis: 2_000 })],
             },
             "no worker can run it: it needs 16 cpus on one (E0217)",
             &["a: has 2 cpus in all", "ask for less and run it anew; till then it waits"],
@@ -317,10 +334,19 @@ mod tests {
             priority: 0,
         };
         let workers = vec![
-            ("a".into(), Lack::TooLittle { name: "gpus".to_owned(), amount: 0 }),
-            ("b".into(), Lack::Taken { name: "memory".to_owned(), free: 500_000_000 }),
-            ("c".into(), Lack::OtherLabel { key: "zone".to_owned(), value: Some("b".to_owned()) }),
-            ("d".into(), Lack::OtherLabel { key: "zone".to_owned(), value: None }),
+            ("a".into(), UnschedulableReason::TooLittle { name: "gpus".to_owned(), amount: 0 }),
+            (
+                "b".into(),
+                UnschedulableReason::Taken { name: "memory".to_owned(), free: 500_000_000 },
+            ),
+            (
+                "c".into(),
+                UnschedulableReason::OtherLabel {
+                    key: "zone".to_owned(),
+                    value: Some("b".to_owned()),
+                },
+            ),
+            ("d".into(), UnschedulableReason::OtherLabel { key: "zone".to_owned(), value: None }),
         ];
         check(
             Reason::Needs { cpu_millis: 1_000, placement, workers },

@@ -108,7 +108,7 @@ fn begin(
     written.map_err(|error| unusable(&error))?;
     let hard_state = HardState { term, vote: None, commit: base.index };
     let snapshot = Some(base.clone());
-    let first = Persist { token: Token::UNASKED, snapshot, entries: Vec::new(), hard_state };
+    let first = Persist { token: Token::UNSOLICITED, snapshot, entries: Vec::new(), hard_state };
     LocalStore::create(log, owner, &base, &first).map_err(|error| unusable(&error))?;
     Ok(restored)
 }
@@ -138,11 +138,15 @@ impl Finished {
     fn tell(&self, state: &mut State) {
         for run in &self.archived {
             let times = (run.submitted, run.ended.unwrap_or(run.submitted));
-            state.has_ended_since((&run.run_id, run.generation), run.status, times);
+            state.mark_archived_after_backup((&run.run_id, run.generation), run.status, times);
         }
         for (run, generation) in &self.removed {
             // How and when such a run ended is removed with it.
-            state.has_ended_since((run, *generation), RunStatus::Cancelled, Default::default());
+            state.mark_archived_after_backup(
+                (run, *generation),
+                RunStatus::Cancelled,
+                Default::default(),
+            );
         }
     }
 }

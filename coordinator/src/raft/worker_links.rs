@@ -1,7 +1,7 @@
 //! The driver's streams to workers: a channel in this process, or gRPC.
 
 use dagmar_common::ids::{Session, StreamNo};
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::time::BootTime;
 use dagmar_member::FromStream;
 
@@ -10,7 +10,7 @@ pub trait Links {
     /// A new leadership has given the worker in this process a session on this stream.
     fn born_ready(&mut self, stream: StreamNo, session: Session);
 
-    fn send(&mut self, stream: StreamNo, message: Numbered<ToWorker>);
+    fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>);
 
     fn close(&mut self, stream: StreamNo);
 

@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::LogIndex;
 use dagmar_common::record::follow::{
-    AttemptEnd, Change, LogEnd, LogPiece, Progress, Reason, StepChange, StepProgress, Stream,
+    AttemptEnd, Change, LogEnd, LogFragment, Progress, Reason, StepChange, StepProgress, Stream,
 };
 
 use super::Malformed;
@@ -142,8 +142,8 @@ impl TryFrom<v1::GetProgressResponse> for Progress {
     }
 }
 
-impl From<LogPiece> for v1::ReadLogsResponse {
-    fn from(piece: LogPiece) -> Self {
+impl From<LogFragment> for v1::ReadLogsResponse {
+    fn from(piece: LogFragment) -> Self {
         v1::ReadLogsResponse {
             path: piece.path.to_string(),
             attempt: piece.attempt,
@@ -157,9 +157,9 @@ impl From<LogPiece> for v1::ReadLogsResponse {
     }
 }
 
-impl From<v1::ReadLogsResponse> for LogPiece {
+impl From<v1::ReadLogsResponse> for LogFragment {
     fn from(message: v1::ReadLogsResponse) -> Self {
-        LogPiece {
+        LogFragment {
             path: message.path.into(),
             attempt: message.attempt,
             stream: if message.is_stderr { Stream::Stderr } else { Stream::Stdout },

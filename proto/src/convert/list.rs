@@ -1,7 +1,7 @@
 //! Conversion of questions for lists of runs.
 
 use dagmar_common::record::eta::Eta;
-use dagmar_common::record::list::{ListQuestion, Page};
+use dagmar_common::record::list::{ListRunsQuery, Page};
 
 use super::Malformed;
 use super::basics::{duration, run_status, run_status_back, timestamp, wall_time};
@@ -11,10 +11,10 @@ use crate::v1;
 const RUNS: u32 = 100;
 const RUNS_MAX: u32 = 1_000;
 
-pub fn list_question(request: v1::ListRunsRequest) -> Result<ListQuestion, Malformed> {
+pub fn list_question(request: v1::ListRunsRequest) -> Result<ListRunsQuery, Malformed> {
     let most = if request.page_size == 0 { RUNS } else { request.page_size };
     let statuses = request.statuses.into_iter().map(run_status_back);
-    Ok(ListQuestion {
+    Ok(ListRunsQuery {
         statuses: statuses.collect::<Result<_, _>>()?,
         pipeline: request.pipeline,
         tag: request.tag,
@@ -25,7 +25,7 @@ pub fn list_question(request: v1::ListRunsRequest) -> Result<ListQuestion, Malfo
     })
 }
 
-pub fn list_request(question: &ListQuestion) -> v1::ListRunsRequest {
+pub fn list_request(question: &ListRunsQuery) -> v1::ListRunsRequest {
     v1::ListRunsRequest {
         page_size: u32::try_from(question.most).unwrap_or(RUNS_MAX),
         page_token: question.after.clone(),

@@ -1,7 +1,7 @@
 //! Conversion of timelines.
 
 use dagmar_common::ids::RunId;
-use dagmar_common::record::timeline::{Row, Timeline, TimelineQuestion};
+use dagmar_common::record::timeline::{Row, Timeline, TimelineQuery};
 use dagmar_common::record::{AttemptRecord, RunSummary};
 
 use super::Malformed;
@@ -12,10 +12,10 @@ use crate::v1;
 const ROWS: u32 = 200;
 const ROWS_MAX: u32 = 1_000;
 
-pub fn timeline_question(request: v1::GetTimelineRequest) -> Result<TimelineQuestion, Malformed> {
+pub fn timeline_question(request: v1::GetTimelineRequest) -> Result<TimelineQuery, Malformed> {
     let most = if request.page_size == 0 { ROWS } else { request.page_size };
     let statuses = request.statuses.into_iter().map(node_status_back);
-    Ok(TimelineQuestion {
+    Ok(TimelineQuery {
         path: request.path,
         statuses: statuses.collect::<Result<_, _>>()?,
         skip: usize::try_from(request.offset).unwrap_or(usize::MAX),
@@ -23,7 +23,7 @@ pub fn timeline_question(request: v1::GetTimelineRequest) -> Result<TimelineQues
     })
 }
 
-pub fn timeline_request(run: &RunId, question: &TimelineQuestion) -> v1::GetTimelineRequest {
+pub fn timeline_request(run: &RunId, question: &TimelineQuery) -> v1::GetTimelineRequest {
     v1::GetTimelineRequest {
         run_id: run.as_str().to_owned(),
         path: question.path.clone(),

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId};
 use dagmar_common::lease::{
-    Begun, Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, Numbered, Outcome,
-    OutputValue, OutputWay, PROTOCOL, Returned, ToWorker, Verdict, bounded_reason,
+    Begun, Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, HelloAnswer, Outcome,
+    OutputValue, OutputWay, PROTOCOL, Returned, Sequenced, ToWorker, Verdict, bounded_reason,
 };
 use dagmar_common::value::Value;
 
@@ -16,9 +16,9 @@ use super::basics::{
 use super::starts::{StartDecoder, StartEncoder};
 use crate::v1;
 
-pub fn lease_request(message: Numbered<FromWorker>) -> v1::LeaseRequest {
+pub fn lease_request(message: Sequenced<FromWorker>) -> v1::LeaseRequest {
     use v1::lease_request::Message;
-    let Numbered { number, message } = message;
+    let Sequenced { number, message } = message;
     let message = match message {
         FromWorker::Hello(hello) => Message::Hello(hello_to_wire(*hello)),
         FromWorker::Heartbeat(heartbeat) => {
@@ -48,7 +48,7 @@ pub fn lease_request(message: Numbered<FromWorker>) -> v1::LeaseRequest {
     v1::LeaseRequest { number, message: Some(message) }
 }
 
-pub fn from_worker(request: v1::LeaseRequest) -> Result<Numbered<FromWorker>, Malformed> {
+pub fn from_worker(request: v1::LeaseRequest) -> Result<Sequenced<FromWorker>, Malformed> {
     use v1::lease_request::Message;
     let message = match needed(request.message, "lease request")? {
         Message::Hello(hello) => FromWorker::Hello(Box::new(hello_back(hello)?)),
@@ -74,13 +74,16 @@ pub fn from_worker(request: v1::LeaseRequest) -> Result<Numbered<FromWorker>, Ma
             FromWorker::Returned(returned.collect())
         }
     };
-    Ok(Numbered { number: request.number, message })
+    Ok(Sequenced { number: request.number, message })
 }
 
 /// `starts` remembers what this stream has defined already.
-pub fn lease_response(message: Numbered<ToWorker>, starts: &mut StartEncoder) -> v1::LeaseResponse {
+pub fn lease_response(
+    message: Sequenced<ToWorker>,
+    starts: &mut StartEncoder,
+) -> v1::LeaseResponse {
     use v1::lease_response::Message;
-    let Numbered { number, message } = message;
+    let Sequenced { number, message } = message;
     let message = match message {
         ToWorker::HelloAnswer(answer) => Message::HelloAnswer(v1::HelloAnswer {
             session: answer.session.0,
@@ -102,7 +105,7 @@ pub fn lease_response(message: Numbered<ToWorker>, starts: &mut StartEncoder) ->
 pub fn to_worker(
     response: v1::LeaseResponse,
     starts: &mut StartDecoder,
-) -> Result<Numbered<ToWorker>, Malformed> {
+) -> Result<Sequenced<ToWorker>, Malformed> {
     use v1::lease_response::Message;
     let message = match needed(response.message, "lease response")? {
         Message::HelloAnswer(answer) => {
@@ -121,7 +124,7 @@ pub fn to_worker(
         Message::Recall(fences) => ToWorker::Recall(fences_back(fences)),
         Message::Stale(v1::Stale {}) => ToWorker::Stale,
     };
-    Ok(Numbered { number: response.number, message })
+    Ok(Sequenced { number: response.number, message })
 }
 
 pub fn worker_id_bytes(worker: WorkerId) -> Vec<u8> {

@@ -3,7 +3,7 @@
 use dagmar_api::RunAccess;
 use dagmar_common::ids::{RequestId, RunId};
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogQuestion};
+use dagmar_common::record::follow::{Change, Detail, LogQuery};
 use tempfile::TempDir;
 
 use super::*;
@@ -55,7 +55,7 @@ fn a_client_reads_everything_the_owner_has() {
         client.why(run, Some("total")).unwrap(),
         scene.runs.why(run, Some("total")).unwrap()
     );
-    let question = LogQuestion { path: Some("extract".into()), ..LogQuestion::default() };
+    let question = LogQuery { path: Some("extract".into()), ..LogQuery::default() };
     let pieces: Vec<_> = client.logs(run, question.clone()).unwrap().iter().collect();
     let expected: Vec<_> = scene.runs.logs(run, question).unwrap().iter().collect();
     assert_eq!(pieces, expected);

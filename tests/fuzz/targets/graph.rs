@@ -1,6 +1,6 @@
 //! Graphs: every decoded graph is canonical, whatever the size of its chunks.
 
-use dagmar_common::graph::{Assembly, decode, encode};
+use dagmar_common::graph::{GraphAssembler, decode, encode};
 
 pub fn seeds() -> Vec<Vec<u8>> {
     super::pipeline::graphs().iter().map(encode).collect()
@@ -12,7 +12,7 @@ pub fn check(bytes: &[u8]) {
         assert_eq!(encode(graph), bytes, "read, and written otherwise");
     }
     let cut = bytes.len() / 2;
-    let mut assembly = Assembly::default();
+    let mut assembly = GraphAssembler::default();
     let pieces = [&bytes[..cut], &bytes[cut..]];
     let pushed = pieces.into_iter().try_for_each(|piece| assembly.push(piece));
     let pieces = pushed.and_then(|()| {

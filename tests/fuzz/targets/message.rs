@@ -15,7 +15,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         generated: true,
         tag: "weekly".into(),
         graph: vec![1, 2, 3].into(),
-        parameters: vec![("n".into(), Value::from_loose("[1, \"two\", 1e400, {\"k\": null}]"))],
+        parameters: vec![("n".into(), Value::infer("[1, \"two\", 1e400, {\"k\": null}]"))],
         context: Default::default(),
     };
     let mut seeds = vec![submit_request(submission).encode_to_vec()];

@@ -2,7 +2,7 @@
 
 use dagmar_common::envelope::{HEAD_BYTES, Kind, seal};
 use dagmar_common::ids::Digest;
-use dagmar_common::limits::ALIKE_ITEMS_MAX;
+use dagmar_common::limits::FOLDED_FRAMES_MAX;
 use dagmar_common::record::segment::{
     SegmentName, SegmentWriter, Unreadable, open_manifest, read_segment, seal_manifest,
 };
@@ -41,7 +41,7 @@ pub fn check(bytes: &[u8]) {
             Ok::<(), Unreadable>(())
         });
         assert_eq!(spread, Ok(()));
-        assert!(told <= inner * ALIKE_ITEMS_MAX as usize, "one entry stands for {told}");
+        assert!(told <= inner * FOLDED_FRAMES_MAX as usize, "one entry stands for {told}");
     }
 }
 

@@ -4,8 +4,8 @@ use dagmar_api::{Approval, StartMode, list_runs, new_request_id};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunStatus;
-use dagmar_common::record::follow::{Change, Detail, LogQuestion};
-use dagmar_common::record::list::ListQuestion;
+use dagmar_common::record::follow::{Change, Detail, LogQuery};
+use dagmar_common::record::list::ListRunsQuery;
 
 use super::{Target, both};
 use crate::support::project::until;
@@ -42,7 +42,7 @@ fn runs_are_resolved_and_listed() {
         assert_eq!(code(service.summary(&RunId::new("other"))), Some(Code::NotFound));
 
         let list = |statuses: &[RunStatus], limit| {
-            let query = ListQuestion { statuses: statuses.to_vec(), ..ListQuestion::default() };
+            let query = ListRunsQuery { statuses: statuses.to_vec(), ..ListRunsQuery::default() };
             let (runs, _) = list_runs(service, query, limit).unwrap();
             runs.iter().map(|run| run.run_id.to_string()).collect::<Vec<_>>()
         };
@@ -67,7 +67,7 @@ fn a_watcher_sees_the_end_and_the_output_stays_readable() {
             let last = changes.iter().last();
             assert!(matches!(last, Some(Change::Ended { status: RunStatus::Succeeded, .. })));
         }
-        let pieces = service.logs(&run, LogQuestion::default()).unwrap();
+        let pieces = service.logs(&run, LogQuery::default()).unwrap();
         let output: Vec<u8> = pieces.iter().flat_map(|piece| piece.unwrap().bytes).collect();
         assert_eq!(output, b"hello\n");
         assert_eq!(service.eta(&run), Ok(None));

@@ -1,7 +1,7 @@
 //! The surroundings of all simulated machines: time, chance, the network, streams, and the judges.
 
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Numbered, ToWorker};
+use dagmar_common::lease::{FromWorker, Sequenced, ToWorker};
 use dagmar_common::level::{LEVEL, TEST_LEVEL};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::Stop;
@@ -89,12 +89,12 @@ impl Air {
         self.network.send((from, to), parcel, self.now, &mut self.random);
     }
 
-    pub fn say_to_leader(&mut self, stream: StreamNo, message: Numbered<FromWorker>) {
+    pub fn say_to_leader(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {
         self.streams.say_to_leader(stream, message);
         self.plan(stream, Span(0));
     }
 
-    pub fn say_to_worker(&mut self, stream: StreamNo, message: Numbered<ToWorker>) {
+    pub fn say_to_worker(&mut self, stream: StreamNo, message: Sequenced<ToWorker>) {
         self.streams.say_to_worker(stream, message);
         self.plan(stream, Span(0));
     }

@@ -1,6 +1,6 @@
 //! Wrong histories on purpose: every judge of a life must notice its own kind of fault.
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, LogIndex, RequestId, RunId, RunNo, Term};
 use dagmar_common::lease::{Ending, ExitReason, Start, ToWorker};
 use dagmar_common::record::{AttemptRecord, AttemptStatus};
@@ -79,7 +79,7 @@ impl Book {
     /// Submits a run of one process, which is started.
     fn submit(&mut self) -> Fence {
         let run = RunId::new("run");
-        let submit = Submit { run, ..submission(1, 1, Care::default(), 1_000) };
+        let submit = Submit { run, ..submission(1, 1, ExecutionGuarantees::default(), 1_000) };
         self.apply(vec![Command::Submit(submit)]);
         let start = self.applied.effects.iter().find_map(|effect| match effect {
             Effect::Start { worker, fence } => self.state.start_message(*worker, *fence),

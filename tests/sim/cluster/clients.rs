@@ -320,7 +320,7 @@ fn seen_by(request: &Request, reply: &Reply) -> (RunId, Saw) {
         (Command::Cancel { run, .. }, Reply::Done) => (run.clone(), Saw::Cancelled),
         (
             Command::RetryStep(RetryStep { run, .. }),
-            Reply::Done | Reply::Refused(Refusal::StepStays { .. }),
+            Reply::Done | Reply::Refused(Refusal::StepNotRetryable { .. }),
         ) => (run.clone(), Saw::Running),
         other => panic!("an answer that nobody expects: {other:?}"),
     }

@@ -247,10 +247,10 @@ impl Host {
                 let seen = saw(self.state(), &look);
                 self.tell(ticket, Answer::Saw(seen), air);
             }
-            output @ (MemberOutput::BornReady { .. }
+            output @ (MemberOutput::LocalWorkerReady { .. }
             | MemberOutput::ToWorker { .. }
             | MemberOutput::CloseWorker { .. }) => return self.speak(output, here, air),
-            MemberOutput::Hear => {
+            MemberOutput::PollWorkers => {
                 self.member.check();
                 self.manners.turned(self.member.state());
                 self.looks();
@@ -266,7 +266,7 @@ impl Host {
             }
             MemberOutput::Decide(question) => {
                 // No simulated step writes large values.
-                let texts = large::no_texts();
+                let texts = large::no_catalog();
                 let answer = evaluator::answer(&question, &mut Conditions::default(), &texts);
                 if let Some(answer) = answer {
                     self.member.propose(answer, None);
@@ -346,7 +346,7 @@ impl Host {
     fn speak(&mut self, output: Wanted, here: &mut Machine, air: &mut Air) -> Result<(), Died> {
         self.manners.rounds = self.member.leader().map_or((0, 0), Leader::rounds);
         match output {
-            MemberOutput::BornReady { stream, session } => {
+            MemberOutput::LocalWorkerReady { stream, session } => {
                 if let Some(inner) = &here.inner {
                     self.manners.born_ready(stream, inner.id, session);
                 }

@@ -1,9 +1,9 @@
 //! The machine of one replica: its clock, disk and streams, and in a local run a worker.
 
 use dagmar_common::ids::{LogIndex, Session, StreamNo};
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{FromStream, SnapshotRule};
+use dagmar_member::{FromStream, SnapshotPolicy};
 use dagmar_worker_core::{AgentInput, AgentOutput, Leaving};
 
 use super::air::Air;
@@ -22,7 +22,7 @@ pub struct Machine {
     pub clock: Clock,
     pub disk: Disk,
     pub fuse: Fuse,
-    pub snapshots: SnapshotRule,
+    pub snapshots: SnapshotPolicy,
     pub elect_after: Span,
     /// Processor time for one entry.
     pub entry_takes: Span,
@@ -58,7 +58,7 @@ impl Machine {
         }
     }
 
-    pub fn send(&mut self, stream: StreamNo, message: Numbered<ToWorker>, air: &mut Air) {
+    pub fn send(&mut self, stream: StreamNo, message: Sequenced<ToWorker>, air: &mut Air) {
         if let ToWorker::Start(starts) = &message.message {
             starts.iter().for_each(|start| air.judge.sent(start));
         }

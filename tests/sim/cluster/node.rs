@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{LogIndex, ReplicaId, StreamNo};
 use dagmar_common::time::{BootTime, Span};
-use dagmar_member::{FromStream, SnapshotRule};
+use dagmar_member::{FromStream, SnapshotPolicy};
 use dagmar_replica::Recovered;
 
 use super::air::Air;
@@ -44,7 +44,7 @@ impl Node {
             clock: Clock::draw(random),
             disk: Disk::new(Recovered::bootstrap(voters)),
             fuse: Fuse::default(),
-            snapshots: SnapshotRule {
+            snapshots: SnapshotPolicy {
                 log_bytes_min: random.pick(&[1, 8, 64]) << 10,
                 entries_kept: random.pick(&[0, 0, 10, 1_000]),
             },

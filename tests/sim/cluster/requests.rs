@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::Waypoint;
+use dagmar_common::graph::PathComponent;
 use dagmar_common::ids::{Digest, RequestId, RunId};
 use dagmar_common::record::{self, NodeStatus, RunLogEntry};
 use dagmar_common::value::Value;
@@ -45,7 +45,7 @@ impl Request {
 /// that has succeeded.
 pub fn failures_without_consequences(run: &RunView<'_>) -> Vec<String> {
     let graph = run.graph();
-    let has_any = |place: &Waypoint| {
+    let has_any = |place: &PathComponent| {
         let mut conditions = graph.conditions.iter();
         graph.section(place.section).has_on_failure(place.node)
             || conditions.any(|one| one.section == place.section && one.closing.is_some())
@@ -80,7 +80,7 @@ pub fn draw_submit(id: RequestId, gallery: &mut Gallery, random: &mut Random) ->
         0 => (Vec::new(), Payload::Inline(graph)),
         pieces => (staged(&graph, pieces), Payload::Staged(Digest::of(&graph))),
     };
-    let given = GIVEN.map(|(name, text)| (Arc::from(name), Value::from_loose(text)));
+    let given = GIVEN.map(|(name, text)| (Arc::from(name), Value::infer(text)));
     let command = Command::Submit(Submit {
         request: id,
         run,

@@ -1,7 +1,7 @@
 //! The machine of one worker: its daemon, its clock, and its search for the leader.
 
 use dagmar_common::ids::StreamNo;
-use dagmar_common::lease::{Numbered, ToWorker};
+use dagmar_common::lease::{Sequenced, ToWorker};
 use dagmar_common::time::{BootTime, Span};
 use dagmar_worker_core::{AgentInput, AgentOutput};
 
@@ -112,7 +112,7 @@ impl Station {
         }
     }
 
-    pub fn hears(&mut self, stream: StreamNo, message: Numbered<ToWorker>, air: &mut Air) {
+    pub fn hears(&mut self, stream: StreamNo, message: Sequenced<ToWorker>, air: &mut Air) {
         air.judge.delivered(&message.message);
         self.worker.hears(AgentInput::Received { stream, message });
         self.wakes = self.wakes.min(air.now.max(self.paused_until));

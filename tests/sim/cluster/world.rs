@@ -1,7 +1,7 @@
 //! The world of one seed: machines, clients and time, from the first fault to the final judgement.
 
 use dagmar_common::ids::{ReplicaId, StreamNo};
-use dagmar_common::limits::LEADER_SILENT_AFTER;
+use dagmar_common::limits::LEADER_SILENCE_TIMEOUT;
 use dagmar_common::time::{BootTime, Span};
 use dagmar_member::FromStream;
 
@@ -128,10 +128,10 @@ impl World {
     /// Asserts that an idle cluster closes no stream.
     pub fn stays_quiet(&mut self, disturb: impl FnOnce(&mut World)) {
         // Delayed effects of earlier faults show within this time.
-        self.pass(LEADER_SILENT_AFTER);
+        self.pass(LEADER_SILENCE_TIMEOUT);
         disturb(self);
         let endings = self.air.told.endings;
-        self.pass(LEADER_SILENT_AFTER);
+        self.pass(LEADER_SILENCE_TIMEOUT);
         assert_eq!(self.air.told.endings, endings, "a stream ended in the calm");
         assert!(self.is_quiet(), "the calm did not last: {}", self.unfinished());
     }

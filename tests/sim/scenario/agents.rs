@@ -1,11 +1,11 @@
 //! Messages to a worker that come twice, too late, in the wrong order, or after its own kill.
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    Ending, ExitReason, FromWorker, HelloAnswer, Numbered, Returned, Start, ToWorker,
+    Ending, ExitReason, FromWorker, HelloAnswer, Returned, Sequenced, Start, ToWorker,
 };
-use dagmar_common::limits::EXCLUSIVE_FOR;
+use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput};
 
@@ -40,13 +40,16 @@ impl Site {
 
     fn is_told(&mut self, message: ToWorker) {
         self.received += 1;
-        let message = Numbered { number: self.received, message };
+        let message = Sequenced { number: self.received, message };
         self.turn(AgentInput::Received { stream: STREAM, message });
     }
 
     fn is_started(&mut self, fence: u64) {
         let fence = Fence(fence);
-        self.is_told(ToWorker::Start(vec![Start { fence, ..start(Care::default()) }]));
+        self.is_told(ToWorker::Start(vec![Start {
+            fence,
+            ..start(ExecutionGuarantees::default())
+        }]));
     }
 
     /// Fences for which the agent asked for a process.
@@ -67,7 +70,7 @@ impl Site {
 }
 
 /// A start message; every fence is for the same trial.
-pub fn start(care: Care) -> Start {
+pub fn start(care: ExecutionGuarantees) -> Start {
     let mut desk = Desk::new();
     desk.greets(Worker::new(0, 1_000).id, 1, Vec::new());
     let granted = desk.submits(care);
@@ -131,13 +134,13 @@ fn a_deadline_counts_from_when_the_heartbeat_was_sent() {
         AgentOutput::Deadline(at) => Some(*at),
         _ => None,
     });
-    assert_eq!(deadlines.collect::<Vec<_>>(), [sent + EXCLUSIVE_FOR]);
+    assert_eq!(deadlines.collect::<Vec<_>>(), [sent + EXCLUSIVE_LEASE_TIME]);
 }
 
 #[test]
 fn nothing_exclusive_begins_before_an_acknowledgement() {
     let mut site = Site::new();
-    let exclusive = start(Care { exclusive: true, once: false });
+    let exclusive = start(ExecutionGuarantees { exclusive: true, once: false });
     let fence = exclusive.fence.0;
     site.is_told(ToWorker::Start(vec![exclusive]));
     assert!(site.ran().is_empty(), "nobody would stop it");

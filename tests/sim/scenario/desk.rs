@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{self, Care, Function, Graph, NodeKind, TaskCommand as Line};
+use dagmar_common::graph::{
+    self, ExecutionGuarantees, Function, Graph, NodeKind, TaskCommand as Line,
+};
 use dagmar_common::graph::{Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, RequestId, RunId, Session, TaskNo, Term};
 use dagmar_common::ids::{WorkerId, WorkerNo};
@@ -83,12 +85,16 @@ impl Desk {
     }
 
     /// Submits a run of one process.
-    pub fn submits(&mut self, care: Care) -> Vec<(WorkerNo, Fence)> {
+    pub fn submits(&mut self, care: ExecutionGuarantees) -> Vec<(WorkerNo, Fence)> {
         self.submits_many(1, care)
     }
 
     /// Submits a run of so many independent processes.
-    pub fn submits_many(&mut self, steps: u32, care: Care) -> Vec<(WorkerNo, Fence)> {
+    pub fn submits_many(
+        &mut self,
+        steps: u32,
+        care: ExecutionGuarantees,
+    ) -> Vec<(WorkerNo, Fence)> {
         self.submits_large(steps, care, 1_000)
     }
 
@@ -96,7 +102,7 @@ impl Desk {
     pub fn submits_large(
         &mut self,
         steps: u32,
-        care: Care,
+        care: ExecutionGuarantees,
         cpu_millis: u32,
     ) -> Vec<(WorkerNo, Fence)> {
         self.runs += 1;
@@ -105,7 +111,7 @@ impl Desk {
 }
 
 /// A submission of so many independent processes.
-pub fn submission(number: u64, steps: u32, care: Care, cpu_millis: u32) -> Submit {
+pub fn submission(number: u64, steps: u32, care: ExecutionGuarantees, cpu_millis: u32) -> Submit {
     let mut graph = Graph { name: "desk".into(), ..Graph::default() };
     graph.tasks.push(Task {
         function: Function::Process(Line::Words(vec!["true".into()])),

@@ -3,8 +3,8 @@
 use dagmar_common::ids::ReplicaId;
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
-use dagmar_member::{Halt, Member, MemberConfig, MemberOutput, SnapshotRule};
-use dagmar_replica::{ELECT_AFTER, Outgoing, Recovered, ReplicaConfig, TICK};
+use dagmar_member::{Halt, Member, MemberConfig, MemberOutput, SnapshotPolicy};
+use dagmar_replica::{ELECTION_TIMEOUT, Outgoing, Recovered, ReplicaConfig, TICK};
 
 const VOTERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
 
@@ -20,10 +20,10 @@ fn member(place: usize, now: Now) -> Member<(), ()> {
     let id = VOTERS[place];
     let config = MemberConfig {
         replica: ReplicaConfig { id, seed: id.0, boot_nonce: now.boot.0 },
-        elect_after: ELECT_AFTER,
+        elect_after: ELECTION_TIMEOUT,
         lost_after: None,
         local_worker: None,
-        snapshots: SnapshotRule::default(),
+        snapshots: SnapshotPolicy::default(),
     };
     let recovered = Recovered::bootstrap(&VOTERS);
     Member::new(config, recovered, State::new(), now).expect("a new log holds together")

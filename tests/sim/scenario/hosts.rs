@@ -1,7 +1,7 @@
 //! Hosts without a daemon or a supervisor, and the processes that must not go on there.
 
-use dagmar_common::graph::Care;
-use dagmar_common::limits::EXCLUSIVE_FOR;
+use dagmar_common::graph::ExecutionGuarantees;
+use dagmar_common::limits::EXCLUSIVE_LEASE_TIME;
 use dagmar_common::time::{BootTime, Span};
 
 use super::agents::start;
@@ -9,12 +9,12 @@ use crate::executor::Executor;
 use crate::random::Random;
 
 const NOW: BootTime = BootTime(1_000_000);
-const EXCLUSIVE: Care = Care { exclusive: true, once: false };
+const EXCLUSIVE: ExecutionGuarantees = ExecutionGuarantees { exclusive: true, once: false };
 
 /// A host with an exclusive process that takes longer than its deadline allows.
 fn host(random: &mut Random) -> Executor {
     let mut executor = Executor::default();
-    executor.holds(NOW + EXCLUSIVE_FOR);
+    executor.holds(NOW + EXCLUSIVE_LEASE_TIME);
     executor.run(start(EXCLUSIVE), NOW, random);
     executor.linger(Span::from_secs(150));
     assert!(executor.has_unread());
@@ -35,8 +35,8 @@ fn nothing_exclusive_outlives_its_deadline() {
     let mut random = Random::new(1);
     let mut executor = busy_host(&mut random);
     executor.daemon_dies();
-    executor.advance(NOW + EXCLUSIVE_FOR, &mut random);
-    executor.advance(NOW + EXCLUSIVE_FOR + Span::from_secs(3), &mut random);
+    executor.advance(NOW + EXCLUSIVE_LEASE_TIME, &mut random);
+    executor.advance(NOW + EXCLUSIVE_LEASE_TIME + Span::from_secs(3), &mut random);
     assert_eq!(executor.exclusive().count(), 0, "nobody holds its deadline");
 }
 

@@ -1,16 +1,16 @@
 //! Streams with lost, miscounted or early messages, and streams of a worker that exists twice.
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Fence, Incarnation, ReplicaId, Session, StreamNo, WorkerId};
-use dagmar_common::lease::{Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, Numbered};
+use dagmar_common::lease::{Ending, FromWorker, Heartbeat, HeldAs, HeldFence, Hello, Sequenced};
 use dagmar_common::lease::{Returned, ToWorker};
 use dagmar_common::time::{BootTime, Now, Span};
 use dagmar_coordinator_core::State;
 use dagmar_coordinator_core::command::Command;
 use dagmar_coordinator_core::leader::CloseReason;
 use dagmar_coordinator_core::stored;
-use dagmar_member::{FromStream, Member, MemberConfig, MemberOutput, SnapshotRule};
-use dagmar_replica::{ELECT_AFTER, Recovered, ReplicaConfig};
+use dagmar_member::{FromStream, Member, MemberConfig, MemberOutput, SnapshotPolicy};
+use dagmar_replica::{ELECTION_TIMEOUT, Recovered, ReplicaConfig};
 
 use super::desk::{LOST_AFTER, submission};
 use crate::executor::{outcome, wall};
@@ -35,10 +35,10 @@ impl Office {
         let id = ReplicaId(1);
         let config = MemberConfig {
             replica: ReplicaConfig { id, seed: 1, boot_nonce: 1 },
-            elect_after: ELECT_AFTER,
+            elect_after: ELECTION_TIMEOUT,
             lost_after: Some(Span::from_secs(60)),
             local_worker: None,
-            snapshots: SnapshotRule::default(),
+            snapshots: SnapshotPolicy::default(),
         };
         let recovered = Recovered::bootstrap(&[id]);
         let member = Member::new(config, recovered, State::new(), at(NOW));
@@ -51,7 +51,7 @@ impl Office {
     }
 
     fn hears(&mut self, stream: StreamNo, number: u64, message: FromWorker) {
-        let message = Numbered { number, message };
+        let message = Sequenced { number, message };
         self.member.from_stream(stream, FromStream::Message(message));
     }
 
@@ -144,7 +144,11 @@ fn a_difference_in_the_sums_closes_the_stream() {
     let beat = Heartbeat { received: 0, sent: 0, begun_sum: 1 };
     office.hears(STREAM, 1, FromWorker::Heartbeat(beat));
     office.settles();
-    assert_eq!(office.closed, [CloseReason::Disagrees], "something began that is not known here");
+    assert_eq!(
+        office.closed,
+        [CloseReason::ChecksumMismatch],
+        "something began that is not known here"
+    );
 }
 
 #[test]
@@ -192,7 +196,9 @@ fn a_lost_worker_does_not_get_returned_leases_back() {
     let mut office = Office::new();
     office.greets(STREAM, 1);
     office.settles();
-    office.member.propose(Command::Submit(submission(1, 2, Care::default(), 500)), None);
+    office
+        .member
+        .propose(Command::Submit(submission(1, 2, ExecutionGuarantees::default(), 500)), None);
     office.settles();
     office.member.from_stream(STREAM, FromStream::Closed);
     office.passes(Span(LOST_AFTER.0 + 20_000_000));

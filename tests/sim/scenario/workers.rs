@@ -1,6 +1,6 @@
 //! Workers that return, are drained or removed, and the effect on their leases.
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 use dagmar_common::ids::{Incarnation, RunNo, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{Ending, HeldAs, HeldFence, Returned};
 use dagmar_common::limits::{CRASH_LIMIT, RESERVE_AFTER};
@@ -14,13 +14,13 @@ use crate::executor::outcome;
 
 const ONE: WorkerId = WorkerId(1);
 const TWO: WorkerId = WorkerId(2);
-const EXCLUSIVE: Care = Care { exclusive: true, once: false };
+const EXCLUSIVE: ExecutionGuarantees = ExecutionGuarantees { exclusive: true, once: false };
 
 #[test]
 fn a_trial_under_which_five_workers_die_fails() {
     let mut desk = Desk::new();
     desk.greets(ONE, 1, Vec::new());
-    assert_eq!(desk.submits(Care::default()).len(), 1);
+    assert_eq!(desk.submits(ExecutionGuarantees::default()).len(), 1);
     for again in 0..CRASH_LIMIT {
         let granted = desk.greets(ONE, 2 + u64::from(again), Vec::new());
         let is_last = again + 1 == CRASH_LIMIT;
@@ -51,7 +51,7 @@ fn a_drained_worker_that_returns_is_still_drained() {
     desk.greets(ONE, 1, Vec::new());
     desk.apply(vec![Command::Drain { worker: ONE, is_on: true }]);
     desk.greets(ONE, 2, Vec::new());
-    assert_eq!(desk.submits(Care::default()), [], "it drains");
+    assert_eq!(desk.submits(ExecutionGuarantees::default()), [], "it drains");
     let granted = desk.apply(vec![Command::Drain { worker: ONE, is_on: false }]);
     assert_eq!(granted.len(), 1);
 }
@@ -60,7 +60,7 @@ fn a_drained_worker_that_returns_is_still_drained() {
 fn an_older_incarnation_returns_nothing() {
     let mut desk = Desk::new();
     desk.greets(ONE, 1, Vec::new());
-    let granted = desk.submits(Care::default());
+    let granted = desk.submits(ExecutionGuarantees::default());
     let [(_, fence)] = granted[..] else { panic!("one lease is granted: {granted:?}") };
     desk.greets(ONE, 2, vec![HeldFence { fence, state: HeldAs::Running }]);
     let (incarnation, returned) =
@@ -86,14 +86,18 @@ fn the_end_of_an_older_session_suspends_nobody() {
     desk.greets(ONE, 1, Vec::new());
     desk.greets(ONE, 1, Vec::new());
     desk.apply(vec![Command::WorkerSuspended { worker: ONE, session: Session(1) }]);
-    assert_eq!(desk.submits(Care::default()).len(), 1, "it is ready in its second session");
+    assert_eq!(
+        desk.submits(ExecutionGuarantees::default()).len(),
+        1,
+        "it is ready in its second session"
+    );
 }
 
 #[test]
 fn trials_that_may_run_once_are_not_granted_ahead() {
     let mut desk = Desk::new();
     desk.greets(ONE, 1, Vec::new());
-    let mut granted = desk.submits_many(3, Care { exclusive: false, once: true });
+    let mut granted = desk.submits_many(3, ExecutionGuarantees { exclusive: false, once: true });
     for _ in 0..3 {
         assert_eq!(granted.len(), 1, "one has room: {granted:?}");
         let outcomes = vec![outcome(granted[0].1, Ending::Succeeded, BootTime(1))];
@@ -105,7 +109,7 @@ fn trials_that_may_run_once_are_not_granted_ahead() {
 fn a_trial_that_may_run_once_counts_as_started_if_nobody_knows() {
     let mut desk = Desk::new();
     desk.greets(ONE, 1, Vec::new());
-    assert_eq!(desk.submits(Care { exclusive: false, once: true }).len(), 1);
+    assert_eq!(desk.submits(ExecutionGuarantees { exclusive: false, once: true }).len(), 1);
     desk.greets(TWO, 1, Vec::new());
     desk.apply(vec![Command::WorkerSuspended { worker: ONE, session: Session(1) }]);
     desk.now = desk.now + LOST_AFTER;
@@ -118,7 +122,7 @@ fn a_trial_that_may_run_once_counts_as_started_if_nobody_knows() {
 
 #[test]
 fn no_lease_is_recalled_for_a_reserved_worker() {
-    let (mut desk, any) = (Desk::new(), Care::default());
+    let (mut desk, any) = (Desk::new(), ExecutionGuarantees::default());
     desk.greets(ONE, 1, Vec::new());
     desk.greets_with(TWO, 1, Vec::new(), 2_000);
     let granted = desk.submits_many(3, any);
@@ -140,7 +144,7 @@ fn no_lease_is_recalled_for_a_reserved_worker() {
 fn a_trial_that_another_worker_has_is_killed_on_the_old_one() {
     let mut desk = Desk::new();
     desk.greets(ONE, 1, Vec::new());
-    let granted = desk.submits(Care::default());
+    let granted = desk.submits(ExecutionGuarantees::default());
     let [(_, fence)] = granted[..] else { panic!("one lease is granted: {granted:?}") };
     desk.apply(vec![Command::WorkerSuspended { worker: ONE, session: Session(1) }]);
     desk.now = desk.now + LOST_AFTER;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use dagmar_common::graph::{Function, Resources, Task};
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, RunId, RunNo, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Numbered, Start, ToWorker, TrialName};
+use dagmar_common::lease::{FromWorker, Sequenced, Start, ToWorker, TrialName};
 use dagmar_common::time::{BootTime, Now, WallTime};
 use dagmar_worker_core::{Agent, AgentInput, AgentOutput, Identity};
 
@@ -32,7 +32,7 @@ fn main() {
     let (mut took, mut number, mut outcomes) = (Duration::ZERO, 0, 0);
     let mut receive = |message| {
         number += 1;
-        AgentInput::Received { stream, message: Numbered { number, message } }
+        AgentInput::Received { stream, message: Sequenced { number, message } }
     };
     for batch in 0..BATCHES {
         let fences = batch * BATCH + 1..(batch + 1) * BATCH + 1;

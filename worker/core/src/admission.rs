@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::Start;
-use dagmar_common::limits::HANDED_AHEAD;
+use dagmar_common::limits::SUPERVISOR_QUEUE_FACTOR;
 
 use crate::fence_table::TrialKey;
 
@@ -48,7 +48,7 @@ impl Admission {
     }
 
     /// Takes the first trial that `may` be dispatched now; ineligible trials block no others. A
-    /// trial with [`Care`](dagmar_common::graph::Care) is dispatched only when it can start at
+    /// trial with [`ExecutionGuarantees`](dagmar_common::graph::Care) is dispatched only when it can start at
     /// once: if the supervisor dies, a trial queued there counts as started, and the deadline of an
     /// exclusive one may pass while it waits.
     pub fn next(&mut self, may: impl Fn(&Start) -> bool) -> Option<Start> {
@@ -60,7 +60,7 @@ impl Admission {
                 // One workspace is made while another trial runs; more would only take space.
                 2
             } else {
-                1 + HANDED_AHEAD
+                1 + SUPERVISOR_QUEUE_FACTOR
             };
             let limit = u64::from(self.capacity_millis) * u64::from(rounds);
             need == 0 || self.dispatched_millis + need <= limit

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use dagmar_common::graph::Function;
 use dagmar_common::ids::{Fence, Session, StreamNo};
 use dagmar_common::lease::{
-    Begun, Ending, ExitReason, FromWorker, HeldFence, HelloAnswer, Numbered, Outcome, Start,
+    Begun, Ending, ExitReason, FromWorker, HeldFence, HelloAnswer, Outcome, Sequenced, Start,
     ToWorker, Verdict,
 };
 use dagmar_common::limits::{
-    EXCLUSIVE_FOR, EXCLUSIVE_LEFT_MIN, OUTCOME_BYTES_MAX, OUTCOMES_HELD_FOR,
+    EXCLUSIVE_LEASE_TIME, EXCLUSIVE_LEFT_MIN, OUTCOME_BATCH_DELAY, OUTCOME_BYTES_MAX,
 };
 use dagmar_common::time::{BootTime, Now, WallTime};
 
@@ -20,7 +20,7 @@ use crate::admission::Admission;
 pub use hello::Identity;
 use outbox::Outbox;
 
-use crate::fence_table::{FenceTable, Lease, Phase, Remembered, RememberedAs, TrialKey};
+use crate::fence_table::{FenceTable, Lease, Phase, RecoveredLease, RecoveredState, TrialKey};
 use crate::io::{AgentInput, AgentOutput, Leaving, Stop};
 use crate::stream::Stream;
 
@@ -78,12 +78,12 @@ impl Agent {
 
     /// Restores the fences that an earlier daemon of this worker recorded. Call it before the
     /// first stream is connected, so that the first hello lists them.
-    pub fn remember(&mut self, records: impl IntoIterator<Item = Remembered>) {
+    pub fn remember(&mut self, records: impl IntoIterator<Item = RecoveredLease>) {
         for record in records {
             let phase = match record.state {
-                RememberedAs::Running { stopping } => Phase::Running { began: None, stopping },
-                RememberedAs::Finished(outcome) => Phase::Finished(Box::new(bounded(outcome))),
-                RememberedAs::Gone { started } => Phase::Gone { started },
+                RecoveredState::Running { stopping } => Phase::Running { began: None, stopping },
+                RecoveredState::Finished(outcome) => Phase::Finished(Box::new(bounded(outcome))),
+                RecoveredState::Gone { started } => Phase::Gone { started },
             };
             let trial = TrialKey::new(record.run, record.path);
             let mut lease = Lease::new(Some(trial), record.cpu_millis, phase);
@@ -119,7 +119,7 @@ impl Agent {
 
     /// The time of the next turn if no input comes before it; None without a stream.
     pub fn wakes_at(&self) -> Option<BootTime> {
-        let held = self.outcomes_wait_since.map(|since| since + OUTCOMES_HELD_FOR);
+        let held = self.outcomes_wait_since.map(|since| since + OUTCOME_BATCH_DELAY);
         let stream = self.stream.as_ref().map(Stream::wakes_at);
         held.into_iter().chain(stream).min()
     }
@@ -197,7 +197,7 @@ impl Agent {
         }
     }
 
-    fn received(&mut self, message: Numbered<ToWorker>, out: &mut Vec<AgentOutput>) {
+    fn received(&mut self, message: Sequenced<ToWorker>, out: &mut Vec<AgentOutput>) {
         let now = self.now.boot;
         let Some(stream) = &mut self.stream else { return };
         if !stream.receives(&message) {
@@ -227,7 +227,7 @@ impl Agent {
     /// Extends the exclusive deadline after a heartbeat sent at `sent` was acknowledged.
     /// Acknowledgements of earlier heartbeats change nothing.
     fn extend(&mut self, sent: BootTime, out: &mut Vec<AgentOutput>) {
-        let until = sent + EXCLUSIVE_FOR;
+        let until = sent + EXCLUSIVE_LEASE_TIME;
         let is_later = match self.exclusive_deadline {
             ExclusiveDeadline::NotGranted => true,
             ExclusiveDeadline::Until(before) => before < until,

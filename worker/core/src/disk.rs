@@ -19,7 +19,7 @@ pub struct DiskSpace {
 
 /// Why a disk cannot take more steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskFault {
+pub enum DiskShortage {
     BelowFloor { floor_bytes: u64 },
     NoInodes,
     ReadOnly,
@@ -27,15 +27,15 @@ pub enum DiskFault {
 
 impl DiskSpace {
     /// Checks the disk against `--min-free-space`, or against the default.
-    pub fn fault(&self, floor_bytes: Option<u64>) -> Option<DiskFault> {
+    pub fn fault(&self, floor_bytes: Option<u64>) -> Option<DiskShortage> {
         let default = MIN_FREE_BYTES.min(self.total_bytes / DEFAULT_SHARE);
         let floor_bytes = floor_bytes.unwrap_or(default);
         if self.is_read_only {
-            Some(DiskFault::ReadOnly)
+            Some(DiskShortage::ReadOnly)
         } else if self.free_bytes < floor_bytes {
-            Some(DiskFault::BelowFloor { floor_bytes })
+            Some(DiskShortage::BelowFloor { floor_bytes })
         } else if floor_bytes > 0 && self.free_inodes.is_some_and(|free| free < FREE_INODES_MIN) {
-            Some(DiskFault::NoInodes)
+            Some(DiskShortage::NoInodes)
         } else {
             None
         }
@@ -43,13 +43,13 @@ impl DiskSpace {
 
     /// The bytes of caches to evict: up to twice the floor, so that the next step does not cross
     /// it again.
-    pub fn bytes_to_evict(&self, fault: DiskFault) -> u64 {
+    pub fn bytes_to_evict(&self, fault: DiskShortage) -> u64 {
         match fault {
-            DiskFault::BelowFloor { floor_bytes } => {
+            DiskShortage::BelowFloor { floor_bytes } => {
                 floor_bytes.saturating_mul(2).saturating_sub(self.free_bytes)
             }
-            DiskFault::NoInodes => u64::MAX,
-            DiskFault::ReadOnly => 0,
+            DiskShortage::NoInodes => u64::MAX,
+            DiskShortage::ReadOnly => 0,
         }
     }
 }
@@ -66,7 +66,7 @@ mod tests {
 
     #[test]
     fn the_default_floor_suits_small_disks_and_nearly_full_large_ones() {
-        let below = |mb| Some(DiskFault::BelowFloor { floor_bytes: mb * MB });
+        let below = |mb| Some(DiskShortage::BelowFloor { floor_bytes: mb * MB });
         assert_eq!(disk(300, 1_000_000).fault(None), None);
         assert_eq!(disk(249, 1_000_000).fault(None), below(250));
         assert_eq!(disk(1, 20).fault(None), None);
@@ -79,8 +79,8 @@ mod tests {
     #[test]
     fn free_bytes_are_of_no_use_if_no_file_can_be_made() {
         let without_inodes = DiskSpace { free_inodes: Some(3), ..disk(900, 1_000) };
-        assert_eq!(without_inodes.fault(None), Some(DiskFault::NoInodes));
+        assert_eq!(without_inodes.fault(None), Some(DiskShortage::NoInodes));
         let read_only = DiskSpace { is_read_only: true, ..disk(900, 1_000) };
-        assert_eq!(read_only.fault(None), Some(DiskFault::ReadOnly));
+        assert_eq!(read_only.fault(None), Some(DiskShortage::ReadOnly));
     }
 }

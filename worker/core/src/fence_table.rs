@@ -96,17 +96,17 @@ impl Lease {
 
 /// The recorded state of one fence, read when the worker's daemon starts again.
 #[derive(Debug)]
-pub struct Remembered {
+pub struct RecoveredLease {
     pub fence: Fence,
     pub run: RunNo,
     /// The same as [`TrialName::path`].
     pub path: Arc<str>,
     pub cpu_millis: u32,
-    pub state: RememberedAs,
+    pub state: RecoveredState,
 }
 
 #[derive(Debug)]
-pub enum RememberedAs {
+pub enum RecoveredState {
     /// The supervisor is still running the process. It also remembers why it is stopping it: the
     /// daemon that requested the stop may be gone, and such a process yields no outcome.
     Running {

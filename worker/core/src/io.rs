@@ -1,7 +1,7 @@
 //! The inputs and outputs through which a driver runs the agent.
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Numbered, Outcome, Start, ToWorker};
+use dagmar_common::lease::{FromWorker, Outcome, Sequenced, Start, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
 /// An event that the driver reports to its agent. The time is passed with each turn.
@@ -18,7 +18,7 @@ pub enum AgentInput {
     },
     Received {
         stream: StreamNo,
-        message: Numbered<ToWorker>,
+        message: Sequenced<ToWorker>,
     },
     ProcessStarted {
         fence: Fence,
@@ -55,7 +55,7 @@ pub enum AgentInput {
 pub enum AgentOutput {
     Send {
         stream: StreamNo,
-        message: Numbered<FromWorker>,
+        message: Sequenced<FromWorker>,
     },
     /// Close this stream and look for the leader among all members, the last one included.
     Close {

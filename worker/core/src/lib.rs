@@ -8,8 +8,8 @@ mod io;
 mod stream;
 
 pub use agent::{Agent, Identity};
-pub use disk::{DiskFault, DiskSpace};
-pub use fence_table::{Remembered, RememberedAs};
+pub use disk::{DiskShortage, DiskSpace};
+pub use fence_table::{RecoveredLease, RecoveredState};
 pub use io::{AgentInput, AgentOutput, Leaving, Stop};
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use dagmar_common::ids::{Fence, Session, StreamNo};
-use dagmar_common::lease::{FromWorker, Heartbeat, Numbered, ToWorker};
-use dagmar_common::limits::{HEARTBEAT_EVERY, LEADER_SILENT_AFTER};
+use dagmar_common::lease::{FromWorker, Heartbeat, Sequenced, ToWorker};
+use dagmar_common::limits::{LEADER_SILENCE_TIMEOUT, WORKER_HEARTBEAT_INTERVAL};
 use dagmar_common::time::BootTime;
 
 use crate::io::AgentOutput;
@@ -27,7 +27,7 @@ pub(crate) struct Stream {
 
 impl Stream {
     pub fn open(number: StreamNo, born_ready: Option<Session>, now: BootTime) -> Self {
-        let (session, next_heartbeat) = (born_ready, now + HEARTBEAT_EVERY);
+        let (session, next_heartbeat) = (born_ready, now + WORKER_HEARTBEAT_INTERVAL);
         Stream {
             number,
             session,
@@ -68,7 +68,7 @@ impl Stream {
 
     /// Checks the number of a message. Returns false if a message was lost or is out of place;
     /// the stream must then be closed.
-    pub fn receives(&mut self, message: &Numbered<ToWorker>) -> bool {
+    pub fn receives(&mut self, message: &Sequenced<ToWorker>) -> bool {
         let next = message.number == self.received + 1;
         let answer = matches!(message.message, ToWorker::HelloAnswer(_));
         self.received = message.number;
@@ -79,7 +79,7 @@ impl Stream {
         if !matches!(message, FromWorker::Hello(_)) {
             self.sent += 1;
         }
-        let message = Numbered { number: self.sent, message };
+        let message = Sequenced { number: self.sent, message };
         out.push(AgentOutput::Send { stream: self.number, message });
     }
 
@@ -89,12 +89,12 @@ impl Stream {
     }
 
     pub fn is_silent(&self, now: BootTime) -> bool {
-        now >= self.last_heard + LEADER_SILENT_AFTER
+        now >= self.last_heard + LEADER_SILENCE_TIMEOUT
     }
 
     pub fn send_heartbeat_if_due(&mut self, now: BootTime, out: &mut Vec<AgentOutput>) {
         if self.is_answered() && now >= self.next_heartbeat {
-            self.next_heartbeat = now + HEARTBEAT_EVERY;
+            self.next_heartbeat = now + WORKER_HEARTBEAT_INTERVAL;
             let (received, sent, begun_sum) = (self.received, self.sent, self.begun_sum);
             self.send(FromWorker::Heartbeat(Heartbeat { received, sent, begun_sum }), out);
             self.heartbeats.push_back((self.sent, now));
@@ -102,7 +102,7 @@ impl Stream {
     }
 
     pub fn wakes_at(&self) -> BootTime {
-        let silent = self.last_heard + LEADER_SILENT_AFTER;
+        let silent = self.last_heard + LEADER_SILENCE_TIMEOUT;
         if self.is_answered() { silent.min(self.next_heartbeat) } else { silent }
     }
 

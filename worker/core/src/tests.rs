@@ -5,10 +5,10 @@ use std::sync::Arc;
 use dagmar_common::graph::{Function, Resources, Task, TaskCommand};
 use dagmar_common::ids::{Fence, Incarnation, LogIndex, NodeNo, RunId, RunNo, Session, StreamNo};
 use dagmar_common::lease::{
-    Ending, ExitReason, FromWorker, HelloAnswer, Numbered, Outcome, OutputValue as Written,
-    OutputWay, Start, ToWorker, TrialName, Verdict,
+    Ending, ExitReason, FromWorker, HelloAnswer, Outcome, OutputValue as Written, OutputWay,
+    Sequenced, Start, ToWorker, TrialName, Verdict,
 };
-use dagmar_common::limits::{HANDED_AHEAD, OUTCOMES_HELD_FOR};
+use dagmar_common::limits::{OUTCOME_BATCH_DELAY, SUPERVISOR_QUEUE_FACTOR};
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::value::Value;
 
@@ -17,7 +17,7 @@ use super::*;
 mod exclusive;
 mod health;
 
-const OTHERS: std::ops::Range<u64> = 91..91 + HANDED_AHEAD as u64;
+const OTHERS: std::ops::Range<u64> = 91..91 + SUPERVISOR_QUEUE_FACTOR as u64;
 
 /// An agent with two CPUs whose leader is the test.
 struct Desk {
@@ -84,7 +84,7 @@ impl Desk {
 
     fn input(&mut self, message: ToWorker) -> AgentInput {
         self.reported += 1;
-        let message = Numbered { number: self.reported, message };
+        let message = Sequenced { number: self.reported, message };
         AgentInput::Received { stream: StreamNo(self.stream), message }
     }
 
@@ -252,7 +252,7 @@ fn small_trials_do_not_overtake_a_big_one_that_waits() {
 #[test]
 fn a_trial_that_waits_at_the_supervisor_can_be_cancelled() {
     let mut desk = Desk::ready();
-    let limit = 2 * (1 + u64::from(HANDED_AHEAD));
+    let limit = 2 * (1 + u64::from(SUPERVISOR_QUEUE_FACTOR));
     let starts = (1..=limit + 1).map(|fence| process(fence, &format!("s{fence}"), 1_000));
     desk.reported(ToWorker::Start(starts.collect()));
     let runs: Vec<String> = (1..=limit).map(|fence| format!("runs {fence}")).collect();
@@ -273,7 +273,7 @@ fn outcomes_are_delayed_only_while_trials_wait() {
     desk.ends(2, Ending::Succeeded);
     desk.check("runs 3, runs 4");
     let due = desk.agent.wakes_at();
-    assert_eq!(due, Some(BootTime(desk.seconds * 1_000_000) + OUTCOMES_HELD_FOR));
+    assert_eq!(due, Some(BootTime(desk.seconds * 1_000_000) + OUTCOME_BATCH_DELAY));
     desk.seconds += 1;
     desk.turn(Vec::new());
     desk.check("outcomes 1:Succeeded 2:Succeeded");
@@ -432,7 +432,7 @@ fn a_stale_worker_finishes_what_runs_and_rejoins() {
 #[test]
 fn a_new_daemon_restores_its_recorded_fences() {
     let mut desk = Desk::new();
-    let record = |fence, state| Remembered {
+    let record = |fence, state| RecoveredLease {
         fence: Fence(fence),
         run: RunNo(1),
         path: format!("p{fence}").into(),
@@ -440,10 +440,10 @@ fn a_new_daemon_restores_its_recorded_fences() {
         state,
     };
     desk.agent.remember([
-        record(1, RememberedAs::Running { stopping: None }),
-        record(2, RememberedAs::Finished(outcome(2, Ending::Succeeded))),
-        record(3, RememberedAs::Gone { started: true }),
-        record(4, RememberedAs::Running { stopping: Some(Stop::Cancelled) }),
+        record(1, RecoveredState::Running { stopping: None }),
+        record(2, RecoveredState::Finished(outcome(2, Ending::Succeeded))),
+        record(3, RecoveredState::Gone { started: true }),
+        record(4, RecoveredState::Running { stopping: Some(Stop::Cancelled) }),
     ]);
     desk.connect(None);
     desk.check("hello 1=Running 2=Finished 3=Gone 4=Running");

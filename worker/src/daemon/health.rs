@@ -6,7 +6,7 @@ use dagmar_common::graph::parse_bytes;
 use dagmar_common::lease::bounded_reason;
 use dagmar_common::record::words::format_bytes;
 use dagmar_common::time::{BootTime, Span};
-use dagmar_worker_core::{DiskFault, DiskSpace};
+use dagmar_worker_core::{DiskShortage, DiskSpace};
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use crate::driver::WorkerDriver;
@@ -52,7 +52,7 @@ impl HealthCheck {
         driver.health_checked(fault);
     }
 
-    fn find_fault(&self) -> Option<(&Path, DiskSpace, DiskFault)> {
+    fn find_fault(&self) -> Option<(&Path, DiskSpace, DiskShortage)> {
         self.directories.iter().find_map(|directory| {
             let space = measure(directory)?;
             Some((directory.as_path(), space, space.fault(self.floor_bytes)?))
@@ -77,16 +77,18 @@ fn measure(directory: &Path) -> Option<DiskSpace> {
 }
 
 /// The reason omits the current free space, because every change of text costs a new hello.
-fn describe(directory: &Path, fault: DiskFault) -> String {
+fn describe(directory: &Path, fault: DiskShortage) -> String {
     let directory = directory.display();
     let reason = match fault {
-        DiskFault::BelowFloor { floor_bytes } => format!(
+        DiskShortage::BelowFloor { floor_bytes } => format!(
             "the disk of {directory} has less than {} free; free some space, or lower \
              --min-free-space",
             format_bytes(floor_bytes)
         ),
-        DiskFault::NoInodes => format!("the disk of {directory} has no free inodes; remove files"),
-        DiskFault::ReadOnly => format!("the disk of {directory} is read-only"),
+        DiskShortage::NoInodes => {
+            format!("the disk of {directory} has no free inodes; remove files")
+        }
+        DiskShortage::ReadOnly => format!("the disk of {directory} is read-only"),
     };
     bounded_reason(&reason).to_owned()
 }

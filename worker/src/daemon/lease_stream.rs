@@ -7,7 +7,7 @@ use crossbeam_channel::Sender;
 use dagmar_client::connection::{self, Connection, Credentials, FORWARDED, Places};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Numbered};
+use dagmar_common::lease::{FromWorker, Sequenced};
 use dagmar_daemon::systemd;
 use dagmar_proto::convert::{StartDecoder, from_status, lease_request, to_worker};
 use dagmar_proto::v1;
@@ -56,7 +56,7 @@ pub struct LeaseSender {
 
 impl LeaseSender {
     /// Messages sent on a closed stream are lost; the next hello resynchronises.
-    pub fn send(&self, message: Numbered<FromWorker>) {
+    pub fn send(&self, message: Sequenced<FromWorker>) {
         let _ = self.messages.send(lease_request(message));
     }
 }

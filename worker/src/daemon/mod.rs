@@ -22,9 +22,9 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use dagmar_client::connection::{Places, choose_cryptography};
 use dagmar_common::error::{Code, Error};
-use dagmar_common::graph::STAY;
+use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Digest, StreamNo};
-use dagmar_common::lease::{FromWorker, Numbered, PROTOCOL, ToWorker, parse_lost_after};
+use dagmar_common::lease::{FromWorker, PROTOCOL, Sequenced, ToWorker, parse_lost_after};
 use dagmar_common::limits::GRACE;
 use dagmar_common::time::{BootTime, Now, Span, WallTime};
 use dagmar_common::trace;
@@ -121,7 +121,7 @@ pub struct WorkerArguments {
 /// An event that the daemon's loop handles.
 enum Event {
     Opened(StreamNo, LeaseSender),
-    Received(StreamNo, Numbered<ToWorker>),
+    Received(StreamNo, Sequenced<ToWorker>),
     Closed(StreamNo),
     /// Runs with these blobs were removed. The reply is true once this worker has no trace of them.
     Removed(Vec<Digest>, oneshot::Sender<bool>),
@@ -148,7 +148,7 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
     let members = members::KnownCoordinators::load(&data, &join, &places);
     let certified = credentials::worker(&credentials)?;
     let (worker, incarnation) = identity::next_incarnation(&data, &lock, certified)?;
-    let stay = arguments.ends_in.map(|time| (STAY.to_owned(), time.0));
+    let stay = arguments.ends_in.map(|time| (LIFETIME.to_owned(), time.0));
     let (gpus, resources) =
         resources::with_overrides(arguments.resource.into_iter().chain(stay).collect());
     // Steps find the directory of secrets that systemd gives to this service.
@@ -355,7 +355,7 @@ impl Daemon {
         });
     }
 
-    fn send(&mut self, stream: StreamNo, message: Numbered<FromWorker>) {
+    fn send(&mut self, stream: StreamNo, message: Sequenced<FromWorker>) {
         if let Some((current, link)) = &self.link
             && *current == stream
         {

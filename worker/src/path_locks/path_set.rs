@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use dagmar_common::data::{Pattern, fixed_part};
+use dagmar_common::data::{Pattern, literal_prefix};
 use serde::{Deserialize, Serialize};
 
 /// All paths that one pattern can match, whether they exist or not.
@@ -49,7 +49,7 @@ impl PathSet {
         let is_deep_enough = glob.contains("**")
             || glob.contains('[')
             || glob.matches('/').count() >= between.iter().count();
-        let (start, inner_start) = (fixed_part(glob), folder + fixed_part(inner_glob));
+        let (start, inner_start) = (literal_prefix(glob), folder + literal_prefix(inner_glob));
         let (end, inner_end) = (fixed_end(glob), fixed_end(inner_glob));
         let matches_inside = is_deep_enough
             && (start.starts_with(&inner_start) || inner_start.starts_with(start))

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
+use dagmar_common::data::{DataFile, Pattern, is_artifact_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::Catalog;
 use dagmar_common::large;
@@ -59,7 +59,7 @@ pub fn drop_replaced_objects(
         named.extend(texts.map(file_name));
     };
     scope.each(&mut |_, value| note(value.spelled()));
-    for text in large::texts_for(scope) {
+    for text in large::references_for(scope) {
         note(&store.text(text)?);
     }
     available.retain(|path, _| !is_object(path) || named.contains(&file_name(path)));
@@ -121,7 +121,7 @@ pub fn copy_into(store: &BlobStore, file: &DataFile, directory: &Path) -> Result
 
 /// Makes a symbolic link in `directory`, in place of one that the project has there.
 pub fn link(directory: &Path, name: &str, target: &Path) -> Result<(), Error> {
-    if !can_be_path(name) || !stays_inside(Path::new(name), target) {
+    if !is_artifact_path(name) || !stays_inside(Path::new(name), target) {
         return Err(leads_out(name));
     }
     let path = directory.join(name);

@@ -10,7 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use dagmar_common::data::{DataFile, Pattern, can_be_path, is_object};
+use dagmar_common::data::{DataFile, Pattern, is_artifact_path, is_object};
 use dagmar_common::error::Error;
 use dagmar_common::ids::Digest;
 use dagmar_common::lease::Start;
@@ -178,7 +178,7 @@ impl Snapshot {
 
     fn state(&self, name: &str) -> Option<FileState> {
         let read =
-            || can_be_path(name).then(|| FileState::read(&self.directory.join(name)).ok())?;
+            || is_artifact_path(name).then(|| FileState::read(&self.directory.join(name)).ok())?;
         self.files.get(name).copied().or_else(read)
     }
 }

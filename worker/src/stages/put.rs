@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use dagmar_common::data::{DataFile, LINKS, Pattern, can_be_path, is_object};
+use dagmar_common::data::{DataFile, LINKS, Pattern, is_artifact_path, is_object};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::graph::{Catalog, Function, TaskCommand};
 use dagmar_storage::files::walk_error;
@@ -196,7 +196,7 @@ fn search(text: &str, directory: &Path) -> Result<Search, Error> {
                 search.links.push(path);
             }
         } else if metadata.is_file() && pattern.matches(&path) {
-            if !can_be_path(&path) {
+            if !is_artifact_path(&path) {
                 let message = format!("`{}` cannot be handed on", path.escape_debug());
                 let why = "its name holds a control character";
                 return Err(Error::new(Code::BadProject, message).with_detail(why));

@@ -147,7 +147,7 @@ impl Workspaces {
 
     /// Whether the texts of large values have to come from another store first.
     pub fn lacks_texts(&self, start: &Start) -> bool {
-        self.remote.is_some() && !large::texts_for(&start.scope).is_empty()
+        self.remote.is_some() && !large::references_for(&start.scope).is_empty()
     }
 
     /// The text of a large value, which is in the store here.
@@ -225,7 +225,7 @@ impl Workspaces {
     fn get(&self, start: &Start, base: &Path) -> Result<(), Error> {
         // Without a remote store, large values are already local.
         if self.remote.is_some() {
-            self.ensure_local(large::texts_for(&start.scope))?;
+            self.ensure_local(large::references_for(&start.scope))?;
         }
         let catalog = &start.task.catalog;
         if catalog.got().next().is_none() {

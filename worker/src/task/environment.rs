@@ -134,7 +134,7 @@ impl Environments {
         entries.push_entry(PYTHON_PATH, &with_library(python_path.as_bytes(), library));
         batch.push(&Request::Environment { number: BASE, over: None, entries: entries.view() });
         let library = library.to_owned();
-        let texts = large::no_texts();
+        let texts = large::no_catalog();
         Environments {
             root,
             library,
@@ -313,7 +313,7 @@ impl Environments {
         if key.run != start.name.run || base(scope) != base(&start.scope) {
             return None;
         }
-        let mut added = start.scope.overlay.added_to(&scope.overlay)?;
+        let mut added = start.scope.overlay.added_since(&scope.overlay)?;
         added.retain(|(name, _)| !OutputKind::File.matches(name));
         Some(((latest.number, latest.budget), values, added.into_iter().collect()))
     }

@@ -15,7 +15,7 @@ use dagmar_common::graph::{ParameterKinds, Return, ReturnKind};
 use dagmar_common::ids::Digest;
 use dagmar_common::large;
 use dagmar_common::lease::{OutputValue, OutputWay};
-use dagmar_common::metrics::{self, Tracked};
+use dagmar_common::metrics::{self, TrackedMetrics};
 use dagmar_common::output::OutputKind;
 use dagmar_common::parameter::{self, PREFIXES};
 use dagmar_common::value::Value;
@@ -149,7 +149,7 @@ pub fn outputs(
     for prefix in PREFIXES {
         for (variable, text) in &all {
             let is_known = |name: &str| given.get(name).is_some();
-            let name = parameter::name_behind(prefix, variable, is_known);
+            let name = parameter::name_after_prefix(prefix, variable, is_known);
             let Some(name) = name.filter(|name| !name.is_empty()) else { continue };
             if given.get(&name).is_some_and(|value| is_text_of(value, text)) {
                 continue;
@@ -198,7 +198,7 @@ fn metrics_in(
     returns: &[Return],
     outputs: &BTreeMap<String, OutputValue>,
 ) -> Vec<OutputValue> {
-    let mut tracked = Tracked::default();
+    let mut tracked = TrackedMetrics::default();
     for (variable, text) in all {
         tracked.add(variable, &String::from_utf8_lossy(text));
     }
@@ -255,7 +255,7 @@ mod tests {
     fn given() -> Scope {
         let values = [("x", "1"), ("Big", "true"), ("text", "\"a b\"")];
         let overlay = values.iter().fold(View::default(), |view, (name, value)| {
-            view.with(&Arc::from(*name), 0, Value::from_loose(value))
+            view.with(&Arc::from(*name), 0, Value::infer(value))
         });
         Scope { overlay, base: None }
     }

@@ -247,7 +247,7 @@ fn by_name(others: Vec<OutputValue>, values: BTreeMap<&str, Ranked>) -> Vec<Outp
 fn parse_other(line: &str) -> Option<Option<OutputValue>> {
     let text = |json| Value::parse(json).ok().and_then(|json| json.as_text());
     if let Some(path) = line.strip_prefix(PUT_FILE) {
-        return Some(text(path).map(|path| data::to_put(&path)));
+        return Some(text(path).map(|path| data::file_request(&path)));
     }
     let (kind, identifier) = line.strip_prefix(CODE)?.split_once('=')?;
     Some(text(identifier).map(|identifier| code::output(kind, &identifier)))

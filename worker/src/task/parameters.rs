@@ -161,7 +161,7 @@ mod tests {
     fn a_string_is_unquoted_only_under_its_plain_name() {
         let given = variables(&[
             ("text", Value::text("a \"b\"\nc")),
-            ("list", Value::from_loose("[1,true,null]")),
+            ("list", Value::infer("[1,true,null]")),
         ]);
         for prefix in PREFIXES {
             check(&given, &format!("{prefix}text"), Some(r#""a \"b\"\nc""#));
@@ -186,7 +186,7 @@ mod tests {
     fn map_items_have_the_form_of_magnus() {
         fn own(name: &str, value: &str, base: Option<Scope>) -> Scope {
             let base = base.map(Arc::new);
-            Scope { base, ..scope(&[(name, Value::from_loose(value))]) }
+            Scope { base, ..scope(&[(name, Value::infer(value))]) }
         }
         let names = |all: &[&str]| {
             let one = |name: &&str| MapNames { list: "all".into(), item: Arc::from(*name) };

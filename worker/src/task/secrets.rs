@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_common::data;
-use dagmar_common::graph::{SecretPlace, SecretSource, Task};
+use dagmar_common::graph::{SecretLocation, SecretSource, Task};
 use dagmar_common::lease::OutputValue;
 use dagmar_common::output::{Output, OutputKind};
 use dagmar_common::value::Value;
@@ -76,9 +76,9 @@ impl TaskSecrets {
 pub fn labels(variables: &[(OsString, OsString)]) -> Vec<(String, String)> {
     let files = fs::read_dir(folder_of_owner(variables)).into_iter().flatten().flatten();
     let files = files.filter(|file| file.path().is_file()).take(FILES_MAX);
-    let files = files.map(|file| (SecretPlace::File, file.file_name()));
+    let files = files.map(|file| (SecretLocation::File, file.file_name()));
     let variables = variables.iter().filter(|(name, _)| name != SYSTEMD_FOLDER);
-    let variables = variables.map(|(name, _)| (SecretPlace::Variable, name.clone()));
+    let variables = variables.map(|(name, _)| (SecretLocation::Variable, name.clone()));
     variables.chain(files).filter_map(|(place, name)| place.label(name.to_str()?)).collect()
 }
 
@@ -357,7 +357,7 @@ mod tests {
     fn outputs_hold_no_secret() {
         let masks = Masks::of([&b"12345678"[..], b"pass\"word"].into_iter()).unwrap();
         let check = |name: &str, value: &str, expected: [&str; 2]| {
-            let (name, value) = (name.into(), Value::from_loose(value));
+            let (name, value) = (name.into(), Value::infer(value));
             let mut output = OutputValue { name, value, way: OutputWay::File };
             mask_outputs(&masks, std::slice::from_mut(&mut output));
             assert_eq!([&*output.name, output.value.spelled()], expected);

@@ -44,7 +44,7 @@ pub const LAZY_FLUSH_US: u64 = 10_000;
 pub const BUSY_FLUSH_US: u64 = 10_000;
 
 /// Queue length, in multiples of the tasks that can run at once, above which exits may be delayed
-/// without leaving a CPU idle. The worker hands over several times as much (`HANDED_AHEAD`).
+/// without leaving a CPU idle. The worker hands over several times as much (`SUPERVISOR_QUEUE_FACTOR`).
 pub const SATURATED_ROUNDS: u64 = 3;
 
 /// How long a pipe is still read after the task's main process has ended, so that the `tee` in

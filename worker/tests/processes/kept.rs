@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-use dagmar_common::graph::{Care, Task};
+use dagmar_common::graph::{ExecutionGuarantees, Task};
 use dagmar_common::lease::Start;
 use dagmar_common::time::BootTime;
 use dagmar_supervisor::protocol::{Event, ListedTask, OnClose, Request, RequestBatch, Spawn};
@@ -386,7 +386,7 @@ pub fn an_exclusive_trial_is_returned_at_its_deadline() {
 }
 
 fn exclusive(mut start: Start) -> Start {
-    let care = Care { exclusive: true, once: false };
+    let care = ExecutionGuarantees { exclusive: true, once: false };
     start.task = Arc::new(Task { care, ..(*start.task).clone() });
     start
 }

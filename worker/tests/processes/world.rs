@@ -261,7 +261,7 @@ fn start(fence: u64, command: TaskCommand) -> Start {
 pub fn scope(values: &[(&str, &str)]) -> Scope {
     let values: BTreeMap<_, _> = values.iter().copied().collect();
     let overlay = values.into_iter().fold(View::default(), |view, (name, value)| {
-        view.with(&Arc::from(name), 0, Value::from_loose(value))
+        view.with(&Arc::from(name), 0, Value::infer(value))
     });
     Scope { overlay, base: None }
 }

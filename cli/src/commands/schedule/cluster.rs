@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::record::RunSummary;
 use dagmar_common::time::WallTime;
@@ -64,7 +64,7 @@ fn add(
     let file = file.map(|file| within_project(session, file));
     let source = source::of(session, "schedule add", file.as_deref(), parameters)?;
     let compiled = crate::pipeline::compile(&source).map_err(Failure::Rejected)?;
-    let shown = shell_word(&source.file.display().to_string());
+    let shown = shell_quote(&source.file.display().to_string());
     let schedule = compiled.schedule.clone().ok_or_else(|| {
         Error::new(Code::Usage, format!("{shown} does not say when it runs")).with_help(
             "schedule: 0 6 * * MON-FRI    as a line of the file, at 6:00 on working days",

@@ -7,9 +7,9 @@ use std::path::Path;
 use crossbeam_channel::RecvTimeoutError;
 
 use dagmar_client::connection::Address;
-use dagmar_common::error::{Code, Error, shell_word};
-use dagmar_common::graph::SecretPlace;
-use dagmar_common::record::words::{format_needs, format_span_short};
+use dagmar_common::error::{Code, Error, shell_quote};
+use dagmar_common::graph::SecretLocation;
+use dagmar_common::record::words::{format_requirements, format_span_short};
 use dagmar_daemon::clock;
 use dagmar_proto::convert::span;
 use dagmar_proto::v1::{self, WorkerStatus};
@@ -217,7 +217,7 @@ impl Scale<'_> {
         for job in jobs {
             let Call { words, input } =
                 self.manager().submission(&job, &self.worker, &self.arguments.more);
-            let words: Vec<_> = words.iter().map(|it| shell_word(it)).collect();
+            let words: Vec<_> = words.iter().map(|it| shell_quote(it)).collect();
             writeln!(out, "{} <<'END'\n{}\nEND", words.join(" "), input.trim_end())?;
         }
         out.flush()?;
@@ -285,11 +285,11 @@ fn told(job: &Job) -> String {
         amounts: amounts.map(|(name, amount)| (name.to_owned(), amount)).collect(),
         ..Default::default()
     };
-    format!("{}{}", format_needs(job.cpus * 1_000, &placement), time.unwrap_or_default())
+    format!("{}{}", format_requirements(job.cpus * 1_000, &placement), time.unwrap_or_default())
 }
 
 fn pool(arguments: &ScaleArguments) -> Pool {
-    let places = [SecretPlace::Variable, SecretPlace::File];
+    let places = [SecretLocation::Variable, SecretLocation::File];
     let secrets = arguments.secret.iter().flat_map(|name| places.map(|place| place.label(name)));
     Pool {
         name: arguments.pool.clone(),

@@ -102,7 +102,7 @@ fn many_steps_are_counted() {
 
 #[test]
 fn a_run_has_a_head() {
-    let parameters = [("n".into(), Value::from_loose("5")), ("who".into(), Value::text("anna"))];
+    let parameters = [("n".into(), Value::infer("5")), ("who".into(), Value::text("anna"))];
     let submitter = Submitter { name: "anna".to_owned(), role: "operator".to_owned() };
     let origin = Origin {
         submitter: Some(&submitter),

@@ -168,7 +168,7 @@ fn steps_with_another_time_limit_do_not_wait_for_a_job() {
 
 #[test]
 fn workers_that_cannot_take_their_steps_are_named_and_tried_one_by_one() {
-    let labels = Vec::from_iter(SecretPlace::Variable.label("KEY"));
+    let labels = Vec::from_iter(SecretLocation::Variable.label("KEY"));
     let placement = Placement { requires: labels.clone(), ..Placement::default() };
     let time_limit = Some(Span::from_secs(50));
     let waiting = [Waiting { placement, time_limit, ..waits(2, 1_000) }];

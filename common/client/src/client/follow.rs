@@ -11,7 +11,7 @@ use crate::connection::{self, Connection};
 use dagmar_common::error::{Code, Error};
 use dagmar_common::ids::{LogIndex, RunId};
 use dagmar_common::record::NodeStatus;
-use dagmar_common::record::follow::{Change, Detail, LogPiece, LogQuestion};
+use dagmar_common::record::follow::{Change, Detail, LogFragment, LogQuery};
 use dagmar_proto::convert::is_broken;
 use dagmar_proto::v1;
 use dagmar_proto::v1::run_service_client::RunServiceClient;
@@ -248,7 +248,7 @@ impl Follower for Changes {
 /// A follower of the output of a run, which each stream tells from its beginning.
 pub struct Output {
     run: RunId,
-    question: LogQuestion,
+    question: LogQuery,
     heard: BTreeMap<Attempt, Heard>,
     /// The part of the current stream that an earlier one has told.
     known: BTreeMap<Attempt, Heard>,
@@ -265,13 +265,13 @@ struct Heard {
 }
 
 impl Output {
-    pub fn of(run: &RunId, question: LogQuestion) -> Output {
+    pub fn of(run: &RunId, question: LogQuery) -> Output {
         let (heard, known) = (BTreeMap::new(), BTreeMap::new());
         Output { run: run.clone(), question, heard, known }
     }
 
     /// The part of a piece that is new.
-    fn news(&mut self, mut piece: LogPiece) -> Option<LogPiece> {
+    fn news(&mut self, mut piece: LogFragment) -> Option<LogFragment> {
         let attempt = (piece.path.clone(), piece.attempt);
         let known = self.known.entry(attempt.clone()).or_default();
         let repeated = known.bytes.min(piece.bytes.len());
@@ -293,7 +293,7 @@ impl Output {
 
 impl Follower for Output {
     type Message = v1::ReadLogsResponse;
-    type News = Result<LogPiece, Error>;
+    type News = Result<LogFragment, Error>;
     const TELLS: bool = false;
 
     async fn open(&mut self, mut service: Service) -> Opened<Self::Message> {
@@ -309,8 +309,8 @@ impl Follower for Output {
         service.read_logs(request).await
     }
 
-    fn take(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogPiece, Error>> {
-        self.news(LogPiece::from(message)).map(Ok)
+    fn take(&mut self, message: v1::ReadLogsResponse) -> Option<Result<LogFragment, Error>> {
+        self.news(LogFragment::from(message)).map(Ok)
     }
 
     /// Only a stream that has told everything ends without an error.
@@ -318,7 +318,7 @@ impl Follower for Output {
         true
     }
 
-    fn failed(&self, error: Error) -> Option<Result<LogPiece, Error>> {
+    fn failed(&self, error: Error) -> Option<Result<LogFragment, Error>> {
         Some(Err(error))
     }
 }
@@ -339,12 +339,12 @@ mod tests {
 
     #[test]
     fn output_that_comes_again_is_told_once() {
-        let mut output = Output::of(&RunId::new("r"), LogQuestion::default());
+        let mut output = Output::of(&RunId::new("r"), LogQuery::default());
         let told = |output: &mut Output, text: &str, is_last: bool| {
             let end = is_last.then(LogEnd::default);
             let (path, bytes) = ("one".into(), text.as_bytes().to_vec());
             let stream = Stream::Stdout;
-            let piece = LogPiece { path, attempt: 1, stream, at: None, omitted: 0, bytes, end };
+            let piece = LogFragment { path, attempt: 1, stream, at: None, omitted: 0, bytes, end };
             let news = output.news(piece);
             news.map(|it| (String::from_utf8(it.bytes).unwrap_or_default(), it.end.is_some()))
         };

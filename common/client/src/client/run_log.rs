@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dagmar_api::RunLog;
 use dagmar_common::error::Error;
 use dagmar_common::ids::RunId;
-use dagmar_common::record::timeline::{Timeline, TimelineQuestion};
+use dagmar_common::record::timeline::{Timeline, TimelineQuery};
 use dagmar_common::record::{RunLogEntry, RunRecord};
 use dagmar_proto::convert::{Malformed, timeline_back, timeline_request};
 use dagmar_proto::v1;
@@ -53,12 +53,12 @@ impl Client {
     pub(super) fn read_timeline(
         &self,
         run: &RunId,
-        question: &TimelineQuestion,
+        question: &TimelineQuery,
     ) -> Result<Timeline, Error> {
         let mut whole = Timeline::default();
         loop {
             let (skip, most) = (question.skip + whole.rows.len(), question.most - whole.rows.len());
-            let question = TimelineQuestion { skip, most, ..question.clone() };
+            let question = TimelineQuery { skip, most, ..question.clone() };
             let request = timeline_request(run, &question);
             let mut service = PictureServiceClient::new(self.connection())
                 .max_decoding_message_size(ANSWER_BYTES_MAX);

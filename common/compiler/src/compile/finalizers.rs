@@ -54,7 +54,7 @@ fn report_masked_failure(steps: &[StepSpec<'_>], links: &Links, report: &mut Rep
         let from = shown(from.name.value);
         let message =
             format!("a failure of `{from}` counts as handled by `{to}`, which always runs");
-        let diagnostic = PendingDiagnostic::warning(Code::TurnsGreen, handler.span, message);
+        let diagnostic = PendingDiagnostic::warning(Code::MaskedFailure, handler.span, message);
         report.add(diagnostic.help(format!(
             "if `{to}` only cleans up or tells, write `when: always()` in it instead of both ways"
         )));

@@ -75,7 +75,7 @@ fn warn(name: &str, one: Spanned<&str>, other: Spanned<&str>, report: &mut Repor
         "`{first}` and `{second}` both return `{}`, and neither comes after the other",
         shown(name)
     );
-    let diagnostic = PendingDiagnostic::warning(Code::TwoWriters, other.span, message);
+    let diagnostic = PendingDiagnostic::warning(Code::ConflictingReturns, other.span, message);
     let help = "later steps see only one of the values; return two names to keep both";
     report.add(diagnostic.note(one.span, "the other one").help(help));
 }

@@ -148,7 +148,7 @@ mod tests {
     fn scope(values: &[(&str, &str)]) -> Scope {
         let mut scope = Scope::default();
         for (name, text) in values {
-            let value = dagmar_common::value::Value::from_loose(text);
+            let value = dagmar_common::value::Value::infer(text);
             scope.overlay = scope.overlay.with(&(*name).into(), 0, value);
         }
         scope

@@ -196,7 +196,7 @@ impl Argo {
     }
 
     /// The override that a task selects.
-    pub fn chosen_by(&self, task: &Task) -> Option<&Override> {
+    pub fn override_for(&self, task: &Task) -> Option<&Override> {
         let (_, name) = task.surroundings.env.iter().find(|(name, _)| name == OVERRIDE_VARIABLE)?;
         self.overrides.get(name)
     }

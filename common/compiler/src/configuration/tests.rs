@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{CompositeMode, Function, Graph, Room, TaskCommand};
+use dagmar_common::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
 
 use super::{Configuration, read_configuration};
 use crate::{Code, compile_file};
@@ -24,7 +24,7 @@ fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
 
 fn graph(configuration: &str, pipeline: &str) -> Graph {
     let configuration = read(&[configuration]).expect("it is sound");
-    let capacity = Some(Room::default());
+    let capacity = Some(LocalCapacity::default());
     let compiled = compile_file("p.yaml", pipeline, capacity, Arc::new(configuration));
     compiled.graph.unwrap_or_else(|| panic!("{}", compiled.diagnostics.render(false)))
 }

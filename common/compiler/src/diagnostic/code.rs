@@ -53,14 +53,14 @@ codes! {
     /// A step has `needs` and is also reached by `next` or `on_failure`.
     NeedsAndNext = "E0117",
     /// A feature of the language that this version does not support yet.
-    NotBuilt = "E0118",
+    NotImplemented = "E0118",
     /// A value is not a number, or out of range.
     Number = "E0119",
     Duration = "E0120",
     MissingKey = "E0122",
     Command = "E0123",
     /// Two synonymous keys are both present.
-    TwoKeys = "E0124",
+    SynonymousKeys = "E0124",
     /// The file cannot be read.
     File = "E0126",
     UnknownType = "E0127",
@@ -101,13 +101,13 @@ codes! {
     /// An `x-…` key among the steps looks like a step, but is an annotation.
     Note = "E0206",
     /// `next` and `on_failure` lead to the same step, which masks the failure.
-    TurnsGreen = "E0207",
+    MaskedFailure = "E0207",
     /// Two unordered steps return the same name.
-    TwoWriters = "E0208",
+    ConflictingReturns = "E0208",
     /// A configuration has a patch for a step that the pipeline does not have.
     UnusedPatch = "E0209",
     /// A step needs more CPUs than the worker has.
-    NeverFits = "E0217",
+    ExceedsCapacity = "E0217",
 }
 
 impl std::fmt::Display for Code {

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(crate) use dagmar_common::error::shown;
-use dagmar_common::graph::Room;
+use dagmar_common::graph::LocalCapacity;
 use dagmar_common::ids::Digest;
 use dagmar_common::limits::PIPELINE_STEPS_MAX;
 
@@ -187,7 +187,7 @@ impl PendingDiagnostic {
 pub(crate) struct Report<'a> {
     pub source: &'a Source<'a>,
     /// The resources of the worker that will run the pipeline, if there is only one.
-    pub capacity: Option<Room>,
+    pub capacity: Option<LocalCapacity>,
     /// The stack of files being compiled; None if nested files are not allowed.
     pub files: Option<Files>,
     /// The text is a generated section.

@@ -24,7 +24,7 @@ pub struct Declarations {
     /// The location of each declaration; empty if unknown.
     pub places: Vec<Place>,
     /// False if errors in the file may hide some declarations.
-    pub are_all: bool,
+    pub is_exhaustive: bool,
 }
 
 /// The values that a user gave for one run.
@@ -44,18 +44,18 @@ pub struct Given<'a> {
 
 /// The result of merging all values.
 #[derive(Clone, Debug)]
-pub struct Initial {
+pub struct InitialParameters {
     /// Sorted by name; None if there are errors.
     pub values: Option<Vec<(Arc<str>, Value)>>,
     pub diagnostics: Diagnostics,
 }
 
-pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial {
-    let Declarations { parameters, places, are_all } = declarations;
+pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> InitialParameters {
+    let Declarations { parameters, places, is_exhaustive } = declarations;
     let positions = parameters.iter().enumerate();
     let positions = positions.map(|(position, parameter)| (parameter.name.as_str(), position));
-    let (positions, are_all) = (positions.collect(), *are_all);
-    let declared = &Declared { parameters, places, are_all, positions };
+    let (positions, is_exhaustive) = (positions.collect(), *is_exhaustive);
+    let declared = &Declared { parameters, places, is_exhaustive, positions };
     let (file_name, file_text) = given.file.unwrap_or_default();
     let source = Source::new(file_name, file_text);
     let mut report = Report::new(&source);
@@ -84,14 +84,17 @@ pub fn initial_values(declarations: &Declarations, given: &Given<'_>) -> Initial
         }
     }
     let is_sound = !report.has_errors();
-    Initial { values: is_sound.then(|| values.into_iter().collect()), diagnostics: report.finish() }
+    InitialParameters {
+        values: is_sound.then(|| values.into_iter().collect()),
+        diagnostics: report.finish(),
+    }
 }
 
 /// The declarations, by name.
 struct Declared<'a> {
     parameters: &'a [Parameter],
     places: &'a [Place],
-    are_all: bool,
+    is_exhaustive: bool,
     positions: HashMap<&'a str, usize>,
 }
 
@@ -106,7 +109,7 @@ impl<'a> Declared<'a> {
 
     /// Warns about a name that the pipeline does not declare, if it declares any.
     fn check_is_known(&self, name: &str, report: &mut Report<'_>) {
-        if self.are_all && !self.parameters.is_empty() && self.find(name).is_none() {
+        if self.is_exhaustive && !self.parameters.is_empty() && self.find(name).is_none() {
             let names = self.parameters.iter().map(|parameter| parameter.name.as_str());
             let message = format!("the pipeline declares no parameter {name}");
             let diagnostic =

@@ -65,7 +65,7 @@ pub(super) fn from_environment(
     for prefix in PREFIXES {
         for (variable, text) in environment {
             let is_known = |name: &str| declared.find(name).is_some();
-            let name = parameter::name_behind(prefix, variable, is_known);
+            let name = parameter::name_after_prefix(prefix, variable, is_known);
             let Some(name) = name.filter(|name| parameter::is_name(name)) else { continue };
             match declared.kind_of(&name).read_variable(text) {
                 Some(value) => {

@@ -1,6 +1,6 @@
 //! Tests of parameters: sources, precedence, errors.
 
-use super::{Given, Initial, initial_values};
+use super::{Given, InitialParameters, initial_values};
 use crate::compile;
 
 const PIPELINE: &str = "\
@@ -19,7 +19,7 @@ fn initial(
     file: &str,
     environment: &[(&str, &str)],
     arguments: &[&str],
-) -> Initial {
+) -> InitialParameters {
     let compiled = compile("pipeline.yaml", pipeline);
     assert!(compiled.graph.is_some(), "compiles");
     let environment: Vec<_> =

@@ -49,7 +49,7 @@ pub(crate) fn read(
             "`{}` belongs to a Python function, and this is a command for a shell",
             key.key.value
         );
-        let diagnostic = PendingDiagnostic::error(Code::TwoKeys, key.key.span, message);
+        let diagnostic = PendingDiagnostic::error(Code::SynonymousKeys, key.key.span, message);
         report.add(
             diagnostic.help("add `command_type: python`, or write the program into `command`"),
         );
@@ -57,7 +57,7 @@ pub(crate) fn read(
     let command = read_command(field, &defaults.shell, report)?;
     if let (TaskCommand::Words(_), Some(shell)) = (&command, step.get("shell")) {
         let message = "a `command` that is a list runs without a shell";
-        let diagnostic = PendingDiagnostic::error(Code::TwoKeys, shell.key.span, message);
+        let diagnostic = PendingDiagnostic::error(Code::SynonymousKeys, shell.key.span, message);
         report.add(diagnostic.note(field.key.span, "the list").help("write the command as text"));
     }
     let is_rejected = kind == Some(None);
@@ -88,7 +88,7 @@ fn read_type(field: Field<'_>, report: &mut Report<'_>) -> Option<CommandType> {
     }
     if keys::PLANNED_COMMAND_TYPES.contains(&name) {
         let message = format!("`command_type: {name}` is not supported yet");
-        let diagnostic = PendingDiagnostic::error(Code::NotBuilt, kind.span, message);
+        let diagnostic = PendingDiagnostic::error(Code::NotImplemented, kind.span, message);
         report.add(diagnostic.help("there are `shell`, `python` and `notebook`"));
         return None;
     }
@@ -161,7 +161,7 @@ fn read_function(
     }
     if let Some(shell) = step.get("shell") {
         let message = "a Python function runs without a shell";
-        report.add(PendingDiagnostic::error(Code::TwoKeys, shell.key.span, message));
+        report.add(PendingDiagnostic::error(Code::SynonymousKeys, shell.key.span, message));
     }
     Some(python(path, defaults, false))
 }

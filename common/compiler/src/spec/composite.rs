@@ -114,7 +114,8 @@ impl<'t> CompositeReader<'_, 't> {
             let with = self.with(report);
             if let Some(name) = self.fields.get("use") {
                 let message = "`use` and `from` both name a section";
-                let diagnostic = PendingDiagnostic::error(Code::TwoKeys, from.key.span, message);
+                let diagnostic =
+                    PendingDiagnostic::error(Code::SynonymousKeys, from.key.span, message);
                 report
                     .add(diagnostic.note(name.key.span, "the other one").help("keep one of them"));
                 return None;

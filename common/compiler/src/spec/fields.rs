@@ -74,7 +74,8 @@ impl<'t> Fields<'t> {
                     (second, first)
                 };
                 let message = format!("`{one}` and `{other}` mean the same");
-                let diagnostic = PendingDiagnostic::error(Code::TwoKeys, second.key.span, message);
+                let diagnostic =
+                    PendingDiagnostic::error(Code::SynonymousKeys, second.key.span, message);
                 report.add(diagnostic.note(first.key.span, "and here").help("keep one of them"));
                 Some(first)
             }
@@ -183,7 +184,7 @@ fn reject_key(key: Spanned<&str>, keys: Keys, owner: &str, report: &mut Report<'
     let name = key.value;
     if keys.later.contains(&name) {
         let message = format!("`{name}` is not supported yet");
-        report.add(PendingDiagnostic::error(Code::NotBuilt, key.span, message));
+        report.add(PendingDiagnostic::error(Code::NotImplemented, key.span, message));
         return;
     }
     if keys.allows_unknown {

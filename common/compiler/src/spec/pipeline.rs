@@ -1,6 +1,6 @@
 //! The top level of a pipeline file, and its sections.
 
-use dagmar_common::graph::{NameFault, check_step_name};
+use dagmar_common::graph::{StepNameError, check_step_name};
 use dagmar_common::limits::{PIPELINE_STEPS_MAX, STEP_NAME_BYTES_MAX};
 
 use super::defaults::Defaults;
@@ -42,7 +42,8 @@ pub(crate) fn read<'t>(root: Yaml<'t>, report: &mut Report<'_>) -> Option<Pipeli
     let parameters = match (fields.get("parameters"), outside) {
         (Some(inside), Some(outside)) => {
             let message = "`parameters` stands in `dag` and beside it";
-            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, outside.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(Code::SynonymousKeys, outside.key.span, message);
             report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
             Some(inside)
         }
@@ -159,21 +160,21 @@ fn check_name(name: Spanned<&str>, report: &mut Report<'_>) {
     let Err(error) = check_step_name(name.value) else { return };
     let text = shown(name.value);
     let (message, help) = match error {
-        NameFault::Empty => ("a step has no name".to_owned(), None),
-        NameFault::TooLong => {
+        StepNameError::Empty => ("a step has no name".to_owned(), None),
+        StepNameError::TooLong => {
             let bytes = name.value.len();
             let message = format!("this name is {bytes} bytes long; limit {STEP_NAME_BYTES_MAX}");
             (message, None)
         }
-        NameFault::Separator(symbol) => (
+        StepNameError::Separator(symbol) => (
             format!("`{symbol}` is not allowed in the name `{text}`"),
             Some(format!("such as `{}`", text.replace(['.', '%'], "_"))),
         ),
-        NameFault::Control(symbol) => {
+        StepNameError::Control(symbol) => {
             let number = symbol as u32;
             (format!("the control character U+{number:04X} is not allowed in a name"), None)
         }
-        NameFault::Bidirectional(symbol) => {
+        StepNameError::Bidirectional(symbol) => {
             let number = symbol as u32;
             (format!("the bidirectional control U+{number:04X} is not allowed in a name"), None)
         }

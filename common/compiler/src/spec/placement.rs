@@ -94,7 +94,7 @@ fn warn_if_unschedulable(field: Field<'_>, amount: u64, report: &mut Report<'_>)
     if here < amount {
         let (asked, here) = (format_amount(name, amount), format_amount(name, here));
         let message = format!("this asks for {asked}, and there is {here} here");
-        let diagnostic = PendingDiagnostic::warning(Code::NeverFits, field.place(), message);
+        let diagnostic = PendingDiagnostic::warning(Code::ExceedsCapacity, field.place(), message);
         report.add(diagnostic.help("no worker can run it, so it waits; ask for less"));
     }
 }

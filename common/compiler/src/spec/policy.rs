@@ -1,7 +1,7 @@
 //! The policy of a task: `retry`, `timeout`, `resources`, `exclusive`, `mutex`, `idempotent`.
 
-use dagmar_common::graph::{self, Backoff, Care, Placement, Resources};
-use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_MOST_DEFAULT, TASK_CPUS_MAX};
+use dagmar_common::graph::{self, Backoff, ExecutionGuarantees, Placement, Resources};
+use dagmar_common::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
 use dagmar_common::record::words::format_cpus;
 use dagmar_common::time::Span;
 
@@ -18,7 +18,7 @@ pub(crate) struct Policy {
     pub time_limit: Option<Span>,
     pub resources: Resources,
     pub placement: Placement,
-    pub care: Care,
+    pub care: ExecutionGuarantees,
     pub mutex: Option<String>,
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
         time_limit: None,
         resources: Resources::default(),
         placement: Placement::default(),
-        care: Care::default(),
+        care: ExecutionGuarantees::default(),
         mutex: step.get("mutex").and_then(|field| read_mutex(field, report)),
     };
     let retry = step.get("retry");
@@ -38,7 +38,8 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     if let Some(attempts) = step.get("max_attempts") {
         if let Some(inside) = inside {
             let message = "`max_attempts` stands in the step and in its `retry`";
-            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, attempts.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(Code::SynonymousKeys, attempts.key.span, message);
             report.add(diagnostic.note(inside.key.span, "and here").help("keep one of them"));
         } else if let Some(number) = read_attempts(attempts, report) {
             policy.max_attempts = number;
@@ -53,7 +54,7 @@ pub(crate) fn read(step: &Fields<'_>, report: &mut Report<'_>) -> Policy {
     placement::read(step, &mut policy.placement, report);
     let exclusive = step.get("exclusive").and_then(|field| field.boolean(report));
     let idempotent = step.get("idempotent").and_then(|field| field.boolean(report));
-    policy.care = Care {
+    policy.care = ExecutionGuarantees {
         // While a lost process may still be running, no other may acquire its mutex.
         exclusive: exclusive == Some(true) || policy.mutex.is_some(),
         once: idempotent == Some(false),
@@ -120,7 +121,7 @@ fn read_attempts(field: Field<'_>, report: &mut Report<'_>) -> Option<u32> {
 fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     let View::Map(map) = field.value.view() else {
         let first = field.duration(report)?;
-        return Some(Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
+        return Some(Backoff { first, most: BACKOFF_CAP_DEFAULT.max(first) });
     };
     let fields = Fields::read(map, keys::BACKOFF, "`backoff`", report);
     let Some(first) = fields.get("first") else {
@@ -134,7 +135,7 @@ fn read_backoff(field: Field<'_>, report: &mut Report<'_>) -> Option<Backoff> {
     };
     let first = first.duration(report);
     let Some(field) = fields.get("most") else {
-        return first.map(|first| Backoff { first, most: BACKOFF_MOST_DEFAULT.max(first) });
+        return first.map(|first| Backoff { first, most: BACKOFF_CAP_DEFAULT.max(first) });
     };
     let (most, first) = (field.duration(report)?, first?);
     if most < first {
@@ -162,7 +163,8 @@ fn read_resources(field: Field<'_>, policy: &mut Policy, report: &mut Report<'_>
             if let Some(capacity) = capacity.filter(|capacity| *capacity < millis) {
                 let (asked, capacity) = (format_cpus(millis.into()), format_cpus(capacity.into()));
                 let message = format!("this asks for {asked}, and there are {capacity} here");
-                let diagnostic = PendingDiagnostic::warning(Code::NeverFits, cpus.place(), message);
+                let diagnostic =
+                    PendingDiagnostic::warning(Code::ExceedsCapacity, cpus.place(), message);
                 let help =
                     format!("no worker can run it, so it waits; ask for {capacity} or fewer");
                 report.add(diagnostic.help(help));

@@ -34,7 +34,8 @@ pub(super) fn read(field: Field<'_>, report: &mut Report<'_>) -> Option<PythonEn
         environment.lockfile = read_path(field, report)?;
         if let Some(other) = fields.get("requirements") {
             let message = "`python` has `requirements` and a `lockfile`";
-            let diagnostic = PendingDiagnostic::error(Code::TwoKeys, other.key.span, message);
+            let diagnostic =
+                PendingDiagnostic::error(Code::SynonymousKeys, other.key.span, message);
             report.add(diagnostic.help("a lockfile names all packages; take `requirements` out"));
         }
     }

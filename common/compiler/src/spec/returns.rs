@@ -72,7 +72,7 @@ fn read_one<'t>(item: Field<'t>, report: &mut Report<'_>) -> Option<(Spanned<&'t
     let declared = match fields.get("type") {
         Some(field) if kind == Some(ReturnKind::Object) => {
             let message = "an object has no `type`, since only Python can read it";
-            report.add(PendingDiagnostic::error(Code::TwoKeys, field.key.span, message));
+            report.add(PendingDiagnostic::error(Code::SynonymousKeys, field.key.span, message));
             return None;
         }
         Some(field) => parameter::read_kind(field, report)?,

@@ -1,7 +1,8 @@
 //! Tests of compiled graphs: heads, edges, terminals, sections, tasks.
 
 use dagmar_common::graph::{
-    Backoff, Care, CompositeMode, Function, ParameterKind, Placement, Resources, Shell, TaskCommand,
+    Backoff, CompositeMode, ExecutionGuarantees, Function, ParameterKind, Placement, Resources,
+    Shell, TaskCommand,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -141,9 +142,13 @@ fn tasks_keep_every_key() {
     assert_eq!(task(2).function, script("true"));
     let backoff = Backoff { first: Span::from_secs(1), most: Span::from_secs(60) };
     assert_eq!(task(2).backoff, Some(backoff));
-    assert_eq!(task(3).care, Care { exclusive: true, once: true });
+    assert_eq!(task(3).care, ExecutionGuarantees { exclusive: true, once: true });
     assert!(task(4).care.is_none());
-    assert_eq!(task(5).care, Care { exclusive: true, once: false }, "a mutex needs it");
+    assert_eq!(
+        task(5).care,
+        ExecutionGuarantees { exclusive: true, once: false },
+        "a mutex needs it"
+    );
     assert_eq!(task(5).mutex.as_deref(), Some("db"));
 }
 

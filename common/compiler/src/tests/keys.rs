@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::Room;
+use dagmar_common::graph::LocalCapacity;
 
 use super::{check, graph};
 
@@ -356,7 +356,7 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
         compiled.diagnostics.render(false)
     };
     assert_eq!(found(None), "");
-    let capacity = |cpu_millis| Some(Room { cpu_millis, amounts: Vec::new() });
+    let capacity = |cpu_millis| Some(LocalCapacity { cpu_millis, amounts: Vec::new() });
     assert_eq!(found(capacity(2_500)), "");
     let rendered = found(capacity(2_000));
     assert!(rendered.contains("warning[E0217]: this asks for 2.5 cpus"), "{rendered}");

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use dagmar_common::graph::{Graph, Parameter, Task};
 use dagmar_common::ids::SectionNo;
-use dagmar_compiler::{Argo, Subject, write_yaml};
+use dagmar_compiler::{Argo, PipelineElement, write_yaml};
 use serde_json::{Value as Json, json};
 
 use crate::{ExportRequest, Exporter, Limitation, Unsupported, as_text};
@@ -39,7 +39,7 @@ impl Exporter for Argo {
     /// All closing steps share one pod.
     fn check_graph(&self, graph: &Graph) -> Vec<Unsupported> {
         let pod = |task: &Task| {
-            (task.surroundings.container.clone(), task.mutex.clone(), self.chosen_by(task))
+            (task.surroundings.container.clone(), task.mutex.clone(), self.override_for(task))
         };
         let first = closing(graph).next().map(|(_, task)| pod(task));
         let others = closing(graph).filter(|(_, task)| Some(pod(task)) != first);
@@ -47,7 +47,9 @@ impl Exporter for Argo {
             why: "wants another pod than the other closing steps",
             help: "the same `container`, `mutex` and `overrides` for all closing steps",
         };
-        others.map(|(path, _)| Unsupported { subject: Subject::Step(path), limitation }).collect()
+        others
+            .map(|(path, _)| Unsupported { subject: PipelineElement::Step(path), limitation })
+            .collect()
     }
 
     fn is_input(&self, parameter: &Parameter) -> bool {

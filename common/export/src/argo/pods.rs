@@ -100,7 +100,7 @@ impl Writer<'_> {
         for (field, value) in &self.argo.container {
             container[field] = value.clone();
         }
-        if let Some(own) = task.and_then(|task| self.argo.chosen_by(task)) {
+        if let Some(own) = task.and_then(|task| self.argo.override_for(task)) {
             for (field, value) in &own.container {
                 container[field] = value.clone();
             }
@@ -118,7 +118,7 @@ impl Writer<'_> {
 
     /// The resources of a pod: the defaults, then its override, then the step's own.
     fn resources(&self, task: Option<&Task>) -> Option<Json> {
-        let chosen = task.and_then(|task| self.argo.chosen_by(task));
+        let chosen = task.and_then(|task| self.argo.override_for(task));
         let chosen = chosen.and_then(|chosen| chosen.container.get("resources"));
         let own = task.and_then(resources::of_task);
         let layers = [self.argo.container.get("resources"), chosen, own.as_ref()];

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use dagmar_common::ids::Digest;
-use dagmar_compiler::{Configuration, Diagnostics, Subject, compile, read_configuration};
+use dagmar_compiler::{Configuration, Diagnostics, PipelineElement, compile, read_configuration};
 use serde_json::Value as Json;
 
 use crate::{ExportRequest, Unsupported, exporter};
@@ -79,7 +79,7 @@ fn a_parameter_that_cannot_be_an_input_is_rejected_with_its_location() {
     let unsupported = machine(text).expect_err("its value would be lost");
     let describe =
         |one: &Unsupported| Some((one.subject.clone(), one.subject.place("p.yaml", text)?.line));
-    let expected = Some((Subject::Parameter("größe".to_owned()), 2));
+    let expected = Some((PipelineElement::Parameter("größe".to_owned()), 2));
     assert_eq!(unsupported.iter().map(describe).collect::<Vec<_>>(), [expected]);
 }
 

@@ -1,7 +1,7 @@
 //! Notifications: their messages, and one attempt to deliver them to a webhook or a plugin.
 
 use dagmar_common::context::RunContext;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::RunId;
 use dagmar_common::plugin::Plugin;
 use dagmar_common::record::json::{JsonWriter, write_summary};
@@ -60,7 +60,7 @@ impl RunSink for Notifier {
 
 /// The message that a step waits for an approval.
 pub fn approval(run: &RunId, path: &str, question: &str) -> Json {
-    let command = format!("dagmar approve {}", shell_word(&format!("{run}/{path}")));
+    let command = format!("dagmar approve {}", shell_quote(&format!("{run}/{path}")));
     let text = match question {
         "" => format!("{run} waits for an approval: {command}"),
         question => format!("{run} asks: {question} ({command})"),
@@ -104,7 +104,7 @@ pub fn failed_steps(
 
 /// The message that a run has ended. `text` is the field that chats show.
 pub fn ended(summary: &RunSummary, failed: &[String]) -> Json {
-    let mut text = format!("{} {}", summary.run_id, words::run_status_spoken(summary.status));
+    let mut text = format!("{} {}", summary.run_id, words::run_status_label(summary.status));
     if let Some(ended) = summary.ended {
         text += &format!(" after {}", words::format_span_short(ended.since(summary.submitted)));
     }

@@ -120,7 +120,7 @@ fn spans(archived: &EndedRun<'_>) -> Result<Vec<Json>, Error> {
     root["attributes"] = json!([
         text("dagmar.run", run.as_str()),
         text("dagmar.tag", &record.tag),
-        text("dagmar.status", words::run_status_spoken(record.status)),
+        text("dagmar.status", words::run_status_label(record.status)),
     ]);
     let is_good = record.status == RunStatus::Succeeded;
     root["status"] = json!({ "code": if is_good { STATUS_OK } else { STATUS_ERROR } });

@@ -24,7 +24,7 @@ impl<'a> Names<'a> {
     }
 
     /// The noun for a frame of the composite at a dot path; None if frame numbers are meaningless.
-    pub fn word_for_frame(&self, path: &str) -> Option<&'static str> {
+    pub fn frame_noun(&self, path: &str) -> Option<&'static str> {
         let Some(NodeKind::Composite(composite)) = self.kind(path) else { return None };
         match &self.graph.composite(composite).mode {
             CompositeMode::Map { .. } => Some("item"),

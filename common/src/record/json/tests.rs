@@ -153,7 +153,7 @@ fn the_configuration_contains_the_graph_as_a_dag() {
 fn a_long_initial_value_is_not_repeated_at_each_attempt() {
     let (mut record, graph) = (fixture::record(), graph());
     let long = crate::value::Value::text(&"x".repeat(5_000));
-    let short = crate::value::Value::from_loose("4");
+    let short = crate::value::Value::infer("4");
     record.parameters_at_start = vec![("long".into(), long), ("n".into(), short)];
     let page = Page { record: &record, graph: &graph, code: &[] };
     let mut writer = RunLogWriter::begin(Vec::new(), page).unwrap();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::limits::ALIKE_ITEMS_MAX;
+use crate::limits::FOLDED_FRAMES_MAX;
 use crate::record::fixture;
 use crate::record::{Alike, Folder, FrameRecord, NodeRecord, NodeStatus, spread};
 
@@ -68,9 +68,9 @@ fn folded_frames_out_of_bounds_are_refused() {
         nodes: vec![fixture::plain_node("s")],
     };
     for (alike, is_sound) in [
-        (alike(0, ALIKE_ITEMS_MAX, 0), true),
+        (alike(0, FOLDED_FRAMES_MAX, 0), true),
         (alike(7, 2, 2), true),
-        (alike(0, ALIKE_ITEMS_MAX + 1, 0), false),
+        (alike(0, FOLDED_FRAMES_MAX + 1, 0), false),
         (alike(u32::MAX, 1, 0), true),
         (alike(u32::MAX, 2, 0), false),
         (alike(0, 3, 2), false),

@@ -15,7 +15,7 @@ fn rows(path: &str, statuses: &[NodeStatus]) -> Vec<String> {
 
 fn rows_of(record: &RunRecord, path: &str, statuses: &[NodeStatus]) -> Vec<String> {
     let question =
-        TimelineQuestion { path: path.to_owned(), statuses: statuses.to_vec(), most: 10, skip: 0 };
+        TimelineQuery { path: path.to_owned(), statuses: statuses.to_vec(), most: 10, skip: 0 };
     let entries = fixture::run_log().into_iter().map(Ok::<_, ()>);
     let timeline = timeline(&graph(), record, entries, &question).unwrap();
     let time = |at: Option<WallTime>| at.map_or("-".to_owned(), |at| (at.0 - NOON).to_string());
@@ -77,7 +77,7 @@ fn rows_with(
             change(node);
         }
     }
-    let question = TimelineQuestion { most: 10, ..TimelineQuestion::default() };
+    let question = TimelineQuery { most: 10, ..TimelineQuery::default() };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
     timeline(&graph, &fixture::record(), entries, &question).unwrap().rows
 }
@@ -134,7 +134,7 @@ fn steps_of_an_iteration_are_ready_when_the_iteration_before_has_ended() {
     first.attempts = vec![AttemptRecord { began, ..fixture::attempt(1, None) }];
     let ready = |graph: &Graph| {
         ["m.0", "m.1"].map(|path| {
-            let question = TimelineQuestion { path: path.into(), most: 1, ..Default::default() };
+            let question = TimelineQuery { path: path.into(), most: 1, ..Default::default() };
             let entries = run_log.iter().cloned().map(Ok::<_, ()>);
             let rows = timeline(graph, &fixture::record(), entries, &question).unwrap().rows;
             rows[0].ready.unwrap().0 - NOON
@@ -152,7 +152,7 @@ fn a_part_lasts_until_the_answer_to_an_approval_inside() {
     let (mut run_log, answered) = (fixture::run_log(), WallTime(NOON + 20_871));
     let RunLogEntry::Node(first) = &mut run_log[3] else { panic!("the step of frame 0") };
     first.approval = approved(answered);
-    let question = TimelineQuestion { path: "m".into(), most: 1, ..Default::default() };
+    let question = TimelineQuery { path: "m".into(), most: 1, ..Default::default() };
     let entries = run_log.into_iter().map(Ok::<_, ()>);
     let rows = timeline(&graph(), &fixture::record(), entries, &question).unwrap().rows;
     assert_eq!((rows[0].began, rows[0].ended), (Some(WallTime(NOON + 10_299)), Some(answered)));

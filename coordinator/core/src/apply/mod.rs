@@ -101,8 +101,8 @@ impl State {
             Command::Decided { run, node, ticket, verdict } => {
                 self.decided(entry, run, (node, ticket), verdict, out)
             }
-            Command::Expel { member, until } => self.expel(&member, until),
-            Command::Recur { name, kept } => self.recur(&name, kept),
+            Command::RevokeMember { member, until } => self.expel(&member, until),
+            Command::PutSchedule { name, kept } => self.recur(&name, kept),
         }
     }
 

@@ -22,7 +22,7 @@ impl State {
     /// Records that the old cluster archived this generation of a run: it does not run again, and
     /// its id is taken. Only for a state that is not replicated yet and whose leases `Restored` has
     /// just ended.
-    pub fn has_ended_since(
+    pub fn mark_archived_after_backup(
         &mut self,
         (run, generation): (&RunId, u32),
         status: RunStatus,

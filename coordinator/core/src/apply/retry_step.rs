@@ -7,7 +7,7 @@ use dagmar_common::ids::Digest;
 
 use crate::command::RetryStep;
 use crate::effect::{Applied, Refusal, Reply};
-use crate::retry::{NoRetry, Plan, Planner};
+use crate::retry::{Plan, Planner, RetryError};
 use crate::rules::EntryContext;
 use crate::rules::restart::Part;
 use crate::state::State;
@@ -34,7 +34,7 @@ impl State {
             let (part, plan) = match state.plan_restart(slot, path) {
                 Ok(planned) => planned,
                 Err(why) => {
-                    return Reply::Refused(Refusal::StepStays { path: path.clone(), why });
+                    return Reply::Refused(Refusal::StepNotRetryable { path: path.clone(), why });
                 }
             };
             let records = plan.records();
@@ -58,9 +58,9 @@ impl State {
         let entries = run.part(self, part);
         entries.iter().for_each(|entry| planner.push(entry));
         let mut plan = planner.finish().map_err(|why| match why {
-            NoRetry::NoSuchStep { .. } => "the run has no such step".to_owned(),
-            NoRetry::NothingToRun => "nothing in it would run again".to_owned(),
-            NoRetry::RunsTwice { path } => {
+            RetryError::NoSuchStep { .. } => "the run has no such step".to_owned(),
+            RetryError::NothingToRun => "nothing in it would run again".to_owned(),
+            RetryError::RunsTwice { path } => {
                 format!("{path} has `idempotent: false`, and may have run")
             }
         })?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use dagmar_common::graph::STAY;
+use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{ClusterId, Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::HeldAs;
 use dagmar_common::time::{Span, WallTime};
@@ -73,7 +73,7 @@ impl State {
         row.protocol = hello.protocol;
         let before = row.leaves_at().filter(|_| !is_newer);
         let mut resources = hello.resources;
-        for (_, time) in resources.iter_mut().filter(|(name, _)| name == STAY) {
+        for (_, time) in resources.iter_mut().filter(|(name, _)| name == LIFETIME) {
             // A reconnecting worker repeats the lifetime that it had left at its start.
             *time = before.map_or(entry.now + Span(*time), |before| before).0;
         }
@@ -258,7 +258,7 @@ impl State {
         let is_over = |lost_after: Span| since + lost_after <= entry.now;
         let mut due = self.held_by(worker);
         due.retain(|(fence, _)| is_over(self.lost_after(worker, *fence)));
-        let (count, are_all) = (due.len() as u32, due.len() as u32 == row.leases);
+        let (count, is_exhaustive) = (due.len() as u32, due.len() as u32 == row.leases);
         let has_capacity = *units <= 1 || *units + count <= self.ruleset.entry_units;
         let is_early = due.is_empty() && !is_over(row.lost_after);
         if is_early || !has_capacity {
@@ -266,7 +266,7 @@ impl State {
         }
         *units += count;
         self.suspend(worker, entry);
-        if are_all {
+        if is_exhaustive {
             self.workers.get_mut(worker).readiness = Readiness::Lost;
         }
         let (started, unsent): (BTreeSet<_>, BTreeSet<_>) =

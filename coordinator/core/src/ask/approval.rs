@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::error::{shell_word, shown};
+use dagmar_common::error::{shell_quote, shown};
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::RunNo;
 use dagmar_common::record::{ApprovalDecision, words};
@@ -59,7 +59,7 @@ impl RunRow {
     pub(super) fn approval_prompt(&self, row: u32) -> String {
         let Some(message) = self.approval(row) else { return String::new() };
         let message = if message.is_empty() { "" } else { &format!(": {}", shown(message)) };
-        let step = shell_word(&format!("{}/{}", self.id, path_of(self, row)));
+        let step = shell_quote(&format!("{}/{}", self.id, path_of(self, row)));
         format!("waits for `dagmar approve {step}`{message}")
     }
 

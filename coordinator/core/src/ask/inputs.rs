@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dagmar_common::data::{DataFile, Pattern};
-use dagmar_common::limits::ATTEMPT_SEEN_BYTES_MAX;
+use dagmar_common::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::value::Value;
 use dagmar_common::view::{Rank, View};
@@ -36,7 +36,7 @@ impl Seen {
         view: &View,
         input_patterns: &[Pattern],
     ) -> Vec<(Arc<str>, Value)> {
-        let (mut all, mut budget) = (BTreeMap::new(), ATTEMPT_SEEN_BYTES_MAX);
+        let (mut all, mut budget) = (BTreeMap::new(), ATTEMPT_PARAMETERS_BYTES_MAX);
         let mut views = around.iter().chain([view]);
         let is_whole = views.all(|view| gather(view, &mut all, &mut budget));
         let mut unemitted = BTreeMap::new();

@@ -22,5 +22,5 @@ pub use records::NodeRecords;
 pub use run_view::RunView;
 pub use running::RunningTrials;
 pub use totals::Totals;
-pub use why::{Lack, Reason, misfits, why};
+pub use why::{Reason, UnschedulableReason, misfits, why};
 pub use worker::{LeaseView, WorkerView};

@@ -3,7 +3,7 @@
 use dagmar_common::graph::{EdgeKind, NodeKind};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::Before;
-use dagmar_common::limits::FAILURES_TOLD_MAX;
+use dagmar_common::limits::FAILURES_REPORTED_MAX;
 use dagmar_common::record::{NodeStatus, words};
 use dagmar_common::value::Value;
 
@@ -84,7 +84,7 @@ impl Context {
 impl Failures<'_> {
     fn node(&mut self, source: Source, section: SectionNo, no: NodeNo, indices: &[u32]) {
         let (run, facts) = (self.run, self.run.facts(source, no));
-        if facts.status != NodeStatus::Failed || self.entries.len() == FAILURES_TOLD_MAX {
+        if facts.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
             return;
         }
         let kind = run.graph.graph.section(section).kind(no);
@@ -103,12 +103,12 @@ impl Failures<'_> {
         // In item order, not in order of completion.
         for index in row.order.iter().filter(|index| **index != NONE) {
             let past = row.past.get(*index);
-            if self.entries.len() == FAILURES_TOLD_MAX {
+            if self.entries.len() == FAILURES_REPORTED_MAX {
                 return;
             }
             let section = self.run.body(row, past.first);
             let source = Source::Past { block: past.block, ended: None };
-            for frame in past.first..past.first + past.count.min(FAILURES_TOLD_MAX as u32) {
+            for frame in past.first..past.first + past.count.min(FAILURES_REPORTED_MAX as u32) {
                 let indices: Vec<u32> = row.indices.iter().copied().chain([frame]).collect();
                 let around = self.item.clone();
                 if self.run.composite(row).is_map() {

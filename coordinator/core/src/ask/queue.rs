@@ -7,7 +7,7 @@ use dagmar_common::graph::Placement;
 use dagmar_common::ids::Fence;
 use dagmar_common::time::Span;
 
-use super::why::{Lack, lack};
+use super::why::{UnschedulableReason, lack};
 use crate::state::State;
 use crate::state::lease::LeaseRow;
 use crate::state::run::RunRow;
@@ -54,7 +54,7 @@ impl State {
             let number = run.queues[index].class;
             let class = &self.schedule.classes[number as usize];
             let time_limit = time_limit(run, index);
-            let placement = class.placement.clone().with_stay(None);
+            let placement = class.placement.clone().with_lifetime(None);
             let placement = Placement { priority: 0, ..placement };
             let key = (class.need(), placement, time_limit.filter(|_| by_time_limit));
             let kind = kinds.entry(key).or_insert_with_key(|key| Demand {
@@ -111,18 +111,24 @@ impl State {
                 continue;
             }
             let count = match lack(self, worker, class) {
-                Lack::Suspended { .. } | Lack::Lost => &mut passed.away,
+                UnschedulableReason::Suspended { .. } | UnschedulableReason::Lost => {
+                    &mut passed.away
+                }
                 // A worker at the end of its lifetime offers nothing any more.
                 _ if worker.cpu_millis == 0 => &mut passed.draining,
-                Lack::Draining | Lack::Leaves { .. } => &mut passed.draining,
-                Lack::TooSmall { .. } | Lack::TooLittle { .. } => &mut passed.too_small,
-                Lack::Unhealthy { .. } => &mut passed.unhealthy,
-                Lack::OtherLabel { .. } => &mut passed.unlabelled,
-                Lack::Busy { .. }
-                | Lack::Taken { .. }
-                | Lack::Reserved
-                | Lack::Avoided { .. }
-                | Lack::Nothing => &mut passed.busy,
+                UnschedulableReason::Draining | UnschedulableReason::Leaves { .. } => {
+                    &mut passed.draining
+                }
+                UnschedulableReason::TooSmall { .. } | UnschedulableReason::TooLittle { .. } => {
+                    &mut passed.too_small
+                }
+                UnschedulableReason::Unhealthy { .. } => &mut passed.unhealthy,
+                UnschedulableReason::OtherLabel { .. } => &mut passed.unlabelled,
+                UnschedulableReason::Busy { .. }
+                | UnschedulableReason::Taken { .. }
+                | UnschedulableReason::Reserved
+                | UnschedulableReason::Avoided { .. }
+                | UnschedulableReason::Nothing => &mut passed.busy,
             };
             *count += 1;
         }

@@ -8,7 +8,7 @@ use dagmar_common::data::Pattern;
 use dagmar_common::graph::NodeKind;
 use dagmar_common::ids::{Fence, LogIndex, NodeNo, SectionNo, WorkerNo};
 use dagmar_common::lease::{LogPlace, OutputWay};
-use dagmar_common::limits::ALIKE_ITEMS_MAX;
+use dagmar_common::limits::FOLDED_FRAMES_MAX;
 use dagmar_common::output::OutputKind;
 use dagmar_common::record::{
     Alike, AttemptRecord, AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry,
@@ -210,7 +210,7 @@ impl Items {
     ) -> Alike {
         let group = run.groups.get(self.group);
         let first = self.next;
-        let count = (end - first).min(ALIKE_ITEMS_MAX);
+        let count = (end - first).min(FOLDED_FRAMES_MAX);
         let labels = (0..count).map(|_| self.take_label(run)).collect();
         let section = run.graph.graph.section(group.body);
         let indices = group.indices.iter().copied().chain([first]).collect();

@@ -87,7 +87,7 @@ pub enum Reason {
     Needs {
         cpu_millis: u32,
         placement: Placement,
-        workers: Vec<(Arc<str>, Lack)>,
+        workers: Vec<(Arc<str>, UnschedulableReason)>,
     },
     /// Steps of the same run that became ready earlier.
     Behind {
@@ -112,7 +112,7 @@ pub enum Reason {
 
 /// Why one worker does not take a trial now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum UnschedulableReason {
     Suspended {
         since: LogTime,
     },
@@ -327,7 +327,7 @@ fn ready(state: &State, run: &RunRow, row: u32, reasons: &mut Vec<Reason>) {
         lack(state, worker, queue.class),
         state.avoids(run, row, queue.class, number),
     ) {
-        (Lack::Nothing, Some(until)) => Lack::Avoided { until },
+        (UnschedulableReason::Nothing, Some(until)) => UnschedulableReason::Avoided { until },
         (lack, _) => lack,
     };
     let lacks = workers.map(|(no, worker)| (worker.name.clone(), lack_of(no, worker))).collect();
@@ -354,45 +354,45 @@ fn holder_of(state: &State, mutex: u64) -> Option<Arc<str>> {
     Some(format!("{}/{}", run.id, path_of(run, lease.node)).into())
 }
 
-pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> Lack {
+pub(super) fn lack(state: &State, worker: &WorkerRow, number: u32) -> UnschedulableReason {
     let (class, now) = (&state.schedule.classes[number as usize], state.log_time());
     if let Some(since) = worker.away_since(state.leader_epoch) {
-        Lack::Suspended { since }
+        UnschedulableReason::Suspended { since }
     } else if !worker.is_ready(state.leader_epoch) {
-        Lack::Lost
+        UnschedulableReason::Lost
     } else if worker.drains {
-        Lack::Draining
+        UnschedulableReason::Draining
     } else if let Some(lack) = permanent_lack(class, worker) {
         lack
     } else if let Some(reason) = &worker.unhealthy {
-        Lack::Unhealthy { reason: reason.clone() }
+        UnschedulableReason::Unhealthy { reason: reason.clone() }
     } else if let Some(end) = worker.leaves_at().filter(|_| !class.has_time(worker, now)) {
-        Lack::Leaves { left: Span(end.0.saturating_sub(now.0)) }
+        UnschedulableReason::Leaves { left: Span(end.0.saturating_sub(now.0)) }
     } else if worker.reserved_for.is_some_and(|reserved| reserved != number) {
-        Lack::Reserved
+        UnschedulableReason::Reserved
     } else if let Some((name, _)) =
         class.placement.amounts.iter().find(|(name, need)| worker.free_of(name) < *need)
     {
-        Lack::Taken { name: name.clone(), free: worker.free_of(name) }
+        UnschedulableReason::Taken { name: name.clone(), free: worker.free_of(name) }
     } else if class.free_slots(worker) == 0
         || worker.ahead != 0
         || worker.leases >= state.ruleset.worker_leases
     {
-        Lack::Busy { free: worker.free() }
+        UnschedulableReason::Busy { free: worker.free() }
     } else {
-        Lack::Nothing
+        UnschedulableReason::Nothing
     }
 }
 
 /// Why a worker cannot run a trial of this class even when idle; None if it can.
-fn permanent_lack(class: &Class, worker: &WorkerRow) -> Option<Lack> {
+fn permanent_lack(class: &Class, worker: &WorkerRow) -> Option<UnschedulableReason> {
     let Placement { amounts, requires, .. } = &class.placement;
     if class.need() > worker.cpu_millis {
-        return Some(Lack::TooSmall { cpu_millis: worker.cpu_millis });
+        return Some(UnschedulableReason::TooSmall { cpu_millis: worker.cpu_millis });
     }
     let amount = |name: &str| amount_of(&worker.resources, name);
     if let Some((name, _)) = amounts.iter().find(|(name, need)| amount(name) < *need) {
-        return Some(Lack::TooLittle { name: name.clone(), amount: amount(name) });
+        return Some(UnschedulableReason::TooLittle { name: name.clone(), amount: amount(name) });
     }
     let is_other = |(key, value): &&(String, String)| {
         let required =
@@ -401,13 +401,18 @@ fn permanent_lack(class: &Class, worker: &WorkerRow) -> Option<Lack> {
     };
     let (key, _) = requires.iter().find(is_other)?;
     let value = label_of(&worker.labels, key).map(str::to_owned);
-    Some(Lack::OtherLabel { key: key.clone(), value })
+    Some(UnschedulableReason::OtherLabel { key: key.clone(), value })
 }
 
-impl Lack {
+impl UnschedulableReason {
     /// Whether the worker could not run the trial even when idle.
-    pub fn is_for_ever(&self) -> bool {
-        matches!(self, Lack::TooSmall { .. } | Lack::TooLittle { .. } | Lack::OtherLabel { .. })
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            UnschedulableReason::TooSmall { .. }
+                | UnschedulableReason::TooLittle { .. }
+                | UnschedulableReason::OtherLabel { .. }
+        )
     }
 }
 

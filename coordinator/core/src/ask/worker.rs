@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Live leases of `exclusive` and `idempotent: false` trials.
-    pub fn careful_leases(&self) -> Vec<Fence> {
+    pub fn guarded_leases(&self) -> Vec<Fence> {
         let live = self.leases.iter().filter(|(_, lease)| lease.is_live);
         let careful =
             live.filter(|(_, row)| !self.schedule.classes[row.class as usize].care.is_none());

@@ -1,6 +1,6 @@
 //! The leader's read access to the state, which it changes only through commands.
 
-use dagmar_common::graph::STAY;
+use dagmar_common::graph::LIFETIME;
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::lease::{Hello, Start};
 use dagmar_common::time::LogTime;
@@ -74,7 +74,7 @@ impl Facts for State {
         let worker = self.worker_no(hello.worker).and_then(|number| self.worker(number));
         // The state stores a worker's termination time instead of its remaining lifetime.
         let is_same = |(one, other): (&(String, u64), &(String, u64))| {
-            one.0 == other.0 && (one.1 == other.1 || one.0 == STAY)
+            one.0 == other.0 && (one.1 == other.1 || one.0 == LIFETIME)
         };
         worker.is_some_and(|worker| {
             **worker.name == hello.name

@@ -6,7 +6,7 @@
 
 use dagmar_common::ids::{StreamNo, WorkerId};
 use dagmar_common::lease::{Returned, ToWorker};
-use dagmar_common::limits::{HEARTBEAT_EVERY, HEARTBEATS_LATE, HELLO_BACK_WITHIN};
+use dagmar_common::limits::{RECONNECT_GRACE, WORKER_HEARTBEAT_INTERVAL, WORKER_HEARTBEAT_TIMEOUT};
 
 use super::facts::{Facts, WorkerFacts};
 use super::known_worker::KnownWorker;
@@ -45,7 +45,7 @@ impl Leader {
         if !self.is_up || self.now.boot < self.next_check {
             return;
         }
-        self.next_check = self.now.boot + HEARTBEAT_EVERY;
+        self.next_check = self.now.boot + WORKER_HEARTBEAT_INTERVAL;
         for worker in state.workers() {
             match worker.ready {
                 Some(_) => self.check_ready(&worker, out),
@@ -68,8 +68,8 @@ impl Leader {
         let live = self.current_stream(worker.id).and_then(|stream| self.sessions.get(&stream));
         let live = live
             .filter(|live| live.answered().is_some_and(|answered| answered.number == session))
-            .map(|live| live.last_heard + HEARTBEATS_LATE);
-        let until = live.or(disconnected.map(|at| at + HELLO_BACK_WITHIN));
+            .map(|live| live.last_heard + WORKER_HEARTBEAT_TIMEOUT);
+        let until = live.or(disconnected.map(|at| at + RECONNECT_GRACE));
         match until {
             Some(until) if self.now.boot < until => self.next_check = self.next_check.min(until),
             _ => {
@@ -119,7 +119,8 @@ impl Leader {
     /// Closes silent streams, except ready sessions, which are suspended first, and those whose
     /// hello waits for an answer: that worker gives up by itself.
     fn close_silent(&mut self, state: &impl Facts, out: &mut Vec<LeaderOutput>) {
-        let late = |session: &Session| self.now.boot >= session.last_heard + HEARTBEATS_LATE;
+        let late =
+            |session: &Session| self.now.boot >= session.last_heard + WORKER_HEARTBEAT_TIMEOUT;
         let is_ready = |worker: WorkerId, number| {
             state.worker(worker).is_some_and(|facts| facts.ready == Some(number))
         };

@@ -17,8 +17,8 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use dagmar_common::ids::{Incarnation, LogIndex, Session as SessionNo, StreamNo, Term, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Numbered, Outcome, Returned, ToWorker};
-use dagmar_common::limits::{BEHIND_HELLO_MAX, ENTRY_BYTES_MAX, OUTCOME_BYTES_MAX};
+use dagmar_common::lease::{FromWorker, Heartbeat, Outcome, Returned, Sequenced, ToWorker};
+use dagmar_common::limits::{ENTRY_BYTES_MAX, HELLO_BACKLOG_MAX, OUTCOME_BYTES_MAX};
 use dagmar_common::time::{BootTime, LogTime, Span};
 
 pub use facts::{Facts, LeaseFacts, WorkerFacts};
@@ -44,7 +44,7 @@ pub enum LeaderInput {
     },
     Received {
         stream: StreamNo,
-        message: Numbered<FromWorker>,
+        message: Sequenced<FromWorker>,
     },
     /// A quorum confirmed this leadership in this round; every entry committed before the round is
     /// at or below `index`.
@@ -62,7 +62,7 @@ pub enum LeaderOutput {
     Propose(Command),
     Send {
         stream: StreamNo,
-        message: Numbered<ToWorker>,
+        message: Sequenced<ToWorker>,
     },
     CloseStream {
         stream: StreamNo,
@@ -80,7 +80,7 @@ pub enum CloseReason {
     /// A message number was skipped, or the first message is not a hello.
     OutOfOrder,
     /// The two ends disagree on which trials have started.
-    Disagrees,
+    ChecksumMismatch,
     /// The same worker sent a hello on a newer stream.
     Superseded,
     /// A heartbeat came from a worker that is not ready and has no pending command to make it
@@ -269,7 +269,7 @@ impl Leader {
     fn received(
         &mut self,
         stream: StreamNo,
-        message: Numbered<FromWorker>,
+        message: Sequenced<FromWorker>,
         state: &impl Facts,
         out: &mut Vec<LeaderOutput>,
     ) {
@@ -280,7 +280,7 @@ impl Leader {
         }
         if let Phase::HelloReceived(pending) = &mut session.phase {
             pending.behind.push(message);
-            if pending.behind.len() > BEHIND_HELLO_MAX {
+            if pending.behind.len() > HELLO_BACKLOG_MAX {
                 self.close(stream, CloseReason::LimitExceeded, out);
             }
             return;
@@ -291,7 +291,7 @@ impl Leader {
     fn read(
         &mut self,
         stream: StreamNo,
-        message: Numbered<FromWorker>,
+        message: Sequenced<FromWorker>,
         state: &impl Facts,
         out: &mut Vec<LeaderOutput>,
     ) {
@@ -356,7 +356,7 @@ impl Leader {
         let Some(session) = self.sessions.get_mut(&stream) else { return };
         session.last_heard = self.now.boot;
         if !session.agrees(beat) {
-            self.close(stream, CloseReason::Disagrees, out);
+            self.close(stream, CloseReason::ChecksumMismatch, out);
             return;
         }
         let Some(answered) = session.answered().filter(|answered| !answered.is_stale) else {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use dagmar_common::ids::LogIndex;
-use dagmar_common::limits::{QUORUM_ROUND_AGAIN, QUORUM_ROUND_EVERY};
+use dagmar_common::limits::{QUORUM_ROUND_INTERVAL, QUORUM_ROUND_TIMEOUT};
 use dagmar_common::time::BootTime;
 
 /// Quorum rounds, numbered from 1; a round counts for requests that came before it began.
@@ -48,12 +48,12 @@ impl Rounds {
     /// When the next round is due; None if no request waits for one.
     pub fn next_start(&self) -> Option<BootTime> {
         if self.is_in_flight {
-            return Some(self.started_at + QUORUM_ROUND_AGAIN);
+            return Some(self.started_at + QUORUM_ROUND_TIMEOUT);
         }
         match self.requested? {
             Urgency::Now => Some(BootTime(0)),
             Urgency::Soon if self.started == 0 => Some(BootTime(0)),
-            Urgency::Soon => Some(self.started_at + QUORUM_ROUND_EVERY),
+            Urgency::Soon => Some(self.started_at + QUORUM_ROUND_INTERVAL),
         }
     }
 

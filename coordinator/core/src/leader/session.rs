@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use dagmar_common::ids::{Fence, Incarnation, Session as SessionNo, StreamNo, WorkerId};
-use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Numbered, Start, ToWorker};
+use dagmar_common::lease::{FromWorker, Heartbeat, Hello, Sequenced, Start, ToWorker};
 use dagmar_common::time::{BootTime, WallTime};
 
 use super::LeaderOutput;
@@ -40,7 +40,7 @@ pub(crate) struct PendingHello {
     /// `Command::Hello` was proposed once; if the state still differs, it was refused.
     pub is_proposed: bool,
     /// Messages that followed the hello; they are processed once it is answered.
-    pub behind: Vec<Numbered<FromWorker>>,
+    pub behind: Vec<Sequenced<FromWorker>>,
 }
 
 #[derive(Debug)]
@@ -103,7 +103,7 @@ impl Session {
     }
 
     /// Counts a message; false if it is out of sequence.
-    pub fn receives(&mut self, message: &Numbered<FromWorker>) -> bool {
+    pub fn receives(&mut self, message: &Sequenced<FromWorker>) -> bool {
         let is_hello = matches!(message.message, FromWorker::Hello(_));
         let is_open = matches!(self.phase, Phase::Open);
         let number = if is_hello { 0 } else { self.received + 1 };
@@ -185,7 +185,7 @@ impl Session {
     pub fn flush(&mut self, stream: StreamNo, out: &mut Vec<LeaderOutput>) {
         for message in self.outbox.drain(..) {
             self.sent += 1;
-            let message = Numbered { number: self.sent, message };
+            let message = Sequenced { number: self.sent, message };
             out.push(LeaderOutput::Send { stream, message });
         }
     }

@@ -5,7 +5,7 @@ mod ownership;
 use dagmar_common::graph::{self, Function, Graph, NodeKind, Resources, SectionBuilder, Task};
 use dagmar_common::ids::{Fence, Incarnation, RequestId, RunId, TaskNo};
 use dagmar_common::lease::{Begun, Ending, HeldAs, HeldFence, Hello, Outcome};
-use dagmar_common::limits::HEARTBEAT_EVERY;
+use dagmar_common::limits::WORKER_HEARTBEAT_INTERVAL;
 use dagmar_common::time::WallTime;
 
 use super::*;
@@ -138,7 +138,7 @@ impl Harness {
             ..Hello::default()
         };
         self.streams.insert(stream, 0);
-        let message = Numbered { number: 0, message: FromWorker::Hello(Box::new(hello)) };
+        let message = Sequenced { number: 0, message: FromWorker::Hello(Box::new(hello)) };
         let stream = StreamNo(stream);
         self.turn(vec![
             LeaderInput::StreamOpened { stream },
@@ -154,7 +154,7 @@ impl Harness {
     fn word(&mut self, stream: u64, message: FromWorker) -> LeaderInput {
         let number = self.streams.entry(stream).or_default();
         *number += 1;
-        let message = Numbered { number: *number, message };
+        let message = Sequenced { number: *number, message };
         LeaderInput::Received { stream: StreamNo(stream), message }
     }
 
@@ -265,9 +265,9 @@ fn outcomes(fences: &[u64]) -> FromWorker {
 fn a_leader_sets_no_timer_before_its_first_entry() {
     let mut harness = Harness::new();
     harness.turn(Vec::new());
-    assert!(harness.leader.wakes_at() > harness.now().boot + HEARTBEAT_EVERY);
+    assert!(harness.leader.wakes_at() > harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
     harness.apply();
-    assert!(harness.leader.wakes_at() <= harness.now().boot + HEARTBEAT_EVERY);
+    assert!(harness.leader.wakes_at() <= harness.now().boot + WORKER_HEARTBEAT_INTERVAL);
 }
 
 #[test]

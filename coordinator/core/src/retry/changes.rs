@@ -88,8 +88,9 @@ impl Changes {
         changes.tasks.retain(|path| seen.insert(path.clone()));
         if earlier.composites.iter().any(Composite::is_written) {
             let once = earlier.steps().filter(|(_, task)| task.care.once);
-            let is_rewritten =
-                |path: &String| !changes.has(path) && changed.may_have(&path.replace(".*.", ".0."));
+            let is_rewritten = |path: &String| {
+                !changes.has(path) && changed.may_contain(&path.replace(".*.", ".0."))
+            };
             let rewritten = once.map(|(path, _)| general(&path)).filter(is_rewritten).collect();
             changes.rewritten_once = rewritten;
         }

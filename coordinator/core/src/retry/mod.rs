@@ -29,7 +29,7 @@ pub use summary::{TaskAction, TaskPlan};
 
 /// The reason why a run cannot be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum NoRetry {
+pub enum RetryError {
     /// Every step keeps its result.
     NothingToRun,
     NoSuchStep {
@@ -66,7 +66,7 @@ struct RerunSet {
     /// again as a whole, because each starts with the values of the one before.
     loops: BTreeMap<Arc<str>, u32>,
     /// A composite runs again as a whole, perhaps with another list.
-    opens_anew: bool,
+    reopens_composites: bool,
     /// Steps that a changed graph runs again.
     changes: Option<Changes>,
     /// Non-idempotent steps that keep their results although `changes` has them.
@@ -138,9 +138,9 @@ impl<'a> Planner<'a> {
         self.ends.push(entry);
     }
 
-    pub fn finish(self) -> Result<Plan, NoRetry> {
+    pub fn finish(self) -> Result<Plan, RetryError> {
         if let Some(path) = self.ends.unseen() {
-            return Err(NoRetry::NoSuchStep { path });
+            return Err(RetryError::NoSuchStep { path });
         }
         let is_removed = |path: &&String| {
             // The path of an item ends with its key.
@@ -150,12 +150,12 @@ impl<'a> Planner<'a> {
             self.changes.as_ref().is_some_and(|changes| !changes.has(step.unwrap_or(path)))
         };
         if let Some(path) = self.selection.named().into_iter().flatten().find(is_removed) {
-            return Err(NoRetry::NoSuchStep { path: path.clone() });
+            return Err(RetryError::NoSuchStep { path: path.clone() });
         }
         let again = plan::again(self.graph, &self.selection, &self.ends, self.changes.as_ref());
         let is_empty = again.is_none();
         if is_empty && self.changes.is_none() {
-            return Err(NoRetry::NothingToRun);
+            return Err(RetryError::NothingToRun);
         }
         let mut again = RerunSet { changes: self.changes, ..again.unwrap_or_default() };
         again.items = again.paths.iter().flat_map(|path| items_around(path)).collect();
@@ -179,7 +179,7 @@ fn items_around(path: &str) -> impl Iterator<Item = (Arc<str>, u32)> {
 impl RerunSet {
     /// Keeps the result of a non-idempotent step. This is impossible if the frame around it starts
     /// from scratch, because the step may then stand for another item.
-    fn protect(&mut self, path: &Arc<str>) -> Result<(), NoRetry> {
+    fn protect(&mut self, path: &Arc<str>) -> Result<(), RetryError> {
         let is_removed = self.changes.as_ref().is_some_and(|changes| {
             !changes.has(path) && !changes.rewritten_once.contains(&general(path))
         });
@@ -188,7 +188,7 @@ impl RerunSet {
         }
         let is_in_changed_frame = |changes: &Changes| changes.is_in_changed_frame(path);
         if self.follows_selection(path) || self.changes.as_ref().is_some_and(is_in_changed_frame) {
-            return Err(NoRetry::RunsTwice { path: path.clone() });
+            return Err(RetryError::RunsTwice { path: path.clone() });
         }
         self.protected.insert(path.clone());
         Ok(())
@@ -277,8 +277,8 @@ impl Plan {
     }
 
     /// Whether the next generation may have items that the newest one did not have.
-    pub fn opens_anew(&self) -> bool {
-        self.again.opens_anew || !self.again.loops.is_empty()
+    pub fn reopens_composites(&self) -> bool {
+        self.again.reopens_composites || !self.again.loops.is_empty()
     }
 
     /// Keeps the result of a step that does not run again, and the attempts of every step. Skipped

@@ -100,7 +100,7 @@ impl Search<'_> {
         // A step that must not run twice keeps its result, whatever ran before it.
         again.extend(reached.into_iter().filter(|node| !ends.is_done_once(&path(*node))));
         let is_composite = |node: &NodeNo| matches!(section.kind(*node), NodeKind::Composite(_));
-        self.again.opens_anew |= again.iter().any(is_composite);
+        self.again.reopens_composites |= again.iter().any(is_composite);
         self.again.paths.extend(again.into_iter().map(|node| path(node).into()));
         has_sources
     }
@@ -132,7 +132,7 @@ impl Search<'_> {
                 // A frame without a failure runs again as a whole.
                 if !self.frame(body, &indices, Causes::Failed) {
                     self.again.paths.insert(item.into());
-                    self.again.opens_anew = true;
+                    self.again.reopens_composites = true;
                 }
                 true
             } else if is_cause || causes == Causes::AllFailed {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dagmar_common::graph::{Care, Placement, Resources};
+use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::ids::{RunNo, WorkerNo};
 use dagmar_common::time::{LogTime, Span};
 
@@ -17,7 +17,7 @@ pub(crate) struct Class {
     pub resources: Resources,
     /// Requirements besides CPUs. Tasks of different priority are in different classes.
     pub placement: Placement,
-    pub care: Care,
+    pub care: ExecutionGuarantees,
     /// Whether each trial runs alone on its worker, because its workers were lost repeatedly.
     pub is_alone: bool,
     /// The hash of the name of its mutex; 0: none.
@@ -44,7 +44,7 @@ pub(crate) struct Head {
 }
 
 impl Class {
-    pub fn new(resources: Resources, care: Care, now: LogTime) -> Self {
+    pub fn new(resources: Resources, care: ExecutionGuarantees, now: LogTime) -> Self {
         Class {
             resources,
             placement: Placement::default(),

@@ -126,7 +126,7 @@ fn inputs(run: &RunRow, row: u32) -> Vec<Input> {
         let scope = scope::of(run, row);
         for pattern in patterns {
             let mut left = FILES_READ_MAX;
-            scope.files_from(data::fixed_part(pattern), &mut |file| {
+            scope.files_with_prefix(data::literal_prefix(pattern), &mut |file| {
                 found.extend(large(&file));
                 left -= 1;
                 left > 0

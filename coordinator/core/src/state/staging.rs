@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{Assembly, DecodeError, Graph};
+use dagmar_common::graph::{DecodeError, Graph, GraphAssembler};
 use dagmar_common::ids::Digest;
 use dagmar_common::time::{LogTime, Span};
 
@@ -25,7 +25,7 @@ pub(crate) struct Blob {
     pub phase: StagingPhase,
     /// The graph as far as it is decoded and checked. Derived from chunks and phase: a restored
     /// state rebuilds it on demand, so snapshots need not hold it.
-    assembly: Option<Box<Assembly>>,
+    assembly: Option<Box<GraphAssembler>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,7 +202,7 @@ impl Blob {
 
     fn work<T>(
         &mut self,
-        work: impl FnOnce(&mut Assembly) -> Result<T, DecodeError>,
+        work: impl FnOnce(&mut GraphAssembler) -> Result<T, DecodeError>,
     ) -> Result<T, DecodeError> {
         let mut assembly = self.assembly()?;
         let done = work(&mut assembly);
@@ -211,11 +211,11 @@ impl Blob {
     }
 
     /// Takes the assembly, rebuilding it from the chunks if necessary.
-    fn assembly(&mut self) -> Result<Box<Assembly>, DecodeError> {
+    fn assembly(&mut self) -> Result<Box<GraphAssembler>, DecodeError> {
         if let Some(assembly) = self.assembly.take() {
             return Ok(assembly);
         }
-        let mut assembly = Box::<Assembly>::default();
+        let mut assembly = Box::<GraphAssembler>::default();
         for chunk in &self.chunks {
             assembly.push(chunk)?;
         }

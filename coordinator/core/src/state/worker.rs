@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dagmar_common::graph::{STAY, amount_of};
+use dagmar_common::graph::{LIFETIME, amount_of};
 use dagmar_common::ids::{Fence, Incarnation, Session, WorkerId, WorkerNo};
 use dagmar_common::time::{LogTime, Span};
 
@@ -106,7 +106,7 @@ impl WorkerRow {
 
     /// The log time at which an external scheduler terminates the worker, if any.
     pub fn leaves_at(&self) -> Option<LogTime> {
-        let end = self.resources.iter().find(|(name, _)| name == STAY);
+        let end = self.resources.iter().find(|(name, _)| name == LIFETIME);
         end.map(|(_, end)| LogTime(*end))
     }
 

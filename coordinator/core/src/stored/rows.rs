@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dagmar_common::graph::{Care, Placement, Resources};
+use dagmar_common::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_common::lease::{ExitReason, LogPlace, OutputValue, OutputWay};
 use dagmar_common::record::{ApprovalDecision, AttemptStatus, Counts, NodeStatus, RunStatus};
 use dagmar_common::view::Scope;
@@ -256,7 +256,7 @@ fields!(LeaseRow {
 fields!(Recorded { fence, digest });
 fields!(Resources { cpu_millis });
 fields!(Placement { amounts, requires, priority });
-fields!(Care { exclusive, once });
+fields!(ExecutionGuarantees { exclusive, once });
 fields!(Schedule { classes, candidates, is_unfinished, mutexes, recheck_at });
 
 impl Pack for Blob {
@@ -617,8 +617,10 @@ impl Pack for Refusal {
             Refusal::StagingFull => out.number(6),
             Refusal::RequestReused => out.number(7),
             Refusal::BadSteps { why } => (8_u8, why.clone()).pack(out),
-            Refusal::OldReplicas => out.number(9),
-            Refusal::StepStays { path, why } => (10_u8, (path.clone(), why.clone())).pack(out),
+            Refusal::UnsupportedByReplicas => out.number(9),
+            Refusal::StepNotRetryable { path, why } => {
+                (10_u8, (path.clone(), why.clone())).pack(out)
+            }
         }
     }
 
@@ -636,10 +638,10 @@ impl Pack for Refusal {
             6 => Refusal::StagingFull,
             7 => Refusal::RequestReused,
             8 => Refusal::BadSteps { why: Pack::unpack(from)? },
-            9 => Refusal::OldReplicas,
+            9 => Refusal::UnsupportedByReplicas,
             10 => {
                 let (path, why) = Pack::unpack(from)?;
-                Refusal::StepStays { path, why }
+                Refusal::StepNotRetryable { path, why }
             }
             _ => return Err(RestoreError::Malformed("an unknown refusal")),
         })

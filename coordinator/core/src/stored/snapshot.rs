@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use dagmar_common::graph::{self, Assembly, DecodeError};
+use dagmar_common::graph::{self, DecodeError, GraphAssembler};
 use dagmar_common::ids::{Digest, RunId};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};
@@ -213,7 +213,7 @@ fn unpack_graphs(from: &mut Reader<'_>) -> Result<(), RestoreError> {
     for _ in 0..from.number()? {
         let digest = Digest::unpack(from)?;
         let graph_error = |error: DecodeError| RestoreError::Graph(error.to_string());
-        let mut assembly = Assembly::default();
+        let mut assembly = GraphAssembler::default();
         assembly.push(&from.bytes()?).map_err(graph_error)?;
         let (graph, found) = assembly.finish().map_err(graph_error)?;
         if found != digest {

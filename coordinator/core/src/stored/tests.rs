@@ -47,8 +47,8 @@ fn everything() -> Batch {
         Command::LeaderUp(Box::new(ruleset)),
         Command::Continue,
         Command::Restored { cluster: ClusterId(8) },
-        Command::Recur { name: "nightly".into(), kept: Some(vec![1, 2, 3]) },
-        Command::Expel { member: "anna@laptop".into(), until: WallTime(-7) },
+        Command::PutSchedule { name: "nightly".into(), kept: Some(vec![1, 2, 3]) },
+        Command::RevokeMember { member: "anna@laptop".into(), until: WallTime(-7) },
         Command::TestOnly,
     ]);
     Batch { term: Term(3), at: LogTime(1_000_000), wall: WALL, commands }
@@ -132,7 +132,7 @@ fn worker_commands() -> Vec<Command> {
 /// One outcome of every ending, and one with all optional fields.
 fn outcomes() -> Vec<Outcome> {
     let mut full = outcome(7, Ending::Failed(ExitReason::NotStarted(-2)));
-    let value = Value::from_loose("[1, 2]");
+    let value = Value::infer("[1, 2]");
     full.outputs.push(OutputValue { name: "x".into(), value, way: OutputWay::Variable });
     full.log = Some(LogPlace { fence: Fence(7), segment: 1, offset: 2, length: 3, dropped: 4 });
     full.last_lines = "oh".into();

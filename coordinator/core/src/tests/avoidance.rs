@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{RunNo, WorkerId};
 use dagmar_common::lease::{Ending, ExitReason, Outcome, Returned};
-use dagmar_common::limits::{OTHER_WORKER_WAITS, STAGING_FAILURES_MAX};
+use dagmar_common::limits::{OTHER_WORKER_TIMEOUT, STAGING_FAILURES_MAX};
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunStatus};
 use dagmar_common::time::Span;
 
@@ -10,7 +10,7 @@ use super::builder::{Step, graph, task};
 use super::exclusive::passes;
 use super::leases::attempts;
 use super::world::{WORKER, World, hello, life, outcome};
-use crate::ask::{Lack, Reason};
+use crate::ask::{Reason, UnschedulableReason};
 use crate::command::{Command, WorkerHello};
 use crate::effect::Effect;
 
@@ -59,7 +59,7 @@ fn set_health(world: &mut World, worker: WorkerId, unhealthy: Option<&str>) {
     world.settle();
 }
 
-fn lacks(world: &World, run: RunNo, path: &str) -> Vec<Lack> {
+fn lacks(world: &World, run: RunNo, path: &str) -> Vec<UnschedulableReason> {
     match world.why(run, Some(path)).into_iter().next() {
         Some(Reason::Needs { workers, .. }) => workers.into_iter().map(|(_, lack)| lack).collect(),
         other => panic!("{other:?}"),
@@ -72,7 +72,10 @@ fn an_unhealthy_worker_finishes_its_steps_and_gets_none_until_it_recovers() {
     set_health(&mut world, WORKER, Some("disk full"));
     end(&mut world, "a", Ending::Succeeded);
     assert!(world.paths().is_empty());
-    assert_eq!(lacks(&world, run, "b"), [Lack::Unhealthy { reason: "disk full".into() }]);
+    assert_eq!(
+        lacks(&world, run, "b"),
+        [UnschedulableReason::Unhealthy { reason: "disk full".into() }]
+    );
     assert_eq!(world.state.demand()[0].workers.unhealthy, 1);
     set_health(&mut world, WORKER, None);
     assert_eq!(world.paths(), ["b"]);
@@ -140,7 +143,10 @@ fn waiting_retry() -> (World, RunNo) {
 #[test]
 fn a_retry_waits_for_a_busy_worker_without_blocking_other_steps() {
     let (mut world, run) = waiting_retry();
-    assert!(matches!(lacks(&world, run, "a")[..], [Lack::Avoided { .. }, Lack::Busy { .. }]));
+    assert!(matches!(
+        lacks(&world, run, "a")[..],
+        [UnschedulableReason::Avoided { .. }, UnschedulableReason::Busy { .. }]
+    ));
     world.submit(&graph(&[task("later"), task("last")]), &[]);
     end(&mut world, "later", Ending::Succeeded);
     assert_eq!(worker_of(&world, "last"), Some(WORKER));
@@ -151,8 +157,8 @@ fn a_retry_waits_for_a_busy_worker_without_blocking_other_steps() {
 #[test]
 fn a_retry_stops_waiting_in_time_or_when_the_other_worker_drops_out() {
     let (mut world, _) = waiting_retry();
-    assert_eq!(world.state.next_deadline(), Some(world.state.log_time() + OTHER_WORKER_WAITS));
-    passes(&mut world, OTHER_WORKER_WAITS);
+    assert_eq!(world.state.next_deadline(), Some(world.state.log_time() + OTHER_WORKER_TIMEOUT));
+    passes(&mut world, OTHER_WORKER_TIMEOUT);
     assert_eq!(worker_of(&world, "a"), Some(WORKER));
     assert_eq!(world.state.next_deadline(), None);
 
@@ -182,7 +188,7 @@ fn a_retry_that_was_granted_ahead_is_recalled_only_after_its_wait() {
         |world: &World| world.applied.effects.iter().any(|it| matches!(it, Effect::Recall { .. }));
     world.fail("a");
     assert_eq!((worker_of(&world, "a"), is_recalled(&world)), (Some(OTHER), false));
-    assert_eq!(world.state.next_deadline(), Some(world.state.log_time() + OTHER_WORKER_WAITS));
-    passes(&mut world, OTHER_WORKER_WAITS);
+    assert_eq!(world.state.next_deadline(), Some(world.state.log_time() + OTHER_WORKER_TIMEOUT));
+    passes(&mut world, OTHER_WORKER_TIMEOUT);
     assert!(is_recalled(&world));
 }

@@ -3,7 +3,7 @@
 use dagmar_common::graph::Graph;
 use dagmar_common::ids::RunId;
 use dagmar_common::lease::Returned;
-use dagmar_common::limits::{ENTRY_UNITS_MAX, NOT_STARTED_WAITS, RUN_ID_BYTES_MAX};
+use dagmar_common::limits::{ENTRY_UNITS_MAX, RUN_ID_BYTES_MAX, SPAWN_RETRY_DELAY};
 use dagmar_common::time::Span;
 
 use super::builder::{graph, task};
@@ -28,7 +28,7 @@ fn a_lease_whose_start_fails_at_once_is_not_granted_again_at_once() {
     let first = world.fence("a");
     world.return_lease(first);
     assert!(world.paths().is_empty(), "it waits");
-    world.time += NOT_STARTED_WAITS.0;
+    world.time += SPAWN_RETRY_DELAY.0;
     world.apply(vec![Command::Continue]);
     assert_ne!(world.fence("a"), first);
     world.succeed("a", &[]);

@@ -1,9 +1,9 @@
 //! Builder for test graphs: steps by name, with `next`, `fails` and `needs`.
 
 use dagmar_common::graph::{
-    Backoff, Branch, Care, Closing, Composite, CompositeMode, Condition, EdgeKind, Function, Given,
-    Graph, NodeKind, Placement, Resources, Return, SecretSource, SectionBuilder, Task, TaskCommand,
-    VerifyError,
+    Backoff, Branch, Closing, Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees,
+    Function, Given, Graph, NodeKind, Placement, Resources, Return, SecretSource, SectionBuilder,
+    Task, TaskCommand, VerifyError,
 };
 use dagmar_common::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_common::time::Span;
@@ -25,7 +25,7 @@ pub enum Kind {
         attempts: u32,
         backoff: Option<Backoff>,
         cpu_millis: u32,
-        care: Care,
+        care: ExecutionGuarantees,
         mutex: Option<String>,
         placement: Placement,
         /// The name of a value that the task declares.
@@ -71,7 +71,7 @@ pub enum Mode {
 }
 
 pub fn task(name: &str) -> Step {
-    let care = Care::default();
+    let care = ExecutionGuarantees::default();
     let (mutex, placement, returns) = (None, Placement::default(), None);
     let (attempts, backoff, cpu_millis) = (1, None, 1_000);
     step(name, Kind::Task { attempts, backoff, cpu_millis, care, mutex, placement, returns })

@@ -12,7 +12,7 @@ use dagmar_common::time::Span;
 use super::builder::{Step, graph, task};
 use super::leases::{attempts, ready};
 use super::world::{WORKER, World, hello, life, outcome};
-use crate::ask::{Lack, Reason};
+use crate::ask::{Reason, UnschedulableReason};
 use crate::command::{Command, WorkerHello};
 use crate::effect::{Effect, Reply};
 
@@ -259,7 +259,7 @@ fn a_drained_worker_finishes_its_leases_and_gets_no_more() {
     let Some(Reason::Needs { workers, .. }) = world.why(run, Some("t4")).into_iter().next() else {
         panic!("it waits for a worker")
     };
-    assert_eq!(workers, [("w7".into(), Lack::Draining)]);
+    assert_eq!(workers, [("w7".into(), UnschedulableReason::Draining)]);
     // Only the opposite command clears a drain.
     next_incarnation(&mut world, 2, &[]);
     assert!(world.paths().is_empty());
@@ -323,7 +323,7 @@ fn a_run_that_ended_after_the_backup_leaves_nothing_but_its_name() {
     world.apply(vec![Command::Restored { cluster: ClusterId(5) }]);
     let live = world.state.run(run).expect("it goes on").run_id().clone();
     for id in [live, RunId::new("later")] {
-        world.state.has_ended_since((&id, 0), RunStatus::Succeeded, Default::default());
+        world.state.mark_archived_after_backup((&id, 0), RunStatus::Succeeded, Default::default());
         assert_eq!(world.state.find_summary(&id).map(|it| it.status), Some(RunStatus::Succeeded));
         assert_eq!(world.state.check(), Ok(()));
     }

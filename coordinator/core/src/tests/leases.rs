@@ -9,7 +9,7 @@ use dagmar_common::time::{Span, WallTime};
 
 use super::builder::{graph, task};
 use super::world::{WORKER, World, hello, life, outcome};
-use crate::ask::{Lack, Reason, RunView, RunningTrials};
+use crate::ask::{Reason, RunView, RunningTrials, UnschedulableReason};
 use crate::command::Command;
 use crate::effect::{Effect, Reply};
 use crate::state::lease::RECORDED_OUTCOMES_MAX;
@@ -173,7 +173,7 @@ fn a_lost_worker_loses_its_leases_only_after_its_time() {
     let Some(Reason::Needs { workers, .. }) = world.why(run, Some("a")).pop() else {
         panic!("it waits for a worker")
     };
-    assert_eq!(workers, [("w7".into(), Lack::Lost)]);
+    assert_eq!(workers, [("w7".into(), UnschedulableReason::Lost)]);
     world.apply(vec![ready(WORKER, 1, 2)]);
     let again = world.fence("a");
     assert!(again > fence);
@@ -290,7 +290,7 @@ fn a_new_leader_grants_only_to_workers_ready_under_it() {
     let Some(Reason::Needs { workers, .. }) = world.why(run, Some("a")).pop() else {
         panic!("it waits for a worker")
     };
-    assert!(matches!(workers[..], [(_, Lack::Suspended { .. })]));
+    assert!(matches!(workers[..], [(_, UnschedulableReason::Suspended { .. })]));
     world.apply(vec![ready(WORKER, 1, 5)]);
     assert_eq!(world.paths(), ["a"]);
 }
@@ -334,7 +334,8 @@ fn the_run_with_fewest_leases_comes_first() {
     assert_eq!(world.running.len(), 4);
     let small = world.submit(&graph(&[task("small")]), &[]);
     let reasons = world.why(small, Some("small"));
-    let (placement, workers) = (Default::default(), vec![("w7".into(), Lack::Busy { free: 0 })]);
+    let (placement, workers) =
+        (Default::default(), vec![("w7".into(), UnschedulableReason::Busy { free: 0 })]);
     assert_eq!(reasons, [Reason::Needs { cpu_millis: 1_000, placement, workers }]);
     let fence = world.fence("wide0");
     let mut slow = outcome(fence, Ending::Succeeded, &[]);
@@ -427,7 +428,7 @@ fn why_names_what_a_step_waits_for() {
     let status = dagmar_common::record::NodeStatus::Leased;
     let waits = Reason::WaitsFor { step: "a".into(), status };
     assert_eq!(world.why(run, Some("b")), [waits]);
-    let workers = vec![("w7".into(), Lack::TooSmall { cpu_millis: 1_000 })];
+    let workers = vec![("w7".into(), UnschedulableReason::TooSmall { cpu_millis: 1_000 })];
     let needs = Reason::Needs { cpu_millis: 9_000, placement: Default::default(), workers };
     assert_eq!(world.why(run, Some("big")), std::slice::from_ref(&needs));
     assert_eq!(world.why(run, Some("nope")), [Reason::NoSuchStep]);

@@ -1,12 +1,12 @@
 //! Tests of placement: resources besides CPUs, labels, and priorities.
 
-use dagmar_common::graph::{Placement, STAY};
+use dagmar_common::graph::{LIFETIME, Placement};
 use dagmar_common::ids::WorkerId;
 use dagmar_common::time::Span;
 
 use super::builder::{graph, task};
 use super::world::{World, hello};
-use crate::ask::{Lack, Passed, Reason, misfits};
+use crate::ask::{Passed, Reason, UnschedulableReason, misfits};
 use crate::command::{Command, WorkerHello};
 
 /// The world's own worker w7, and w8 with two CPUs, two GPUs and a label.
@@ -40,8 +40,8 @@ fn steps_run_where_their_resources_and_labels_are() {
     paths.sort_unstable();
     assert_eq!(paths, ["a", "b", "d", "e"], "both gpus are taken");
     ["a", "b", "d"].iter().for_each(|path| runs_on(&world, path, "w8"));
-    let none = Lack::TooLittle { name: "gpus".to_owned(), amount: 0 };
-    let taken = Lack::Taken { name: "gpus".to_owned(), free: 0 };
+    let none = UnschedulableReason::TooLittle { name: "gpus".to_owned(), amount: 0 };
+    let taken = UnschedulableReason::Taken { name: "gpus".to_owned(), free: 0 };
     let amounts = vec![("gpus".to_owned(), 1)];
     let expected = Reason::Needs {
         cpu_millis: 500,
@@ -73,7 +73,7 @@ fn a_step_that_fits_no_worker_is_named_until_one_comes() {
 fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
     let mut world = World::empty();
     let lasts = |seconds: u64| {
-        let resources = vec![(STAY.to_owned(), seconds * 1_000_000)];
+        let resources = vec![(LIFETIME.to_owned(), seconds * 1_000_000)];
         WorkerHello { resources, ..hello(WorkerId(7), 1, 9) }
     };
     world.apply(vec![Command::leader_up(), Command::Hello(lasts(100))]);
@@ -90,14 +90,14 @@ fn a_worker_gets_only_steps_that_fit_its_remaining_lifetime() {
     paths.sort_unstable();
     assert_eq!(paths, ["0s", "100s", "50s"], "nobody knows how long the first one takes");
     let Reason::Needs { workers, .. } = &world.why(run, Some("101s"))[0] else { panic!("it can") };
-    assert_eq!(workers[0].1, Lack::Leaves { left: Span::from_secs(100) });
+    assert_eq!(workers[0].1, UnschedulableReason::Leaves { left: Span::from_secs(100) });
     world.time += 60_000_000;
     // Reconnecting does not extend its lifetime.
     world.apply(vec![Command::Hello(lasts(100))]);
     let run = world.submit(&limited(&[30, 50]), &[]);
     assert!(world.paths().contains(&"30s"), "{:?}", world.paths());
     let Reason::Needs { workers, .. } = &world.why(run, Some("50s"))[0] else { panic!("it can") };
-    assert_eq!(workers[0].1, Lack::Leaves { left: Span::from_secs(40) });
+    assert_eq!(workers[0].1, UnschedulableReason::Leaves { left: Span::from_secs(40) });
     world.apply(vec![Command::Hello(hello(WorkerId(8), 1, 1))]);
     world.settle();
     runs_on(&world, "50s", "w8");

@@ -120,7 +120,7 @@ fn other(rng: &mut Rng, name: &str, depth: u32) -> Step {
     match rng.of(4) {
         0 => composite(name, Mode::Parallel, &[("left", &one), ("right", &two)]),
         1 => {
-            let value = Given::Value { name: "given".into(), value: Value::from_loose("7") };
+            let value = Given::Value { name: "given".into(), value: Value::infer("7") };
             let from = Given::Parameter { name: "out0".into(), from: parameter };
             let with = if rng.is(50) { vec![value] } else { vec![value, from] };
             composite(name, Mode::Nested { with }, &[("", &one)])

@@ -2,7 +2,7 @@
 
 use dagmar_common::graph;
 use dagmar_common::ids::{Digest, RequestId, RunId, RunNo};
-use dagmar_common::limits::{REQUEST_MEMORY, STAGE_CHUNK_BYTES};
+use dagmar_common::limits::{REQUEST_DEDUP_TTL, STAGE_CHUNK_BYTES};
 use dagmar_common::record::RunStatus;
 
 use super::builder::{Step, graph as draw, stub, task};
@@ -31,7 +31,7 @@ fn a_repeated_request_gets_the_original_reply_for_a_day() {
     other.run = RunId::new("two");
     let reused = Reply::Refused(Refusal::RequestReused);
     assert_eq!(world.apply(vec![Command::Submit(other)]), [reused]);
-    world.time += REQUEST_MEMORY.0;
+    world.time += REQUEST_DEDUP_TTL.0;
     let taken = Reply::Refused(Refusal::RunIdTaken { run: RunId::new("one") });
     assert_eq!(world.apply(vec![Command::Submit(one)]), [taken]);
 }

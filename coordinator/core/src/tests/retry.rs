@@ -10,7 +10,7 @@ use super::random::{self, Rng, records, seeds};
 use super::world::{WORKER, World, outcome};
 use crate::command::{Command, Import, Payload};
 use crate::effect::{Refusal, Reply};
-use crate::retry::{NoRetry, Planner};
+use crate::retry::{Planner, RetryError};
 use dagmar_common::record::retry::RetrySelection;
 
 const GIVEN: &[(&str, &str)] = &[("xs", "[1, 2, 3]")];
@@ -27,7 +27,7 @@ fn steps(
     run: RunNo,
     graph: &Graph,
     selection: RetrySelection,
-) -> Result<Vec<u8>, NoRetry> {
+) -> Result<Vec<u8>, RetryError> {
     let run_log = || world.state.node_records(run).expect("the run is not archived");
     let mut planner = Planner::new(graph, selection);
     let folded = folded(run_log());
@@ -45,7 +45,7 @@ fn folded(run_log: impl Iterator<Item = RunLogEntry>) -> Vec<RunLogEntry> {
     all
 }
 
-fn retried(world: &World, graph: &Graph, selection: RetrySelection) -> Result<World, NoRetry> {
+fn retried(world: &World, graph: &Graph, selection: RetrySelection) -> Result<World, RetryError> {
     retried_with(world, graph, GIVEN, selection)
 }
 
@@ -55,7 +55,7 @@ pub fn retried_with(
     graph: &Graph,
     given: &[(&str, &str)],
     selection: RetrySelection,
-) -> Result<World, NoRetry> {
+) -> Result<World, RetryError> {
     let run = RunNo(1);
     let steps = steps(world, run, graph, selection)?;
     let generation = world.state.run(run).expect("the run is not archived").record().generation;
@@ -78,7 +78,7 @@ fn check(
     steps: &[Step],
     failing: &[&str],
     selection: RetrySelection,
-    expected: Result<&str, NoRetry>,
+    expected: Result<&str, RetryError>,
 ) {
     let graph = draw(steps);
     let mut world = World::new(2);
@@ -103,7 +103,7 @@ fn record(world: &World, path: &str) -> NodeRecord {
 #[test]
 fn a_handled_failure_runs_again_by_name_only() {
     let steps = [task("a").next("b").fails("h"), task("b"), task("h").next("success")];
-    check(&steps, &["a"], RetrySelection::Failed, Err(NoRetry::NothingToRun));
+    check(&steps, &["a"], RetrySelection::Failed, Err(RetryError::NothingToRun));
     check(&steps, &["a"], named(&["a"]), Ok("a b"));
 }
 
@@ -157,7 +157,7 @@ fn items_that_succeeded_are_kept() {
     check(&reduced, &["m.1.t"], RetrySelection::Failed, Ok("m.1.t m.all.reducer z"));
     check(&reduced, &["m.all.reducer"], RetrySelection::Failed, Ok("m.all.reducer z"));
     check(&reduced, &["z"], RetrySelection::Failed, Ok("z"));
-    let missing = NoRetry::NoSuchStep { path: "m.3".into() };
+    let missing = RetryError::NoSuchStep { path: "m.3".into() };
     check(&steps, &["m.1.t"], named(&["m.3"]), Err(missing));
 }
 
@@ -206,7 +206,7 @@ fn a_step_that_must_not_run_twice_keeps_its_result() {
     assert!(!next.seen.contains_key("pay"), "{:?}", next.seen.keys());
     // The map may have another list, so no result can be kept.
     let mapped = [task("a").next("m"), map("m", "xs", &[task("pay").once()])];
-    let twice = NoRetry::RunsTwice { path: "m.0.pay".into() };
+    let twice = RetryError::RunsTwice { path: "m.0.pay".into() };
     check(&mapped, &[], named(&["a"]), Err(twice));
     check(&mapped, &[], named(&["a", "m"]), Ok("a m.0.pay m.1.pay m.2.pay"));
 }
@@ -299,7 +299,10 @@ fn an_unknown_attempt_runs_again_by_name_only() {
     world.submit(&graph, GIVEN);
     world.lose("a");
     assert_eq!(world.ended[&RunNo(1)], RunStatus::Failed);
-    assert_eq!(retried(&world, &graph, RetrySelection::Failed).err(), Some(NoRetry::NothingToRun));
+    assert_eq!(
+        retried(&world, &graph, RetrySelection::Failed).err(),
+        Some(RetryError::NothingToRun)
+    );
     let next = retried(&world, &graph, named(&["a"])).expect("a retry");
     assert_eq!(next.paths(), ["a"]);
 }

@@ -186,7 +186,7 @@ impl World {
 
     pub fn submission(&mut self, run: &str, graph: &Graph, given: &[(&str, &str)]) -> Submit {
         self.requests += 1;
-        let values = given.iter().map(|(name, text)| (Arc::from(*name), Value::from_loose(text)));
+        let values = given.iter().map(|(name, text)| (Arc::from(*name), Value::infer(text)));
         let parameters: Vec<_> = values.collect();
         Submit {
             request: RequestId(self.requests),
@@ -307,7 +307,7 @@ impl World {
         self.settle();
         match reply {
             Reply::Done => Ok(()),
-            Reply::Refused(Refusal::StepStays { why, .. }) => Err(why),
+            Reply::Refused(Refusal::StepNotRetryable { why, .. }) => Err(why),
             other => panic!("an answer that nobody expects: {other:?}"),
         }
     }
@@ -427,7 +427,7 @@ pub fn hello(worker: WorkerId, incarnation: u64, cpus: u32) -> WorkerHello {
 pub fn outcome(fence: Fence, ending: Ending, outputs: &[(&str, &str)]) -> Outcome {
     let output = |(name, value): &(&str, &str)| OutputValue {
         name: name.trim_start_matches('~').into(),
-        value: Value::from_loose(value),
+        value: Value::infer(value),
         // A leading tilde stands for an exported variable.
         way: if name.starts_with('~') { OutputWay::Variable } else { OutputWay::File },
     };

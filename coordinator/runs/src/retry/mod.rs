@@ -15,7 +15,7 @@ use dagmar_common::ids::RunId;
 use dagmar_common::record::compare::Difference;
 use dagmar_common::record::follow::Detail;
 use dagmar_common::record::{AttemptStatus, RunLogEntry, RunRecord, RunState, Submission};
-use dagmar_coordinator_core::retry::{NoRetry, Plan, Planner};
+use dagmar_coordinator_core::retry::{Plan, Planner, RetryError};
 use dagmar_proto::v1;
 use dagmar_storage::InputFingerprints;
 
@@ -112,7 +112,7 @@ impl NextGeneration {
 
         let (recorded, mut graph) =
             (archive.run_log()?.decode_graph()?, submission.decode_graph()?);
-        if recorded != graph && recorded.has_grown_from(&graph) {
+        if recorded != graph && recorded.extends_graph(&graph) {
             // Keeps the sections that steps have written, and with them their results.
             (graph, submission.graph) = (recorded.clone(), archive.graph()?);
         }
@@ -122,7 +122,7 @@ impl NextGeneration {
             && recorded == graph
             && record.parameters_at_start == submission.parameters
         {
-            return Err(plan::refusal(record, NoRetry::NothingToRun));
+            return Err(plan::refusal(record, RetryError::NothingToRun));
         }
         plan::check_results_exist(backend, &submission.run, &plan)?;
         if let Some(tree) = backend.working_tree() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use dagmar_api::no_such_step;
-use dagmar_common::error::{Code, Error, shell_word};
+use dagmar_common::error::{Code, Error, shell_quote};
 use dagmar_common::ids::{Digest, RunId};
 use dagmar_common::large;
 use dagmar_common::output::Output;
@@ -11,7 +11,7 @@ use dagmar_common::record::compare::general;
 use dagmar_common::record::retry::TransferredSteps;
 use dagmar_common::record::segment::Unreadable;
 use dagmar_common::record::{NodeStatus, RunRecord, RunStatus};
-use dagmar_coordinator_core::retry::{NoRetry, Plan, Planner, TaskAction, TaskPlan};
+use dagmar_coordinator_core::retry::{Plan, Planner, RetryError, TaskAction, TaskPlan};
 use dagmar_proto::v1;
 
 use crate::Backend;
@@ -51,7 +51,7 @@ pub fn build(archive: &Archive, mut planner: Planner<'_>) -> Result<Plan, Error>
         plan.push(entry?).map_err(internal)?;
     }
     // Items that come back keep their attempts from every earlier generation.
-    if plan.opens_anew() {
+    if plan.reopens_composites() {
         for earlier in archive.earlier()? {
             for entry in earlier.entries() {
                 plan.push_earlier(entry?).map_err(internal)?;
@@ -103,7 +103,7 @@ pub fn check_results_exist(backend: &impl Backend, run: &RunId, plan: &Plan) -> 
         named.push(format!("{} more", results.len() - NAMED_MAX));
     }
     let steps = results.iter().map(|(path, _)| path.split('.').next().unwrap_or(path));
-    let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_word(step))).collect();
+    let flags: BTreeSet<_> = steps.map(|step| format!(" --step {}", shell_quote(step))).collect();
     let flags: String = flags.into_iter().collect();
     let message = format!("{run} has results that are not here: {}", named.join(", "));
     Err(Error::new(Code::FilesMissing, message)
@@ -153,26 +153,26 @@ pub fn lost_results(archive: &Archive, is_lost: &dyn Fn(Digest) -> bool) -> Vec<
     lost.iter().take(NAMED_MAX).map(|(step, why)| format!("step {step}: {why}")).collect()
 }
 
-pub(super) fn refusal(record: &RunRecord, why: NoRetry) -> Error {
+pub(super) fn refusal(record: &RunRecord, why: RetryError) -> Error {
     let run = &record.run_id;
     let select = format!("dagmar retry {run} --step NAME    runs that step and what depends on it");
     match why {
-        NoRetry::NoSuchStep { path } => no_such_step(run, &path),
-        NoRetry::RunsTwice { path } => {
+        RetryError::NoSuchStep { path } => no_such_step(run, &path),
+        RetryError::RunsTwice { path } => {
             let (outermost, _) = path.split_once('.').unwrap_or((&path, ""));
             let message = format!("{run} would run {path} again, which must not run twice");
             Error::new(Code::NothingToRetry, message)
                 .with_detail("it has `idempotent: false`, and the step around it starts over")
-                .with_help(format!("add --step {} if it may run again", shell_word(outermost)))
+                .with_help(format!("add --step {} if it may run again", shell_quote(outermost)))
                 .with_help("add --keep-successful to ignore changed inputs of successful steps")
         }
-        NoRetry::NothingToRun if record.status == RunStatus::Succeeded => {
+        RetryError::NothingToRun if record.status == RunStatus::Succeeded => {
             let message = format!("{run} has succeeded, and nothing has changed since");
             Error::new(Code::NothingToRetry, message)
                 .with_help(select)
                 .with_help(format!("dagmar run --from {run}    starts a new run"))
         }
-        NoRetry::NothingToRun => {
+        RetryError::NothingToRun => {
             Error::new(Code::NothingToRetry, format!("no step of {run} would run again"))
                 .with_detail(
                     "a step led to `fail` without a failure, or may have run and is not idempotent",

@@ -6,7 +6,7 @@ use dagmar_common::context::PrecedingSteps;
 use dagmar_common::graph::{EdgeKind, Graph};
 use dagmar_common::ids::{NodeNo, SectionNo};
 use dagmar_common::lease::Before;
-use dagmar_common::limits::{FAILURES_TOLD_MAX, LARGE_VALUE_BYTES};
+use dagmar_common::limits::{FAILURES_REPORTED_MAX, LARGE_VALUE_BYTES};
 use dagmar_common::record::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, words};
 use dagmar_common::value::Value;
 
@@ -40,7 +40,7 @@ impl Failures {
             {
                 // A composite is reported only if no step in it has failed.
                 self.reported.retain(|(outer, _)| !is_below(&node.path, outer));
-                if self.reported.len() < FAILURES_TOLD_MAX {
+                if self.reported.len() < FAILURES_REPORTED_MAX {
                     self.reported.push((node.path.clone(), self.failure(node)));
                 }
             }
@@ -53,7 +53,7 @@ impl Failures {
         let item = item.filter(|(_, label)| !label.is_empty());
         let last = node.attempts.last();
         let reason = last.and_then(|last| last.reason).filter(|_| node.reason.is_empty());
-        let item = item.map(|(_, label)| Value::from_loose(label).spelled().to_owned());
+        let item = item.map(|(_, label)| Value::infer(label).spelled().to_owned());
         let reason = reason.map_or_else(|| node.reason.to_string(), words::exit_reason);
         let last_lines = last.map_or("", |last| &*last.last_lines);
         let about = (node.last_attempt(), &*reason, last_lines);

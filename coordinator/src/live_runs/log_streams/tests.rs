@@ -107,7 +107,7 @@ fn following_logs_does_not_read_the_state_while_nothing_changes() {
     let reads = Arc::new(AtomicU64::new(0));
     let here = serve(reads.clone());
     here.submit(submission("r", 1, one_task())).unwrap();
-    let question = LogQuestion { follow: true, ..LogQuestion::default() };
+    let question = LogQuery { follow: true, ..LogQuery::default() };
     let pieces = here.logs(&RunId::new("r"), question).unwrap();
     let next = || pieces.recv().unwrap().unwrap();
     assert_eq!((&*next().path, next().bytes), ("a", b"x".to_vec()));

@@ -222,7 +222,7 @@ impl<L: Links> Driver<L> {
             }
             MemberOutput::Reply { ticket, reply } => reply_to(&ticket, reply),
             MemberOutput::Look(look) => look(member.state(), &|| member.begun()),
-            MemberOutput::BornReady { stream, session } => {
+            MemberOutput::LocalWorkerReady { stream, session } => {
                 tracing::debug!(stream = stream.0, session = session.0, "its worker is ready");
                 links.born_ready(stream, session);
             }
@@ -235,7 +235,7 @@ impl<L: Links> Driver<L> {
                 tracing::info!(stream = stream.0, ?why, "a worker's stream is closed");
                 links.close(stream);
             }
-            MemberOutput::Hear => {
+            MemberOutput::PollWorkers => {
                 links.exchange(&mut self.arrived).map_err(DriverError::Links)?;
                 for (stream, what) in self.arrived.drain(..) {
                     tracing::debug!(stream = stream.0, what = what.name(), "from a worker");

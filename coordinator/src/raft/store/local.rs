@@ -104,7 +104,8 @@ impl LocalStore {
             // The process died after a leader's snapshot was durable and before the log stood on
             // it.
             let (snapshot, hard_state) = (Some(recovered.base.clone()), recovered.hard_state);
-            let install = Persist { token: Token::UNASKED, snapshot, entries: vec![], hard_state };
+            let install =
+                Persist { token: Token::UNSOLICITED, snapshot, entries: vec![], hard_state };
             watermark.note(mark(owner, log.persist(&install)?))?;
         }
         let directory = directory.into();

@@ -75,7 +75,7 @@ impl LogFile {
         let empty = LogState { last: LogIndex(state.first.0 - 1), ..state };
         let mut log = LogFile { database, bytes, path, owner, state: empty, body, sealed };
         let hard_state = state.hard_state;
-        let all = Persist { token: Token::UNASKED, snapshot: None, entries, hard_state };
+        let all = Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state };
         let transaction = log.begin()?;
         let founded = || -> Result<(), redb::Error> {
             let mut records = transaction.open_table(RECORDS)?;

@@ -77,7 +77,7 @@ pub fn time_commits(
             kind: EntryKind::Data,
             data: data.clone(),
         };
-        Persist { token: Token::UNASKED, snapshot: None, entries: vec![entry], hard_state }
+        Persist { token: Token::UNSOLICITED, snapshot: None, entries: vec![entry], hard_state }
     };
     let first = base.index.0 + 1;
     let (mut store, _) = LocalStore::create(directory, owner, &base, &next(first))?;

@@ -36,7 +36,7 @@ fn entries(first: u64, term: u64, lengths: &[usize]) -> Persist {
     let entries: Vec<_> = (first..).zip(lengths).map(entry).collect();
     let hard_state =
         HardState { term: Term(term), vote: Some(OWNER.replica), commit: LogIndex(first - 1) };
-    Persist { token: Token::UNASKED, snapshot: None, entries, hard_state }
+    Persist { token: Token::UNSOLICITED, snapshot: None, entries, hard_state }
 }
 
 /// The parts from which a replica would start, or the error.

@@ -2,7 +2,7 @@
 
 use dagmar_common::ids::{Incarnation, WorkerId};
 use dagmar_common::lease::Hello;
-use dagmar_common::limits::UNHEALTHY_FOR_MIN;
+use dagmar_common::limits::UNHEALTHY_DURATION_MIN;
 use dagmar_common::time::Span;
 
 use super::Agent;
@@ -54,7 +54,8 @@ impl Agent {
     /// that it cannot be lost; trials that have not started go back (lease rule L22).
     pub(super) fn health_checked(&mut self, fault: Option<String>, out: &mut Vec<AgentOutput>) {
         let now = self.now.boot;
-        let is_held = self.unhealthy.as_ref().is_some_and(|(_, at)| now < *at + UNHEALTHY_FOR_MIN);
+        let is_held =
+            self.unhealthy.as_ref().is_some_and(|(_, at)| now < *at + UNHEALTHY_DURATION_MIN);
         if is_held || fault.as_deref() == self.unhealthy() {
             return;
         }

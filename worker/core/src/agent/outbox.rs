@@ -4,7 +4,7 @@ use std::mem;
 
 use dagmar_common::ids::Fence;
 use dagmar_common::lease::{Begun, Ending, FromWorker, Outcome, Returned};
-use dagmar_common::limits::{OUTCOMES_HELD_FOR, OUTCOMES_HELD_MAX, OUTCOMES_MESSAGE_BYTES_MAX};
+use dagmar_common::limits::{OUTCOME_BATCH_DELAY, OUTCOME_BATCH_MAX, OUTCOMES_MESSAGE_BYTES_MAX};
 use dagmar_common::time::Span;
 
 use super::Agent;
@@ -97,8 +97,8 @@ impl Agent {
         }
         let since = *self.outcomes_wait_since.get_or_insert(now);
         let heartbeats = self.stream.as_ref().is_none_or(|stream| now >= stream.wakes_at());
-        let few = self.outbox.outcomes.len() < OUTCOMES_HELD_MAX;
-        if few && !heartbeats && self.admission.has_waiting() && now < since + OUTCOMES_HELD_FOR {
+        let few = self.outbox.outcomes.len() < OUTCOME_BATCH_MAX;
+        if few && !heartbeats && self.admission.has_waiting() && now < since + OUTCOME_BATCH_DELAY {
             return mem::take(&mut self.outbox.outcomes);
         }
         self.outcomes_wait_since = None;

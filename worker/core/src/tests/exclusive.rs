@@ -1,12 +1,12 @@
 //! Exclusive trials: each acknowledged heartbeat moves their deadline, and starts depend on it.
 
-use dagmar_common::graph::Care;
+use dagmar_common::graph::ExecutionGuarantees;
 
 use super::*;
 
 fn exclusive(fence: u64, path: &str) -> Start {
     let mut start = process(fence, path, 1_000);
-    let care = Care { exclusive: true, once: false };
+    let care = ExecutionGuarantees { exclusive: true, once: false };
     start.task = Arc::new(Task { care, ..(*start.task).clone() });
     start
 }
@@ -51,7 +51,7 @@ fn an_exclusive_trial_starts_only_before_its_deadline() {
 fn trials_with_special_care_are_not_dispatched_ahead() {
     let mut desk = Desk::ready();
     let mut once = process(2, "b", 1_000);
-    let care = Care { exclusive: false, once: true };
+    let care = ExecutionGuarantees { exclusive: false, once: true };
     once.task = Arc::new(Task { care, ..(*once.task).clone() });
     desk.reported(ToWorker::Start(vec![
         process(1, "a", 1_500),

@@ -66,7 +66,7 @@ impl Config {
             grace: GRACE,
             on_disconnect,
             mutexes: None,
-            texts: large::no_texts(),
+            texts: large::no_catalog(),
             secret_caches: Arc::default(),
             terminal: None,
         }

@@ -41,7 +41,7 @@ fn taken(batch: &mut RequestBatch) -> Vec<String> {
 }
 
 fn scope(name: &str, value: i64) -> Scope {
-    let value = Value::from_loose(&value.to_string());
+    let value = Value::infer(&value.to_string());
     Scope { overlay: View::default().with(&Arc::from(name), 0, value), base: None }
 }
 
@@ -120,7 +120,7 @@ fn items_share_what_their_map_sees_and_have_its_list_in_a_file_only() {
     let directory = TempDir::new().unwrap();
     let mut batch = RequestBatch::default();
     let mut all = Environments::new(directory.path().into(), [], LIBRARY.as_ref(), &mut batch);
-    let list = Value::from_loose("[\"n1\", \"n2\"]");
+    let list = Value::infer("[\"n1\", \"n2\"]");
     let names = View::default().with(&"names".into(), 0, list);
     let names = names.with(&"tone".into(), 0, Value::text("low"));
     let map = Arc::new(Scope { overlay: names, base: Some(Arc::default()) });

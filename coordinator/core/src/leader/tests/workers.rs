@@ -12,7 +12,7 @@ fn the_same_number_with_another_nonce_is_stale() {
         cpu_millis: 2_000,
         ..Hello::default()
     };
-    let message = Numbered { number: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced { number: 0, message: FromWorker::Hello(Box::new(hello)) };
     let stream = StreamNo(2);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
@@ -34,7 +34,7 @@ fn a_worker_with_changed_capacity_is_registered_again() {
         cpu_millis: 5_000,
         ..Hello::default()
     };
-    let message = Numbered { number: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced { number: 0, message: FromWorker::Hello(Box::new(hello)) };
     let stream = StreamNo(2);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
@@ -281,7 +281,7 @@ fn reconnects(harness: &mut Harness, stream: u64, change: impl FnOnce(&mut Hello
     let (worker, name) = (WORKER, "w".into());
     let mut hello = Hello { worker, incarnation, name, cpu_millis: 2_000, ..Hello::default() };
     change(&mut hello);
-    let message = Numbered { number: 0, message: FromWorker::Hello(Box::new(hello)) };
+    let message = Sequenced { number: 0, message: FromWorker::Hello(Box::new(hello)) };
     let stream = StreamNo(stream);
     harness.turn(vec![
         LeaderInput::StreamOpened { stream },
